@@ -7,6 +7,7 @@ mod config;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::sync::Arc;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use roster_cli::completion::{Completion, Manual};
@@ -16,8 +17,8 @@ use roster_server::config::variables::{own_names, unknown_variables};
 use roster_server::config::{Config, ConfigError, Settings};
 use roster_server::node::runtimes::{RuntimeHandles, Threads};
 use roster_server::node::start::Ended;
-use roster_server::node::start_error::StartError;
 use roster_server::node::{owner, process, start};
+use roster_storage::volume::FileSystem;
 
 /// The global allocator. A node allocates and frees many small records, which takes half as much
 /// CPU time with mimalloc as with glibc's allocator (docs/performance.md).
@@ -117,6 +118,7 @@ fn serve_node(config: Config) -> ExitCode {
     if let Err(e) = owner::become_owner(&config.data_dir) {
         return fail(FAILED, &e);
     }
+    process::make_files_private();
     match Threads::start(config.threads) {
         Ok(threads) => {
             let runtimes = threads.runtimes();
@@ -131,15 +133,14 @@ async fn run_node(config: Config, runtimes: RuntimeHandles) -> ExitCode {
         Ok(stop) => stop,
         Err(e) => return fail(FAILED, &format!("cannot listen for signals: {e}")),
     };
-    match start::run(config, runtimes, stop).await {
+    match start::run(config, Arc::new(FileSystem), runtimes, stop).await {
         Ok(Ended::Stopped) => ExitCode::SUCCESS,
         Ok(Ended::ToReturnAsNewDisk) => {
             let e = process::restart();
             fail(FAILED, &format!("cannot restart this process: {e}; start the node again"))
         }
-        // A restart would fail again, so `deploy/roster.service` does not restart the node after
-        // this exit code.
-        Err(e @ (StartError::Config(_) | StartError::Removed(_))) => fail(USAGE, &e),
+        // `deploy/roster.service` does not restart the node after this exit code.
+        Err(e) if e.outlasts_restart() => fail(USAGE, &e),
         Err(e) => fail(FAILED, &e),
     }
 }

@@ -19,6 +19,7 @@ pub use roster_wire::cluster::Role;
 pub use roster_wire::query::Consistency;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
+use tokio::sync::mpsc;
 
 /// A running node, as the API sees it. Every node serves every request, whether it leads or not.
 /// What is not part of [`Node`] needs a grant, so handlers reach it only after a check of their
@@ -75,8 +76,9 @@ pub trait Store: Send + Sync {
     /// the leader.
     fn newest(&self) -> Arc<Version>;
 
-    /// Writes a version of the state as a backup file. Blocks until the whole file is written.
-    fn write_backup(&self, out: &mut dyn io::Write, version: &Version) -> io::Result<()>;
+    /// Sends a version of the state as the pieces of a backup file.
+    /// Takes much CPU time between its awaits.
+    async fn send_backup(&self, out: mpsc::Sender<Bytes>, version: &Version) -> io::Result<()>;
 
     /// Returns the API tokens and their grants as this node last knew them, or `None` on a new node
     /// without state. The call is cheap, and works without a leader and while the state is loading.

@@ -5,12 +5,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use roster_world::Socket;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use crate::ports;
+use crate::cluster::READY_WITHIN;
+use crate::{ports, simulation};
 
 /// The way in which the balancer ends a connection that was idle for too long. A connection is idle
 /// while it carries no data, even if a request on it waits for an answer.
@@ -35,7 +36,12 @@ impl Balancer {
     /// Starts listening. A connection that carries no data for `silence` is closed or dropped, as
     /// `then` specifies.
     pub async fn start(nodes: Vec<SocketAddr>, silence: Duration, then: Silent) -> Self {
-        let listener = TcpListener::bind((ports::own_host(), 0)).await.expect("a free port");
+        let own = if simulator::is_running() {
+            simulator::network::address(simulation::CLIENTS, fastrand::u16(1..))
+        } else {
+            (ports::own_host(), 0).into()
+        };
+        let listener = roster_world::listen(own).expect("a free port");
         let address = listener.local_addr().expect("an address");
         let silenced = Arc::new(AtomicUsize::new(0));
         let count = silenced.clone();
@@ -45,7 +51,9 @@ impl Balancer {
                 let Ok((client, _)) = listener.accept().await else { return };
                 let (node, count) = (*node, count.clone());
                 connections.spawn(async move {
-                    let Ok(node) = TcpStream::connect(node).await else { return };
+                    let Ok(node) = roster_world::connect(&[node], READY_WITHIN).await else {
+                        return;
+                    };
                     relay(client, node, silence, then, &count).await;
                 });
             }
@@ -60,8 +68,8 @@ impl Balancer {
 }
 
 async fn relay(
-    mut client: TcpStream,
-    mut node: TcpStream,
+    mut client: Box<dyn Socket>,
+    mut node: Box<dyn Socket>,
     silence: Duration,
     then: Silent,
     silenced: &AtomicUsize,
@@ -85,7 +93,11 @@ async fn relay(
 
 /// Forwards the result of a read into `bytes` to the other side of the connection. Returns `None`
 /// once either side has closed the connection.
-async fn pass_on(read: std::io::Result<usize>, bytes: &[u8], to: &mut TcpStream) -> Option<()> {
+async fn pass_on(
+    read: std::io::Result<usize>,
+    bytes: &[u8],
+    to: &mut Box<dyn Socket>,
+) -> Option<()> {
     let count = read.ok().filter(|count| *count > 0)?;
     to.write_all(&bytes[..count]).await.ok()
 }

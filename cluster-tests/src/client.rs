@@ -25,6 +25,8 @@ use rustls::{ClientConfig, RootCertStore};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::simulation::Connections;
+
 /// Default request timeout. It is longer than a node's `--request-timeout`, so that the client sees
 /// the node's own timeout error.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -70,6 +72,13 @@ pub struct Problem {
     pub retry_after: Option<Duration>,
 }
 
+impl Problem {
+    pub(crate) fn unanswered(code: &str, cause: impl fmt::Debug) -> Self {
+        let (code, detail) = (code.into(), format!("{cause:?}"));
+        Self { status: None, code, detail, body: Value::Null, retry_after: None }
+    }
+}
+
 impl CallError {
     pub fn problem(&self) -> &Problem {
         match self {
@@ -91,13 +100,7 @@ impl CallError {
 
     /// Creates the error for a request that could not connect or got no complete answer.
     pub fn from_transport_error(e: &reqwest::Error) -> Self {
-        let problem = Problem {
-            status: None,
-            code: if e.is_timeout() { "no-answer" } else { "broken" }.into(),
-            detail: format!("{e:?}"),
-            body: Value::Null,
-            retry_after: None,
-        };
+        let problem = Problem::unanswered(if e.is_timeout() { "no-answer" } else { "broken" }, e);
         if e.is_connect() { Self::NotApplied(problem) } else { Self::Unknown(problem) }
     }
 
@@ -131,6 +134,8 @@ pub type CallResult = Result<Answer, CallError>;
 #[derive(Clone, Debug)]
 pub struct Client {
     http: reqwest::Client,
+    /// In a simulation, `http` only builds the requests, and these connections carry them.
+    simulated: Option<Connections>,
     credentials: Option<Credentials>,
     endpoints: Arc<BTreeMap<u64, SocketAddr>>,
     timeout: Duration,
@@ -182,7 +187,8 @@ impl Client {
             .default_headers(headers)
             .build()
             .expect("a client");
-        Self { http, credentials, endpoints: Arc::new(endpoints), timeout: TIMEOUT }
+        let simulated = simulator::is_running().then(Connections::default);
+        Self { http, simulated, credentials, endpoints: Arc::new(endpoints), timeout: TIMEOUT }
     }
 
     /// Returns a copy without open connections.
@@ -221,13 +227,21 @@ impl NodeClient<'_> {
     }
 
     pub async fn send(&self, request: RequestBuilder) -> CallResult {
-        let response = request.send().await.map_err(|e| CallError::from_transport_error(&e))?;
-        Self::answer(response).await
+        let response = self.begin(request).await?;
+        let (status, headers) = (response.status(), response.headers().clone());
+        let text = response.text().await.map_err(|e| CallError::from_transport_error(&e))?;
+        Ok(Answer {
+            status: status.as_u16(),
+            revision: header(&headers, REVISION).and_then(|r| r.parse().ok()).unwrap_or(0),
+            consistency: header(&headers, CONSISTENCY),
+            etag: header(&headers, "etag"),
+            text,
+        })
     }
 
     /// Sends a request; returns the response as soon as its headers report success.
     pub async fn begin(&self, request: RequestBuilder) -> Result<Response, CallError> {
-        let response = request.send().await.map_err(|e| CallError::from_transport_error(&e))?;
+        let response = self.response(request).await?;
         if response.status().is_success() {
             return Ok(response);
         }
@@ -237,20 +251,12 @@ impl NodeClient<'_> {
         Err(CallError::answered(status, &headers, &text))
     }
 
-    async fn answer(response: Response) -> CallResult {
-        let status = response.status();
-        let headers = response.headers().clone();
-        let text = response.text().await.map_err(|e| CallError::from_transport_error(&e))?;
-        if !status.is_success() {
-            return Err(CallError::answered(status.as_u16(), &headers, &text));
+    /// Sends a request; returns the response as soon as its headers are there.
+    pub async fn response(&self, request: RequestBuilder) -> Result<Response, CallError> {
+        match &self.client.simulated {
+            Some(connections) => connections.send(request.build().expect("a request")).await,
+            None => request.send().await.map_err(|e| CallError::from_transport_error(&e)),
         }
-        Ok(Answer {
-            status: status.as_u16(),
-            revision: header(&headers, REVISION).and_then(|r| r.parse().ok()).unwrap_or(0),
-            consistency: header(&headers, CONSISTENCY),
-            etag: header(&headers, "etag"),
-            text,
-        })
     }
 
     pub async fn get(&self, path: &str) -> CallResult {

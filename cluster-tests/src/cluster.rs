@@ -1,24 +1,24 @@
-//! Starts test clusters as processes on this machine. Nodes are stopped, killed and paused by their
-//! pid, so that a signal cannot hit other processes.
+//! Starts test clusters: in the simulation if the test runs in one, or else as processes on this
+//! machine.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::fs::{self, File};
+use std::fs;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Output, Stdio};
+use std::process::{Command, ExitStatus, Output};
 use std::time::Duration;
 
 use roster_wire::cluster::{NodeView, Role};
-use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use rustls::RootCertStore;
 use serde_json::json;
 use tempfile::TempDir;
 
 use crate::client::{Client, Credentials, tls_config};
-use crate::faults::{slow_syncs, stall_file, stalls};
-use crate::network::{self, Network};
+use crate::faults::{stall_file, stalls};
 use crate::ports;
+use crate::process::NodeProcess;
+use crate::simulation::{self, Disk, Network};
 use crate::wait::until;
 
 /// Time limit for a cluster to become ready, on a busy machine with a debug build.
@@ -26,6 +26,10 @@ pub const READY_WITHIN: Duration = Duration::from_secs(60);
 
 /// Time limit for a node to exit after SIGTERM.
 const STOPS_WITHIN: Duration = Duration::from_secs(15);
+
+/// With this filter, nodes log every eviction and deregistration on its own line, even if there are
+/// many at the same time. The checks in `history` read these lines.
+pub(crate) const LOG_FILTER: &str = "info,roster_server::logging::eviction_log=debug";
 
 /// Number of log lines per node shown when a test fails.
 const LINES_SHOWN: usize = 40;
@@ -45,24 +49,22 @@ pub struct Plan {
     nodes: u64,
     settings: Vec<String>,
     own_settings: BTreeMap<u64, Vec<String>>,
-    data_under: BTreeMap<u64, PathBuf>,
-    slow_syncs: Option<Duration>,
+    slow_syncs: Duration,
     may_stall: bool,
-    round_trip: Option<Duration>,
+    round_trip: Duration,
 }
 
 impl Plan {
-    /// Plans three nodes with the default settings.
+    /// Plans three nodes with the default settings. A simulation does not need `binary`.
     pub fn new(binary: impl Into<PathBuf>) -> Self {
         Self {
             binary: binary.into(),
             nodes: 3,
             settings: Vec::new(),
             own_settings: BTreeMap::new(),
-            data_under: BTreeMap::new(),
-            slow_syncs: None,
+            slow_syncs: Duration::ZERO,
             may_stall: false,
-            round_trip: None,
+            round_trip: Duration::ZERO,
         }
     }
 
@@ -92,13 +94,6 @@ impl Plan {
         self.set("--snapshot-every", entries)
     }
 
-    /// Places the data directory of a node under `path`.
-    #[must_use]
-    pub fn data_under(mut self, node: u64, path: &Path) -> Self {
-        self.data_under.insert(node, path.to_owned());
-        self
-    }
-
     /// Prepares the nodes for [`Cluster::stall_clients`].
     #[must_use]
     pub fn may_stall(mut self) -> Self {
@@ -106,49 +101,40 @@ impl Plan {
         self
     }
 
-    /// Delays every fsync of the nodes by this duration, to simulate a slow disk.
+    /// Delays every sync of the simulated nodes' logs by this duration.
     #[must_use]
     pub fn slow_syncs(mut self, by: Duration) -> Self {
-        self.slow_syncs = Some(by);
+        assert!(simulator::is_running(), "only a simulated disk can be slowed down");
+        self.slow_syncs = by;
         self
     }
 
-    /// Puts a [`Network`] with this round-trip time between the nodes.
+    /// Adds this time to each round trip between the simulated nodes.
     #[must_use]
     pub fn apart(mut self, round_trip: Duration) -> Self {
-        self.round_trip = Some(round_trip);
+        assert!(simulator::is_running(), "only a simulated network can be slowed down");
+        self.round_trip = round_trip;
         self
     }
 
     /// Creates folders and picks addresses, but starts no node.
     pub fn prepare(self) -> Cluster {
-        let folder = TempDir::with_prefix("roster-test-").expect("a folder");
-        let count = self.nodes as usize;
-        let addresses = ports::free(ports::own_host(), count * 2);
-        let network = self.round_trip.map(Network::new);
-        let nodes = (1..=self.nodes)
-            .zip(addresses.chunks(2))
-            .map(|(id, pair)| Node {
-                id,
-                api: pair[0],
-                peer: network.as_ref().map_or(pair[1], |network| network.connect(id, pair[1])),
-                peer_listen: pair[1],
-                data: self.data_under.get(&id).map_or(folder.path(), PathBuf::as_path).join(
-                    format!(
-                        "{}-node-{id}",
-                        folder.path().file_name().and_then(|n| n.to_str()).unwrap_or_default()
-                    ),
-                ),
-                joins: None,
-                logs: Vec::new(),
-                process: None,
-            })
-            .collect();
-        let slowed = self.slow_syncs.map(|by| slow_syncs(folder.path(), by));
-        let apart = network.as_ref().map(|_| network::preloaded(folder.path()));
-        let stalling = self.may_stall.then(|| stalls(folder.path()));
-        let environment = slowed.into_iter().chain(stalling).flatten().chain(apart).collect();
-        Cluster { plan: self, folder, environment, nodes, network, credentials: None }
+        let network = simulator::is_running().then(|| Network::new(self.round_trip));
+        let parent = if network.is_some() { simulator::folder() } else { std::env::temp_dir() };
+        let folder = TempDir::with_prefix_in("roster-test-", parent).expect("a folder");
+        let environment = self.may_stall.then(|| stalls(folder.path())).into_iter().flatten();
+        let mut cluster = Cluster {
+            environment: environment.collect(),
+            plan: self,
+            folder,
+            nodes: Vec::new(),
+            network,
+            credentials: None,
+        };
+        for _ in 0..cluster.plan.nodes {
+            cluster.prepare_node(None);
+        }
+        cluster
     }
 
     /// Starts all nodes and waits until they are ready.
@@ -171,6 +157,7 @@ pub struct Cluster {
     folder: TempDir,
     environment: Vec<(&'static str, OsString)>,
     nodes: Vec<Node>,
+    /// `None` for real processes.
     network: Option<Network>,
     /// Credentials of the clients; `None` if the nodes require neither TLS nor a token.
     credentials: Option<Credentials>,
@@ -179,16 +166,22 @@ pub struct Cluster {
 struct Node {
     id: u64,
     api: SocketAddr,
-    /// Address at which the other nodes reach this node. With a [`Network`] between the nodes, it
-    /// is the address of the node's proxy. Otherwise it equals `peer_listen`.
     peer: SocketAddr,
-    peer_listen: SocketAddr,
     data: PathBuf,
     /// Value of `--join`, for a node that is not on the `--cluster` list.
     joins: Option<String>,
-    /// Log files, one per process started for this node.
-    logs: Vec<PathBuf>,
-    process: Option<Child>,
+    /// Has the log and the history of a simulated node.
+    disk: Disk,
+    /// All processes that were started for this node, the oldest first.
+    processes: Vec<NodeProcess>,
+    is_running: bool,
+}
+
+impl Node {
+    fn wait_for_end(&mut self) {
+        self.processes.last_mut().expect("it was started").wait();
+        self.is_running = false;
+    }
 }
 
 impl Cluster {
@@ -199,12 +192,6 @@ impl Cluster {
     pub fn client(&self) -> Client {
         let endpoints = self.nodes.iter().map(|node| (node.id, node.api)).collect();
         Client::with(endpoints, self.credentials.clone())
-    }
-
-    /// Returns a client whose requests pass the [`Network`], as those of [`network::CLIENTS`].
-    pub fn client_through_network(&self) -> Client {
-        let proxy = |node: &Node| (node.id, self.network().connect(node.id, node.api));
-        Client::with(self.nodes.iter().map(proxy).collect(), self.credentials.clone())
     }
 
     /// Makes the clients of this cluster use TLS and a token.
@@ -257,9 +244,15 @@ impl Cluster {
         addresses.join(",")
     }
 
-    /// Returns the network of a cluster planned with [`Plan::apart`].
+    /// Returns the network of a simulated cluster.
     pub fn network(&self) -> &Network {
-        self.network.as_ref().expect("the nodes are apart")
+        self.network.as_ref().expect("the test is simulated")
+    }
+
+    /// Returns the disk of a simulated node.
+    pub fn disk(&self, id: u64) -> &Disk {
+        assert!(self.network.is_some(), "the test is not simulated");
+        &self.node(id).disk
     }
 
     /// Returns the peer address of a node.
@@ -289,19 +282,29 @@ impl Cluster {
     /// Picks addresses for an additional node, which will join the cluster through the node
     /// `through`. Returns its id.
     pub fn add_node(&mut self, through: u64) -> u64 {
-        let id = self.nodes.iter().map(|node| node.id).max().unwrap_or(0) + 1;
-        let free = ports::free(ports::own_host(), 2);
-        let joins = Some(self.peer(through).to_string());
-        let name = format!("joined-node-{id}");
+        self.prepare_node(Some(self.peer(through).to_string()))
+    }
+
+    fn prepare_node(&mut self, joins: Option<String>) -> u64 {
+        let id = self.nodes.len() as u64 + 1;
+        let addresses = match self.network {
+            Some(_) => simulation::addresses(id).into(),
+            None => {
+                let host = self.nodes.first().map_or_else(ports::own_host, |node| node.api.ip());
+                ports::free(host, 2)
+            }
+        };
+        let disk = Disk::default();
+        disk.slow_down(self.plan.slow_syncs);
         self.nodes.push(Node {
             id,
-            api: free[0],
-            peer: self.network.as_ref().map_or(free[1], |network| network.connect(id, free[1])),
-            peer_listen: free[1],
-            data: self.folder.path().join(name),
+            api: addresses[0],
+            peer: addresses[1],
+            data: self.folder.path().join(format!("node-{id}")),
             joins,
-            logs: Vec::new(),
-            process: None,
+            disk,
+            processes: Vec::new(),
+            is_running: false,
         });
         id
     }
@@ -353,11 +356,9 @@ impl Cluster {
             ("--node-id", id.to_string()),
             ("--data-dir", node.data.display().to_string()),
             ("--listen", node.api.to_string()),
-            ("--peer-listen", node.peer_listen.to_string()),
+            ("--peer-listen", node.peer.to_string()),
             ("--log-format", "json".into()),
-            // At this log level, nodes log every eviction and deregistration on its own line, even
-            // if there are many at the same time. The checks in `history` read these lines.
-            ("--log", "info,roster_server::logging::eviction_log=debug".into()),
+            ("--log", LOG_FILTER.into()),
         ];
         match &node.joins {
             Some(through) => settings
@@ -368,32 +369,30 @@ impl Cluster {
     }
 
     fn start_with(&mut self, id: u64, usual: &[(&str, String)], more: &[&str]) {
-        let plan = self.plan.clone();
-        let own = plan.own_settings.get(&id).cloned().unwrap_or_default();
-        let log_dir = self.folder.path().to_owned();
-        let environment = self.environment.clone();
+        let (plan, node) = (&self.plan, self.node(id));
+        assert!(!node.is_running, "node {id} runs already");
+        let usual = usual.iter().flat_map(|(flag, value)| [*flag, value]);
+        let planned = plan.settings.iter().chain(plan.own_settings.get(&id).into_iter().flatten());
+        let arguments = usual.chain(planned.map(String::as_str)).chain(more.iter().copied());
+        let process = if self.network.is_some() {
+            NodeProcess::simulate(id, arguments.map(String::from).collect(), node.disk.clone())
+        } else {
+            let log = format!("node-{id}-life-{}.log", node.processes.len() + 1);
+            let mut command = Command::new(&plan.binary);
+            command.arg("serve").args(arguments).envs(self.environment.clone());
+            NodeProcess::spawn(command, self.folder.path().join(log))
+        };
         let node = self.node_mut(id);
-        assert!(node.process.is_none(), "node {id} runs already");
-        let log = log_dir.join(format!("node-{id}-life-{}.log", node.logs.len() + 1));
-        let file = File::create(&log).expect("a log file");
-        let process = Command::new(&plan.binary)
-            .arg("serve")
-            .args(usual.iter().flat_map(|(flag, value)| [flag, value.as_str()]))
-            .args(plan.settings.iter().chain(&own))
-            .args(more)
-            .envs(environment)
-            .env("ROSTER_TEST_ADDRESS", network::caller_address(id).to_string())
-            .stdin(Stdio::null())
-            .stdout(file.try_clone().expect("the log file again"))
-            .stderr(file)
-            .spawn()
-            .expect("the binary starts");
-        node.process = Some(process);
-        node.logs.push(log);
+        node.processes.push(process);
+        node.is_running = true;
     }
 
     pub fn runs(&self, id: u64) -> bool {
-        self.node(id).process.is_some()
+        self.node(id).is_running
+    }
+
+    fn process(&self, id: u64) -> &NodeProcess {
+        self.node(id).processes.last().filter(|_| self.runs(id)).expect("it runs")
     }
 
     /// Waits until all running nodes are ready; returns an error if one lost its port to another
@@ -438,10 +437,13 @@ impl Cluster {
         }
     }
 
-    /// Returns the exit status of a node's process if it has ended.
-    fn ended(&mut self, id: u64) -> Option<ExitStatus> {
-        let process = self.node_mut(id).process.as_mut()?;
-        process.try_wait().expect("the state of a child")
+    /// Returns the exit status of a node's process if it has just ended. The node can then be
+    /// started again.
+    pub fn ended(&mut self, id: u64) -> Option<ExitStatus> {
+        let node = self.node_mut(id);
+        let status = node.processes.last_mut().filter(|_| node.is_running)?.exit_status()?;
+        node.is_running = false;
+        Some(status)
     }
 
     /// Waits until a node exits by itself; returns its exit status and its log.
@@ -450,72 +452,66 @@ impl Cluster {
             self.ended(id).ok_or("it still runs")
         })
         .await;
-        self.node_mut(id).process = None;
         (status, self.last_log(id))
     }
 
     /// Returns the log of a node's latest process.
     pub fn last_log(&self, id: u64) -> String {
-        let log = self.node(id).logs.last().expect("it was started");
-        String::from_utf8_lossy(&fs::read(log).expect("its log")).into_owned()
+        self.node(id).processes.last().expect("it was started").log()
     }
 
     /// Returns the logs of all processes of a node, the oldest first.
     pub fn logs(&self, id: u64) -> Vec<String> {
-        let read = |log| String::from_utf8_lossy(&fs::read(log).expect("its log")).into_owned();
-        self.node(id).logs.iter().map(read).collect()
+        self.node(id).processes.iter().map(NodeProcess::log).collect()
     }
 
-    fn signal(&self, id: u64, signal: Signal) {
-        let process = self.node(id).process.as_ref().expect("it runs");
-        let pid = Pid::from_child(process);
-        kill_process(pid, signal).unwrap_or_else(|e| panic!("cannot signal node {id}: {e}"));
-    }
-
-    /// Kills a node (SIGKILL).
+    /// Kills a node (SIGKILL). A simulated one also loses a part of what it has not synced.
     pub fn kill(&mut self, id: u64) {
-        let mut process = self.node_mut(id).process.take().expect("it runs");
-        process.kill().expect("it can be killed");
-        process.wait().expect("it is gone");
+        self.process(id).kill();
+        self.node_mut(id).wait_for_end();
     }
 
     pub fn kill_all(&mut self) {
         let running: Vec<_> = self.ids().into_iter().filter(|id| self.runs(*id)).collect();
         // Signal all nodes first, so that they die at the same time.
-        for id in &running {
-            self.signal(*id, Signal::KILL);
-        }
-        for id in running {
-            self.kill(id);
-        }
+        running.iter().for_each(|id| self.process(*id).kill());
+        running.iter().for_each(|id| self.node_mut(*id).wait_for_end());
+    }
+
+    /// Kills a simulated node with its host, so that its connections stay open for the others.
+    pub fn cut_power(&mut self, id: u64) {
+        self.process(id).cut_power();
+        self.node_mut(id).wait_for_end();
+    }
+
+    /// Sends SIGTERM.
+    pub fn terminate(&self, id: u64) {
+        self.process(id).terminate();
     }
 
     /// Sends SIGTERM and waits for a clean exit.
     pub async fn stop(&mut self, id: u64) {
-        self.signal(id, Signal::TERM);
+        self.terminate(id);
         let (status, log) = self.ends(id, STOPS_WITHIN).await;
         assert!(status.success(), "node {id} ended with {status}:\n{log}");
     }
 
     /// Pauses a node (SIGSTOP), and waits until all its threads stand still.
     pub fn pause(&self, id: u64) {
-        self.signal(id, Signal::STOP);
-        let pid = Pid::from_child(self.node(id).process.as_ref().expect("it runs"));
-        waitid(WaitId::Pid(pid), WaitIdOptions::STOPPED | WaitIdOptions::NOWAIT).expect("it stops");
+        self.process(id).pause();
     }
 
     /// Makes the threads that serve a node's clients stand still, or lets them go on. Its other
     /// threads run meanwhile. Needs [`Plan::may_stall`].
     pub fn stall_clients(&self, id: u64, is_stalled: bool) {
-        let process = self.node(id).process.as_ref().expect("it runs").id();
-        let file = stall_file(self.folder.path(), process);
+        let file = stall_file(self.folder.path(), self.process(id).id());
         let changed = if is_stalled { fs::write(file, "") } else { fs::remove_file(file) };
         changed.expect("the file is made or removed");
     }
 
     /// Resumes a paused node (SIGCONT).
     pub fn resume_node(&self, id: u64) {
-        self.signal(id, Signal::CONT);
+        self.process(id).resume();
     }
 
     /// Removes the data of a node that is not running.
@@ -575,11 +571,10 @@ impl Cluster {
 
     fn show_logs(&self) {
         for node in &self.nodes {
-            for log in &node.logs {
-                let text = fs::read_to_string(log).unwrap_or_default();
+            for (life, text) in (1..).zip(self.logs(node.id)) {
                 let lines: Vec<_> = text.lines().collect();
                 let from = lines.len().saturating_sub(LINES_SHOWN);
-                println!("--- {} (the last of {} lines)", log.display(), lines.len());
+                println!("--- node {}, life {life} (the last of {} lines)", node.id, lines.len());
                 lines[from..].iter().for_each(|line| println!("{line}"));
             }
         }
@@ -588,16 +583,10 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        for process in self.nodes.iter_mut().filter_map(|node| node.process.as_mut()) {
-            // The process may have ended already. SIGKILL also ends a paused one.
-            drop(process.kill());
-            drop(process.wait());
-        }
-        if std::thread::panicking() {
+        self.kill_all();
+        // A failed simulation prints the lines of all processes itself.
+        if std::thread::panicking() && self.network.is_none() {
             self.show_logs();
-        }
-        for node in self.nodes.iter().filter(|node| !node.data.starts_with(self.folder.path())) {
-            drop(fs::remove_dir_all(&node.data));
         }
     }
 }

@@ -1,13 +1,9 @@
-//! Damages files and fills or slows disks.
+//! Damages files and stalls threads.
 
 use std::ffi::OsString;
-use std::fs::{self, File, OpenOptions};
-use std::io;
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
-
-use rustix::fs::{FallocateFlags, fallocate, statvfs};
 
 const SECTOR_BYTES: usize = 512;
 
@@ -54,12 +50,6 @@ pub fn copy_folder(from: &Path, to: &Path) {
     }
 }
 
-/// Returns environment variables that add the delay `by` to each `fsync` and `fdatasync` call.
-pub fn slow_syncs(folder: &Path, by: Duration) -> [(&'static str, OsString); 2] {
-    let library = preload(folder, "slow_syncs", include_str!("slow_syncs.c"));
-    [("LD_PRELOAD", library.into()), ("ROSTER_TEST_SYNC_MS", by.as_millis().to_string().into())]
-}
-
 /// Returns environment variables with which a process's client threads stand still while
 /// [`stall_file`] exists.
 pub fn stalls(folder: &Path) -> [(&'static str, OsString); 2] {
@@ -81,30 +71,4 @@ pub fn preload(folder: &Path, name: &str, source: &str) -> PathBuf {
     cc.args(["-shared", "-fPIC", "-o"]).args([&library, &file]).arg("-ldl");
     assert!(cc.status().expect("cc starts").success(), "{} is not compiled", file.display());
     library
-}
-
-/// Returns the bytes that this user may still write to the filesystem of `path`.
-pub fn free_bytes(path: &Path) -> u64 {
-    let fs = statvfs(path).expect("the filesystem's state");
-    fs.f_bavail * fs.f_frsize
-}
-
-/// A file that occupies disk space until it is dropped.
-pub struct Filler(PathBuf);
-
-impl Filler {
-    pub fn new(path: PathBuf, bytes: u64) -> io::Result<Self> {
-        let file: File = OpenOptions::new().create_new(true).write(true).open(&path)?;
-        let filler = Self(path);
-        fallocate(&file, FallocateFlags::empty(), 0, bytes)?;
-        Ok(filler)
-    }
-}
-
-impl Drop for Filler {
-    fn drop(&mut self) {
-        if let Err(e) = fs::remove_file(&self.0) {
-            eprintln!("{} is left behind: {e}", self.0.display());
-        }
-    }
 }

@@ -3,7 +3,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures::{StreamExt, stream};
 use reqwest::Method;
@@ -12,7 +12,7 @@ use roster_wire::heartbeat::RenewedView;
 use roster_wire::session::{SessionBody, SessionOpened};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::client::{CallError, Client, millis};
 use crate::seed::Seed;

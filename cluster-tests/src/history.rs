@@ -6,12 +6,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 use roster_wire::cluster::NodeView;
 use roster_wire::instance::{InstanceView, RegisteredView};
 use roster_wire::scalar::Hex;
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 
 use crate::client::{CallError, Client, instance};
 use crate::cluster::{Cluster, READY_WITHIN};
@@ -98,7 +99,7 @@ pub struct Sent {
 
 impl Sent {
     pub fn now() -> Self {
-        Self { at: Instant::now(), wall: SystemTime::now() }
+        Self { at: Instant::now(), wall: roster_world::wall_time() }
     }
 }
 
@@ -323,7 +324,7 @@ impl History {
 
 /// Checks that all nodes remove a registered instance at the same revision, and that no node
 /// removes it twice without a restart in between (invariant S6).
-fn check_once(removals: &[Removal]) {
+pub fn check_once(removals: &[Removal]) {
     let mut seen = BTreeSet::new();
     let mut revisions = BTreeMap::new();
     for removal in removals {
@@ -359,7 +360,9 @@ pub fn check_leaders(cluster: &Cluster) {
 pub fn logged_removals(cluster: &Cluster) -> Vec<Removal> {
     let mut found = Vec::new();
     for node in cluster.ids() {
-        for (process, log) in cluster.logs(node).into_iter().enumerate() {
+        // A node that heals itself starts again without a new log file.
+        let logs = cluster.logs(node).join("\n");
+        for (process, log) in logs.split(r#""starting node""#).skip(1).enumerate() {
             found.extend(log.lines().filter_map(|line| parse_removal(node, process, line)));
         }
     }

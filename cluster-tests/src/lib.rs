@@ -1,8 +1,11 @@
-//! Runs and checks whole clusters: real processes, real sockets, real disks.
+//! Runs and checks whole clusters: in simulated time, or as real processes with real sockets and
+//! disks.
 //!
-//! - [`cluster`] starts, stops, pauses and kills nodes; [`faults`] damages files and fills disks;
-//!   [`network`] delays, cuts and resets the connections between nodes; [`ports`] finds free addresses;
-//!   [`balancer`] puts one address in front of several nodes.
+//! - [`cluster`] starts, stops, pauses and kills nodes. It does so in a [`simulation`] if the test is
+//!   [`simulated`], which adds faults of the network, the disks and the clocks. The [`fuzzer`] draws
+//!   clusters, clients and faults from a seed.
+//! - For real processes, [`faults`] damages files, and [`ports`] finds free addresses.
+//! - [`balancer`] puts one address in front of several nodes.
 //! - [`client`] sends single requests to one node; [`load`], [`churn`] and [`fleet`] generate
 //!   continuous traffic; [`locks`] and [`sets`] cover locks, elections and shard sets.
 //! - [`history`] checks that acknowledged registrations are kept, [`watch`] that all watch streams
@@ -23,16 +26,20 @@ pub mod cluster;
 pub mod exclusive_work;
 pub mod faults;
 pub mod fleet;
+pub mod fuzzer;
 pub mod history;
 pub mod load;
 pub mod locks;
 pub mod metrics;
-pub mod network;
 pub mod ports;
+mod process;
 pub mod rings;
 pub mod seed;
 pub mod sets;
+pub mod simulation;
 pub mod wait;
 pub mod watch;
 pub mod work_log;
 pub mod workers;
+
+pub use macro_rules_attribute::apply;

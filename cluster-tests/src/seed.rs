@@ -1,22 +1,23 @@
 //! Reproducible random choices: the seed is printed, and `ROSTER_TEST_SEED` sets it.
 
-use std::time::{SystemTime, UNIX_EPOCH};
+/// Returns the value of `ROSTER_TEST_SEED`.
+pub(crate) fn given() -> Option<u64> {
+    let text = std::env::var("ROSTER_TEST_SEED").ok()?;
+    Some(text.parse().unwrap_or_else(|e| panic!("ROSTER_TEST_SEED is not a number: {e}")))
+}
 
 /// A small random number generator (splitmix64), good enough for the random choices of tests.
 #[derive(Clone, Debug)]
 pub struct Seed(u64);
 
 impl Seed {
-    /// Takes the seed from the environment, else from the clock, and prints it.
+    /// Takes the seed from the environment, else at random, and prints it. In a simulation, it
+    /// follows from the simulation's seed.
     pub fn from_env(test: &str) -> Self {
-        let given = std::env::var("ROSTER_TEST_SEED").ok();
-        let seed = match given.map(|text| text.parse()) {
-            Some(Ok(seed)) => seed,
-            Some(Err(e)) => panic!("ROSTER_TEST_SEED is not a number: {e}"),
-            None => {
-                SystemTime::now().duration_since(UNIX_EPOCH).map_or(1, |d| d.as_micros() as u64)
-            }
-        };
+        if simulator::is_running() {
+            return Self(fastrand::u64(..));
+        }
+        let seed = given().unwrap_or_else(|| fastrand::u64(..));
         println!("{test}: ROSTER_TEST_SEED={seed}");
         Self(seed)
     }

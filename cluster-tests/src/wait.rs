@@ -1,9 +1,9 @@
 //! Waits for conditions, with a deadline and a message that names the missing condition.
 
 use std::fmt::Display;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 /// Interval between two probes.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);

@@ -12,9 +12,10 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use reqwest::{Method, Response};
+use roster_world::Socket;
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpSocket, TcpStream};
+use tokio::net::TcpSocket;
 use tokio::time::timeout;
 
 use crate::client::{CallError, NodeClient, Problem};
@@ -114,7 +115,7 @@ pub struct Stream {
 
 enum Source {
     Http(Response),
-    Raw(TcpStream),
+    Raw(Box<dyn Socket>),
 }
 
 impl Stream {
@@ -142,21 +143,13 @@ impl Stream {
         }
         match timeout(BEGINS_WITHIN, at.begin(request)).await {
             Ok(response) => Ok(Self::of(Source::Http(response?), form)),
-            Err(_) => Err(CallError::NotApplied(Problem {
-                status: None,
-                code: "no-answer".into(),
-                detail: format!("no stream began within {BEGINS_WITHIN:?}"),
-                body: Value::Null,
-                retry_after: None,
-            })),
+            Err(late) => Err(CallError::NotApplied(Problem::unanswered("no-answer", late))),
         }
     }
 
     /// Opens a watch with a tiny receive buffer, so that unread lines soon fill the node's buffers.
     pub async fn open_small(address: SocketAddr, query: &str) -> Self {
-        let socket = TcpSocket::new_v4().expect("a socket");
-        socket.set_recv_buffer_size(SMALL_BUFFER).expect("a small buffer");
-        let mut connection = socket.connect(address).await.expect("the node accepts connections");
+        let mut connection = connect_small(address).await.expect("the node accepts connections");
         // HTTP/1.0 has no chunked encoding: the lines arrive as they are until the connection
         // closes.
         let request = format!(
@@ -261,6 +254,16 @@ impl Stream {
             self.buffer.extend_from_slice(&more);
         }
     }
+}
+
+async fn connect_small(address: SocketAddr) -> std::io::Result<Box<dyn Socket>> {
+    if simulator::is_running() {
+        // All simulated connections have small buffers.
+        return roster_world::connect(&[address], BEGINS_WITHIN).await;
+    }
+    let socket = TcpSocket::new_v4()?;
+    socket.set_recv_buffer_size(SMALL_BUFFER)?;
+    Ok(Box::new(socket.connect(address).await?))
 }
 
 /// Returns the position of `end`. For a single byte, uses a search that is fast even in debug

@@ -22,12 +22,5 @@ mod raft;
 mod tls;
 mod watch;
 
-use std::time::{SystemTime, UNIX_EPOCH};
-
 /// Version of this binary.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
-
-/// Returns the milliseconds since 1970 by the clock of this machine; for display only.
-fn wall_ms() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| d.as_millis() as u64)
-}

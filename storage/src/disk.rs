@@ -42,6 +42,7 @@ mod backup;
 mod codec;
 mod decoding;
 mod freeing;
+mod log_files;
 mod log_scan;
 mod log_store;
 mod measures;
@@ -58,15 +59,19 @@ use std::sync::Arc;
 
 use roster_registry::catalog::Restore;
 
-pub use backup::{Backup, BackupError, read_stopped_node, write_backup};
-pub use log_store::{LogOptions, LogStore};
+pub use backup::{Backup, BackupError, read_stopped_node, send_backup, write_backup};
+pub use codec::Ack;
+pub(crate) use log_files::LogFiles;
+pub use log_files::LogOptions;
+pub use log_store::{Log, LogMarks, LogStore};
 pub use measures::{ApplyMeasures, SnapshotMeasures};
 pub use repair::Repair;
-pub use snapshot::{Incoming, SnapshotFile};
+pub use snapshot::{Incoming, Outgoing, SnapshotFile};
 pub use snapshot_format::Summary;
 pub use state_machine::{SnapshotBuilder, SnapshotStore, StateMachine};
 
 use crate::version::{AppliedState, Observer};
+use crate::volume::Volume;
 
 /// The subfolder of the Raft log and the vote.
 pub const LOG_DIR: &str = "log";
@@ -162,12 +167,13 @@ impl Disk {
     /// pass the result of [`Disk::create`] as `first`, so that the snapshot need not be loaded
     /// again.
     pub fn open(
+        volume: &dyn Volume,
         folder: &Path,
         options: LogOptions,
         observer: Arc<dyn Observer>,
         first: Option<FirstState>,
     ) -> Result<Self, DiskError> {
-        let (log, repairs) = LogStore::open(&folder.join(LOG_DIR), options)?;
+        let (log, repairs) = LogStore::open(volume, &folder.join(LOG_DIR), options)?;
         let snapshots = folder.join(SNAPSHOTS_DIR);
         let state_machine = match first {
             Some(FirstState(snapshot, state)) => {

@@ -36,6 +36,7 @@ mod block;
 mod folder;
 mod keys;
 mod ranges;
+mod sled_store;
 mod store;
 
 use std::collections::VecDeque;
@@ -44,17 +45,18 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::{Mutex, RwLock};
-use sled::Batch;
 
+use crate::volume::Volume;
 use block::{Block, Builder, Checked};
 use folder::Contents;
 use keys::{GapRecord, Key, Mark, Row, after, before};
 use ranges::{Coverage, Lookup};
 use roster_registry::events::{Change, EventFilter, Kinds};
 use roster_registry::names::Revision;
-use store::{Store, StoreError};
 
 pub use folder::{OPENINGS_MAX, SET_ASIDE_MAX};
+pub(crate) use sled_store::Sled;
+pub use store::{Batch, Pairs, Store, StoreError};
 
 /// A change that is stamped this far ahead of the node's own clock got its time from a wrong clock.
 /// Its time counts neither in searches nor for its age, or a single change from next year would
@@ -250,7 +252,7 @@ pub struct History {
     limits: HistoryLimits,
     sizes: Sizes,
     /// The sled database. `None` only while the history is being dropped.
-    store: Option<Store>,
+    store: Option<Box<dyn Store>>,
     /// The changes that the next sync writes. A sync holds this lock while it writes. Readers take
     /// it only after a failed read. Lock order: `pending`, then `state`.
     pending: Mutex<Pending>,
@@ -293,30 +295,41 @@ struct Decoded {
 impl History {
     /// Opens the history in this folder, or creates it. May take long. If the folder is damaged,
     /// renames it and starts an empty history; [`Self::take_log_messages`] reports that.
-    pub fn open(folder: &Path, limits: HistoryLimits) -> Result<Self, HistoryError> {
-        Self::open_with(folder, limits, Sizes::default())
+    pub fn open(
+        volume: &dyn Volume,
+        folder: &Path,
+        limits: HistoryLimits,
+    ) -> Result<Self, HistoryError> {
+        Self::open_with(volume, folder, limits, Sizes::default())
     }
 
     /// Like [`Self::open`], with custom sizes. An existing folder must be opened with the sizes
     /// that it was created with.
     pub fn open_with(
+        volume: &dyn Volume,
         folder: &Path,
         limits: HistoryLimits,
         sizes: Sizes,
     ) -> Result<Self, HistoryError> {
-        match Self::opened(folder, limits, sizes) {
+        match Self::opened(volume, folder, limits, sizes) {
             // The first attempt found damage and marked the folder; the second one sets the folder
             // aside and starts an empty history.
             Err(HistoryError::Failed { .. }) if folder::is_marked_broken(folder) => {
-                Self::opened(folder, limits, sizes)
+                Self::opened(volume, folder, limits, sizes)
             }
             opened => opened,
         }
     }
 
-    fn opened(folder: &Path, limits: HistoryLimits, sizes: Sizes) -> Result<Self, HistoryError> {
+    fn opened(
+        volume: &dyn Volume,
+        folder: &Path,
+        limits: HistoryLimits,
+        sizes: Sizes,
+    ) -> Result<Self, HistoryError> {
         let mut notes = Vec::new();
-        let Contents { store, rows, gap_records, lost } = folder::open(folder, sizes, &mut notes)?;
+        let Contents { store, rows, gap_records, lost } =
+            folder::open(volume, folder, sizes, &mut notes)?;
         let mut pending = Pending { lost, ..Pending::default() };
         let mut coverage = Coverage::default();
         for row in rows {
@@ -505,7 +518,7 @@ impl History {
         removable.take(TRIM_BLOCKS_MAX).cloned().collect()
     }
 
-    /// Writes the blocks, their rows and all deletions in a single sled batch (`store.rs` explains
+    /// Writes the blocks, their rows and all deletions in a single sled batch (`sled_store.rs` explains
     /// why). Also deletes the records of gaps that are older than all remaining blocks. Returns the
     /// first revision of each of these gaps.
     fn write(
@@ -882,9 +895,9 @@ impl History {
         }
     }
 
-    fn store(&self) -> Result<&Store, StoreError> {
+    fn store(&self) -> Result<&dyn Store, StoreError> {
         match (&self.store, &self.state.read().failed) {
-            (Some(store), None) => Ok(store),
+            (Some(store), None) => Ok(&**store),
             (_, Some(error)) => Err(StoreError::Io(error.to_string())),
             (None, None) => Err(StoreError::Io("it is closed".into())),
         }

@@ -16,6 +16,7 @@ openraft::declare_raft_types!(
         R = Outcome,
         NodeId = NodeId,
         Node = PeerNode,
+        AsyncRuntime = crate::raft_runtime::RaftRuntime,
         LeaderId = leader_id_std::LeaderId<Self::Term, Self::NodeId>,
 );
 

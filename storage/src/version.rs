@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
+use futures::future::BoxFuture;
 
 use crate::raft_types::{LogId, PeerNode, SnapshotMeta, StoredMembership};
 use roster_registry::catalog::Catalog;
@@ -102,11 +103,12 @@ pub trait Observer: Send + Sync + 'static {
         let _ = loaded;
     }
 
-    /// Called before a snapshot is written; may block. This method must persist whatever the
+    /// Called before a snapshot is written. The future must persist whatever the
     /// observer derived from the entries up to `upto`, such as the event history. A restarted node
     /// replays only the entries after the snapshot.
-    fn before_snapshot(&self, upto: Revision) {
+    fn before_snapshot(&self, upto: Revision) -> BoxFuture<'_, ()> {
         let _ = upto;
+        Box::pin(async {})
     }
 }
 

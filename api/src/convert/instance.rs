@@ -14,11 +14,11 @@ use roster_wire::instance::{
 };
 use roster_wire::metadata::Metadata;
 use roster_wire::scalar::{Millis, Moment, parse_millis};
+use roster_world::wall_ms;
 use smol_str::SmolStr;
 
 use super::scalar::{
-    address, from_base64, metadata_within, parse_time, reason, ttl, unix_ms, weight,
-    within_short_text,
+    address, from_base64, metadata_within, parse_time, reason, ttl, weight, within_short_text,
 };
 use crate::error::{ApiError, Invalid};
 use crate::http::access::SessionIds;
@@ -151,7 +151,7 @@ pub(crate) fn put_override(body: OverrideBody, key: InstanceKey) -> Result<PutOv
 pub(crate) fn expires_in(text: &str) -> Result<u64, Invalid> {
     let wrong = || Invalid::new("expires", "must be a duration (\"2h\") or a time in the future");
     let ms = match parse_time(text) {
-        Some(Moment(at)) => at.saturating_sub(unix_ms()),
+        Some(Moment(at)) => at.saturating_sub(wall_ms()),
         None => parse_millis(text).map_err(|_| wrong())?.0,
     };
     if ms == 0 { Err(wrong()) } else { Ok(ms) }

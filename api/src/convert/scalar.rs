@@ -3,7 +3,7 @@
 use std::fmt;
 use std::marker::PhantomData;
 use std::net::{IpAddr, Ipv6Addr};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -40,12 +40,6 @@ pub(crate) fn ttl(field: &'static str, named: Option<Millis>) -> Result<Option<u
         Some(Millis(ms)) => Ok(Some(ms)),
         None => Ok(None),
     }
-}
-
-/// Returns the wall-clock time in milliseconds since 1970.
-pub(crate) fn unix_ms() -> u64 {
-    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Parses a time (RFC 3339), in UTC (`Z`) or with an offset such as `+08:00`.

@@ -15,6 +15,7 @@ use std::time::Duration;
 use axum::extract::MatchedPath;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
 use http::header::{ACCEPT, AUTHORIZATION, HOST, HeaderName, ORIGIN, REFERER, USER_AGENT};
 use http::{Extensions, HeaderMap, HeaderValue};
 use roster_registry::access::{
@@ -27,13 +28,14 @@ use roster_registry::names::{
 };
 use roster_registry::version::Version;
 use roster_wire::query::ReadParams;
+use roster_world::wall_ms;
 use sha2::{Digest as _, Sha256};
 use smol_str::{SmolStr, ToSmolStr};
+use tokio::sync::mpsc;
 
 use crate::compat::foreign_paths::{
     MACHINE, is_changed_by_get, is_consul_request, is_eureka_route,
 };
-use crate::convert::scalar::unix_ms;
 use crate::error::{ApiError, Invalid};
 use crate::http::budget::{Accounts, Budget};
 use crate::http::conventions::AUDIT;
@@ -128,7 +130,7 @@ impl Identity {
             Self::Token { name, digest } => {
                 let is_valid = |secret: &Secret| {
                     secret.digest == *digest
-                        && secret.expires_wall_ms.is_none_or(|expiry| unix_ms() < expiry)
+                        && secret.expires_wall_ms.is_none_or(|expiry| wall_ms() < expiry)
                 };
                 let token: &Token = access.tokens.get(name).ok_or_else(wrong_token)?;
                 if token.secrets.iter().any(is_valid) {
@@ -608,10 +610,10 @@ impl GuardedRegistry {
         self.registry.newest()
     }
 
-    /// See [`crate::registry::Store::write_backup`]. The caller must have got `version` by reading
+    /// See [`crate::registry::Store::send_backup`]. The caller must have got `version` by reading
     /// [`Subject::Backup`].
-    pub fn write_backup(&self, out: &mut dyn io::Write, version: &Version) -> io::Result<()> {
-        self.registry.write_backup(out, version)
+    pub async fn send_backup(&self, out: mpsc::Sender<Bytes>, version: &Version) -> io::Result<()> {
+        self.registry.send_backup(out, version).await
     }
 
     /// See [`crate::registry::Events::follow`].

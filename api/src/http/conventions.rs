@@ -18,9 +18,9 @@ use roster_registry::names::{NodeId, Revision};
 use roster_registry::version::Version;
 pub(crate) use roster_wire::headers::{CONSISTENCY, REVISION};
 use roster_wire::headers::{NODE, REQUEST_ID, TERM};
+use roster_world::wall_ms;
 use tracing::{Instrument, Span};
 
-use crate::convert::scalar::unix_ms;
 use crate::error::ApiError;
 use crate::http::budget::Budget;
 use crate::http::in_flight::InFlight;
@@ -258,7 +258,7 @@ pub(crate) struct RequestIds {
 
 impl RequestIds {
     pub fn new(node: NodeId) -> Self {
-        Self { prefix: format!("{node}-{:x}-", unix_ms()), count: AtomicU64::new(1) }
+        Self { prefix: format!("{node}-{:x}-", wall_ms()), count: AtomicU64::new(1) }
     }
 
     fn of(&self, headers: &HeaderMap) -> HeaderValue {

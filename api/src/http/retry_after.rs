@@ -7,9 +7,9 @@
 //! expire.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Instant;
 
 use roster_registry::limits::TTL_MS_DEFAULT;
+use tokio::time::Instant;
 
 /// Number of retries per second that the node aims to receive from refused clients. For example, if
 /// 20,000 clients are refused at once, their `Retry-After` delays are spread over up to 4 seconds.

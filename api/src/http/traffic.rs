@@ -8,14 +8,15 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use http::{Method, StatusCode};
 use parking_lot::RwLock;
 use roster_registry::histogram::{Distribution, Histogram};
+use roster_world::wall_ms;
+use tokio::time::Instant;
 
 use crate::compat::sentinel::machine_refusals::{MachineRefusal, MachineRefusals};
-use crate::convert::scalar::unix_ms;
 use crate::http::conventions::FailureLog;
 
 const MS: u64 = 1_000_000;
@@ -202,7 +203,7 @@ impl Traffic {
     }
 
     pub(crate) fn served_backup(&self) {
-        self.0.backup_served_at_ms.store(unix_ms(), Ordering::Relaxed);
+        self.0.backup_served_at_ms.store(wall_ms(), Ordering::Relaxed);
     }
 
     pub(crate) fn denials(&self) -> &FailureLog {

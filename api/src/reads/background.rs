@@ -3,10 +3,11 @@
 //! connection.
 
 use std::future::Future;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tokio::sync::oneshot;
 use tokio::task::yield_now;
+use tokio::time::Instant;
 
 use crate::error::ApiError;
 use crate::registry::{Background, IfBusy, Unavailable};

@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use axum::body::Body;
 use base64::Engine;
@@ -23,9 +23,10 @@ use roster_registry::names::{
 use roster_registry::version::Version;
 use roster_wire::instance::InstanceView;
 use roster_wire::query::{LIMIT_DEFAULT, LIMIT_MAX, LongPageParams, PageParams};
+use roster_world::wall_ms;
 use serde::{Serialize, Serializer};
+use tokio::time::Instant;
 
-use crate::convert::scalar::unix_ms;
 use crate::error::{ApiError, Invalid};
 use crate::http::access::Subject;
 use crate::http::answer::Answer;
@@ -258,7 +259,7 @@ struct Pinned {
 
 impl Pins {
     pub fn new(node: NodeId, versions: Arc<KeptVersions>) -> Self {
-        Self { run: format!("{node:x}-{:x}", unix_ms()), pins: Mutex::default(), versions }
+        Self { run: format!("{node:x}-{:x}", wall_ms()), pins: Mutex::default(), versions }
     }
 
     /// Opens the page that a cursor points to, in the version that is kept for the cursor.

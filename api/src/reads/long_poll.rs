@@ -2,7 +2,7 @@
 
 use std::future::ready;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use roster_registry::events::{Change, Event, EventFilter, Kind, Kinds};
 use roster_registry::lock::LockOwner;
@@ -11,6 +11,7 @@ use roster_registry::names::{
 };
 use roster_registry::version::Version;
 use roster_wire::query::PollParams;
+use tokio::time::Instant;
 
 use crate::convert::event::matching;
 use crate::convert::scalar;

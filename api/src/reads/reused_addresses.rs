@@ -9,12 +9,13 @@
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use roster_registry::events::Address;
 use roster_registry::names::{InstanceKey, Revision};
 use roster_registry::version::Version;
 use tokio::sync::Mutex;
+use tokio::time::Instant;
 
 use crate::error::ApiError;
 use crate::reads::background::{self, TimeLimitExceeded, YieldTimer};

@@ -7,7 +7,7 @@ use std::convert::Infallible;
 use std::future::Future;
 use std::io::Write;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::FromRequestParts;
@@ -20,6 +20,7 @@ use http::request::Parts;
 use http::{HeaderValue, Response};
 use roster_registry::names::Revision;
 use roster_registry::version::Version;
+use tokio::time::Instant;
 
 use crate::error::ApiError;
 use crate::http::answer::{Answer, HandlerResult};

@@ -7,8 +7,7 @@ use std::collections::VecDeque;
 use std::mem::{replace, take};
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use roster_registry::catalog::{App, Catalog};
@@ -20,6 +19,7 @@ use roster_registry::names::{
 };
 use roster_wire::query::ReadParams;
 use smol_str::SmolStr;
+use tokio::time::Instant;
 
 use crate::convert::event::{Format, Frames, Mark, MatchedEvent, filter_event};
 use crate::error::ApiError;
@@ -40,10 +40,6 @@ const BOOKMARK_EVERY: Duration = Duration::from_secs(8);
 /// at the same time.
 const BOOKMARK_STEP: Duration = Duration::from_millis(50);
 const BOOKMARK_STEPS: u32 = 32;
-
-/// Number of watches started so far; may wrap around. Each new watch derives its jitter from it,
-/// see [`BOOKMARK_STEP`].
-static WATCHES_BEGUN: AtomicU32 = AtomicU32::new(0);
 
 /// Size in bytes at which buffered events are sent as one chunk of the response body.
 const CHUNK_BYTES: usize = 32 * 1024;
@@ -187,7 +183,7 @@ impl WatchStream {
                 }
             }
         };
-        let step = WATCHES_BEGUN.fetch_add(1, Ordering::Relaxed) % BOOKMARK_STEPS;
+        let step = fastrand::u32(..BOOKMARK_STEPS);
         let bookmark_every = BOOKMARK_EVERY - BOOKMARK_STEP * step;
         let bookmark_due = Instant::now() + bookmark_every;
         let options = Arc::new(options);

@@ -1,16 +1,15 @@
 //! `GET /v1/backup`
 
 use std::convert::Infallible;
-use std::io::{self, BufWriter, Write};
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use axum::body::Body;
 use bytes::Bytes;
 use futures::stream::unfold;
 use roster_wire::query::ReadParams;
-use rustix::time::{ClockId, clock_gettime};
+use roster_world as world;
 use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep_until};
 use utoipa_axum::routes;
 
 use crate::error::ApiError;
@@ -20,12 +19,9 @@ use crate::http::query::Query;
 use crate::openapi::refusals::{READ, Refused};
 use crate::state::{Api, ApiRouter};
 
-/// The size of the buffer in which a backup is collected and then sent as one piece of the body.
-const PIECE_BYTES: usize = 64 * 1024;
-
-/// The maximum number of pieces of the response body (each of about [`PIECE_BYTES`]) that are
-/// buffered for a slow client.
-const PIECES_AHEAD: usize = 16;
+/// The maximum number of pieces of the response body, each of about 100 KiB, that are buffered for
+/// a slow client.
+const PIECES_AHEAD: usize = 8;
 
 /// The ratio of a backup's duration to its CPU time. The backup thread sleeps between writes to
 /// keep this ratio, which limits the thread to 17 % of one core.
@@ -73,17 +69,16 @@ async fn read(api: Api, Query(reading): Query<ReadParams>) -> HandlerResult {
     let registry = api.registry.clone();
     let (sender, pieces) = mpsc::channel(PIECES_AHEAD);
     // The backup thread ends early if the client closes the connection, since its writes fail.
-    let write = move || {
-        // On Linux, `nice` affects only the calling thread. If the call fails, the backup runs at
-        // normal priority.
-        let _ = rustix::process::nice(NICE);
-        let mut out = BufWriter::with_capacity(PIECE_BYTES, Pieces::new(sender));
-        if registry.write_backup(&mut out, &version).is_ok() {
+    let write = async move {
+        let (encoded, to_pace) = mpsc::channel(1);
+        let (written, is_sent) =
+            tokio::join!(registry.send_backup(encoded, &version), pace(to_pace, &sender));
+        if written.is_ok() && is_sent {
             traffic.served_backup();
         }
         drop(slot);
     };
-    let started = thread::Builder::new().name("backup".into()).spawn(write);
+    let started = world::thread("backup", NICE, write).map(drop);
     started.map_err(|e| ApiError::not_ready(format!("cannot start a thread: {e}")))?;
     let pieces = unfold(pieces, |mut pieces| async move {
         let piece = pieces.recv().await?;
@@ -92,35 +87,19 @@ async fn read(api: Api, Query(reading): Query<ReadParams>) -> HandlerResult {
     Ok(Answer::file(Body::from_stream(pieces)).at(revision))
 }
 
-/// A writer that sends each write through a channel as one piece of the response body. It sleeps
-/// before each piece to limit its CPU use, see [`SLOWDOWN`].
-struct Pieces {
-    sender: mpsc::Sender<Bytes>,
-    /// The CPU time that the writing thread had used when it wrote the previous piece.
-    used: Duration,
-    /// The time at which the previous piece was scheduled to be sent.
-    due: Instant,
-}
-
-impl Pieces {
-    fn new(sender: mpsc::Sender<Bytes>) -> Self {
-        Self { sender, used: Duration::ZERO, due: Instant::now() }
+/// Passes on the pieces that this thread encodes, and sleeps before each to limit the thread's CPU
+/// use, see [`SLOWDOWN`]. Returns false if the client has gone.
+async fn pace(mut pieces: mpsc::Receiver<Bytes>, client: &mpsc::Sender<Bytes>) -> bool {
+    let (mut used_before, mut due) = (Duration::ZERO, Instant::now());
+    while let Some(piece) = pieces.recv().await {
+        let used = world::thread_cpu_time();
+        due += due.elapsed().saturating_sub(CATCH_UP_MAX);
+        due += (used - used_before) * SLOWDOWN;
+        used_before = used;
+        sleep_until(due).await;
+        if client.send(piece).await.is_err() {
+            return false;
+        }
     }
-}
-
-impl Write for Pieces {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let used = clock_gettime(ClockId::ThreadCPUTime);
-        let used = Duration::try_from(used).map_err(io::Error::other)?;
-        self.due += self.due.elapsed().saturating_sub(CATCH_UP_MAX);
-        self.due += (used - self.used) * SLOWDOWN;
-        self.used = used;
-        thread::sleep(self.due.saturating_duration_since(Instant::now()));
-        let sent = self.sender.blocking_send(Bytes::copy_from_slice(bytes));
-        sent.map(|()| bytes.len()).map_err(|_| io::ErrorKind::BrokenPipe.into())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
+    true
 }

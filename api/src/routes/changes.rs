@@ -2,12 +2,13 @@
 //! request.
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use roster_registry::events::{Change, EventFilter};
 use roster_registry::names::Revision;
 use roster_wire::event::{Changed, ChangesView};
 use roster_wire::query::{ChangesParams, EventFilterParams, ReadParams};
+use tokio::time::Instant;
 use utoipa_axum::routes;
 
 use crate::convert::event::{changed, changed_bytes};

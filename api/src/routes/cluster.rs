@@ -13,10 +13,10 @@ use roster_wire::cluster::{
 };
 use roster_wire::query::{ReadParams, ReadinessParams};
 use roster_wire::scalar::Moment;
+use roster_world::wall_ms;
 use utoipa_axum::routes;
 
 use crate::convert::cluster::{cluster_view, hide_names};
-use crate::convert::scalar::unix_ms;
 use crate::error::{ApiError, ProblemDocument};
 use crate::http::access::Subject;
 use crate::http::answer::{Answer, HandlerResult};
@@ -62,7 +62,7 @@ async fn cluster(api: Api, _: Query<()>) -> HandlerResult {
     let catalog = version.as_ref().map(|version| &version.catalog);
     if let Some(catalog) = catalog {
         let may_list = api.registry.authorize(Subject::Tokens).is_ok();
-        status.alarms.extend(token_expiry::alarm(catalog.access(), unix_ms(), may_list));
+        status.alarms.extend(token_expiry::alarm(catalog.access(), wall_ms(), may_list));
     }
     let mut view = cluster_view(status, catalog, api.registry.self_preservation_settings());
     if api.registry.authorize(Subject::Everything).is_err() {
@@ -173,7 +173,7 @@ async fn node(api: Api, _: Query<()>) -> HandlerResult {
 async fn diagnostics(api: Api, _: Query<()>) -> HandlerResult {
     api.registry.check_grants(|grants| grants.require_for_all(Level::Admin))?;
     let (settings, log) = (api.options.settings.clone(), (api.options.log)());
-    Ok(Answer::json(&DiagnosticsView { time: Moment(unix_ms()), settings, log }))
+    Ok(Answer::json(&DiagnosticsView { time: Moment(wall_ms()), settings, log }))
 }
 
 /// Liveness check: answers as long as the process runs.

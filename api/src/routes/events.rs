@@ -1,7 +1,7 @@
 //! `GET /v1/events`: lists past events from the event history, page by page.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use axum::body::Body;
 use base64::Engine;
@@ -11,6 +11,7 @@ use roster_registry::names::{InstanceId, Revision, TokenName};
 use roster_wire::event::EventList;
 use roster_wire::query::{EventFilterParams, HistoryParams, Order, PageParams, ReadParams};
 use roster_wire::scalar::Moment;
+use tokio::time::Instant;
 use utoipa_axum::routes;
 
 use crate::convert::event::{HistoryView, reason_code};

@@ -1,7 +1,7 @@
 //! The common part of locks and elections: lock requests, waiting in the queue, and release.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use http::StatusCode;
 use roster_registry::access::Level;
@@ -15,7 +15,7 @@ use roster_registry::version::Version;
 use roster_wire::lock::{BrokenView, CheckView, LockChanged, LockRequestView};
 use roster_wire::query::{BreakParams, CheckParams, PollParams, ReadParams};
 use tokio::runtime::Handle;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::convert::lock::{AcquireRequest, lock_owner_if_named};
 use crate::convert::scalar::reason;

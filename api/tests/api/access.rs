@@ -13,6 +13,7 @@ use roster_api::registry::Store;
 use roster_api::{AccessIssue, ApiOptions, Authentication, ClientConnection, ConnectionKind};
 use roster_registry::access::Author;
 use roster_registry::command::{AppPolicy, Command, Condition, PutApp};
+use roster_world::wall_time;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
@@ -379,7 +380,7 @@ async fn a_watch_ends_when_its_token_is_revoked() {
 #[tokio::test]
 async fn a_watch_ends_when_its_secret_expires_by_the_wall_clock() {
     let server = secured();
-    server.set_leaders_clock(SystemTime::now());
+    server.set_leaders_clock(wall_time());
     let token = text_of("ci", "1");
     let body = json!({"grants": ["read pay"], "sha256": digest(&token), "expires": "3s"});
     server.as_admin("PUT /v1/tokens/ci", body).await;
@@ -439,7 +440,7 @@ async fn a_batch_of_heartbeats_is_refused_if_its_secret_is_replaced_while_it_arr
 #[tokio::test]
 async fn both_secrets_of_a_token_are_valid_while_they_are_exchanged() {
     let server = secured();
-    server.set_leaders_clock(SystemTime::now());
+    server.set_leaders_clock(wall_time());
     let first = server.token("ci", "1", &["read *"]).await;
     let second = text_of("ci", "2");
     let rotated = json!({"grants": ["read *"], "sha256": digest(&second), "overlap": "1h"});
@@ -459,7 +460,7 @@ async fn both_secrets_of_a_token_are_valid_while_they_are_exchanged() {
 #[tokio::test]
 async fn a_secret_expires_even_if_cluster_time_stands_still() {
     let server = secured();
-    server.set_leaders_clock(SystemTime::now() - Duration::from_secs(2 * 3_600));
+    server.set_leaders_clock(wall_time() - Duration::from_secs(2 * 3_600));
     for (name, expires, status) in [("ci", "1h", 401), ("ops", "3h", 200)] {
         let token = text_of(name, "1");
         let body = json!({"grants": ["read *"], "sha256": digest(&token), "expires": expires});
@@ -468,7 +469,7 @@ async fn a_secret_expires_even_if_cluster_time_stands_still() {
     }
 
     // A rotation keeps the old secret valid for the `overlap`, but must not revive an expired one.
-    server.set_leaders_clock(SystemTime::now());
+    server.set_leaders_clock(wall_time());
     let rotated = json!({"grants": ["read *"], "sha256": digest("new"), "overlap": "10m"});
     server.as_admin("PUT /v1/tokens/ci", rotated).await;
     assert_eq!(server.call_as(&text_of("ci", "1"), "GET /v1/apps", "").await.status, 401);
@@ -477,7 +478,7 @@ async fn a_secret_expires_even_if_cluster_time_stands_still() {
 #[tokio::test]
 async fn an_alarm_warns_of_a_token_near_its_end_and_names_it_only_to_administrators() {
     let server = secured();
-    server.set_leaders_clock(SystemTime::now() - Duration::from_secs(95 * 3_600));
+    server.set_leaders_clock(wall_time() - Duration::from_secs(95 * 3_600));
     let admin = server.token("admin", "1", &["admin *"]).await;
     let reader = server.token("reader", "1", &["read *"]).await;
     let put = async |name: &str, secret: &str, expires: &str| {
@@ -507,7 +508,7 @@ async fn an_alarm_warns_of_a_token_near_its_end_and_names_it_only_to_administrat
 #[tokio::test]
 async fn only_who_shows_the_right_secret_learns_that_it_has_expired() {
     let server = secured();
-    server.set_leaders_clock(SystemTime::now() - Duration::from_secs(3_600));
+    server.set_leaders_clock(wall_time() - Duration::from_secs(3_600));
     let token = text_of("ci", "right");
     let body = json!({"grants": ["read *"], "sha256": digest(&token), "expires": "1s"});
     server.as_admin("PUT /v1/tokens/ci", body).await;

@@ -456,10 +456,7 @@ async fn a_cursor_pins_its_revision() {
 async fn a_cursor_from_before_a_restart_is_compacted() {
     // A cursor identifies the server process by its start time in milliseconds, so the two servers
     // must start in different milliseconds.
-    let millisecond = || {
-        let since = std::time::UNIX_EPOCH.elapsed().expect("it is later than 1970");
-        since.as_millis()
-    };
+    let millisecond = roster_world::wall_ms;
     let first = Server::new();
     let begun = millisecond();
     while millisecond() == begun {

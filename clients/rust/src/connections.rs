@@ -1,56 +1,147 @@
 //! The HTTP clients that open connections to nodes. They are replaced when the CAs change.
 
+use std::collections::BTreeMap;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use http::{Request, Uri};
+use http_body_util::{BodyExt, Full};
+use hyper::body::Incoming;
+use hyper_util::client::legacy::connect::{Connected, Connection};
+use hyper_util::client::legacy::{Client, ResponseFuture};
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use parking_lot::Mutex;
 use rustls::RootCertStore;
+use rustls::pki_types::ServerName;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::UnixStream;
+use tokio::time::timeout;
+use tokio_rustls::TlsConnector;
 
 use crate::credentials::{read_cas, trusting};
 use crate::error::Error;
 
-/// Timeout for opening a TCP connection. Short, since nodes are expected on the client's network.
+/// Timeout for opening a connection. Short, since nodes are expected on the client's network.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_500);
 
-/// Interval of TCP keep-alive probes on idle connections, so that firewalls do not drop them.
+/// Interval of TCP keep-alive probes on idle connections, so that firewalls do not drop them, and
+/// the time after which unanswered ones end the connection.
 const TCP_KEEP_ALIVE: Duration = Duration::from_secs(15);
+const TCP_KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(45);
 
-/// Two HTTP clients that trust the same CAs.
+pub(super) type Response = http::Response<Incoming>;
+
+/// Returns the next piece of a response's body; `None` at its end.
+pub(super) async fn next_chunk(response: &mut Response) -> hyper::Result<Option<Bytes>> {
+    while let Some(frame) = response.body_mut().frame().await {
+        if let Ok(data) = frame?.into_data() {
+            return Ok(Some(data));
+        }
+    }
+    Ok(None)
+}
+
+type HttpClient = Client<Connector, Full<Bytes>>;
+
+/// HTTP clients that trust the same CAs.
 #[derive(Debug)]
 pub(super) struct HttpClients {
-    /// Keeps idle connections for later calls. Such a connection may have died silently, which a
-    /// call only notices when it gets no answer.
-    pub pooled: reqwest::Client,
+    connector: Connector,
+    /// One client for each address, which keeps idle connections for later calls. Such a connection
+    /// may have died silently, which a call only notices when it gets no answer. A single client
+    /// would close its connections in the order of a hash map, which no simulation can repeat.
+    pooled: Mutex<BTreeMap<String, HttpClient>>,
     /// Opens a new connection for each call.
-    pub unpooled: reqwest::Client,
+    unpooled: HttpClient,
     /// The trusted CAs; `None` for those of the system.
     cas: Option<RootCertStore>,
 }
 
 impl HttpClients {
     fn new(cas: Option<RootCertStore>, socket: Option<&Path>) -> Result<Self, Error> {
-        let tls = trusting(cas.clone())?;
-        let http = |idle_connections_max| {
-            let builder = match socket {
-                Some(path) => reqwest::Client::builder().unix_socket(path),
-                None => reqwest::Client::builder(),
-            };
-            builder
-                .tls_backend_preconfigured(tls.clone())
-                .no_proxy()
-                .redirect(reqwest::redirect::Policy::none())
-                .connect_timeout(CONNECT_TIMEOUT)
-                .tcp_keepalive(TCP_KEEP_ALIVE)
-                .pool_max_idle_per_host(idle_connections_max)
-                .build()
-                .map_err(|e| Error::Invalid(format!("cannot create the HTTP client: {e}")))
+        let tls = Arc::new(trusting(cas.clone())?);
+        let connector = Connector { tls, socket: socket.map(Arc::from) };
+        let unpooled = connector.client(0);
+        Ok(Self { connector, pooled: Mutex::default(), unpooled, cas })
+    }
+
+    /// Sends a request on an idle connection if `may_reuse` is set and there is one, or else on a
+    /// new one.
+    pub fn send(&self, request: Request<Full<Bytes>>, may_reuse: bool) -> ResponseFuture {
+        let Some(address) = request.uri().authority().filter(|_| may_reuse) else {
+            return self.unpooled.request(request);
         };
-        Ok(Self { pooled: http(usize::MAX)?, unpooled: http(0)?, cas })
+        let mut pooled = self.pooled.lock();
+        let new = || self.connector.client(usize::MAX);
+        pooled.entry(address.to_string()).or_insert_with(new).request(request)
     }
 
     fn trusts(&self, cas: &RootCertStore) -> bool {
         self.cas.as_ref().is_some_and(|trusted| trusted.roots == cas.roots)
+    }
+}
+
+/// Opens connections through [`roster_world`], or to a Unix socket.
+#[derive(Clone, Debug)]
+struct Connector {
+    tls: Arc<rustls::ClientConfig>,
+    socket: Option<Arc<Path>>,
+}
+
+trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
+
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> Stream for S {}
+
+impl Connection for Box<dyn Stream> {
+    fn connected(&self) -> Connected {
+        Connected::new()
+    }
+}
+
+impl Connector {
+    fn client(&self, idle_connections_max: usize) -> HttpClient {
+        Client::builder(TokioExecutor::new())
+            .pool_timer(TokioTimer::new())
+            .pool_max_idle_per_host(idle_connections_max)
+            .build(self.clone())
+    }
+
+    async fn connect(self, uri: Uri) -> io::Result<Box<dyn Stream>> {
+        if let Some(path) = &self.socket {
+            return Ok(Box::new(UnixStream::connect(path).await?));
+        }
+        let address = uri.authority().ok_or(io::ErrorKind::InvalidInput)?;
+        let addresses = roster_world::look_up(address.to_string()).await?;
+        let socket = roster_world::connect(&addresses, CONNECT_TIMEOUT).await?;
+        socket.keep_alive(TCP_KEEP_ALIVE, TCP_KEEP_ALIVE_TIMEOUT)?;
+        if uri.scheme_str() != Some("https") {
+            return Ok(Box::new(socket));
+        }
+        let host = address.host().trim_matches(['[', ']']).to_owned();
+        let name = ServerName::try_from(host).map_err(io::Error::other)?;
+        Ok(Box::new(TlsConnector::from(self.tls).connect(name, socket).await?))
+    }
+}
+
+impl tower::Service<Uri> for Connector {
+    type Response = TokioIo<Box<dyn Stream>>;
+    type Error = io::Error;
+    type Future = BoxFuture<'static, io::Result<Self::Response>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, uri: Uri) -> Self::Future {
+        let late = |_| io::Error::other(format!("no answer within {CONNECT_TIMEOUT:?}"));
+        let connecting = timeout(CONNECT_TIMEOUT, self.clone().connect(uri));
+        Box::pin(async move { connecting.await.map_err(late)?.map(TokioIo::new) })
     }
 }
 

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use reqwest::Response;
 use tokio::time::timeout;
 
+use crate::connections::{Response, next_chunk};
 use crate::error::{Error, Outcome, broken_connection};
 use crate::{Call, Client};
 
@@ -42,7 +42,7 @@ impl Download {
             detail,
             outcome: Outcome::Nothing,
         };
-        match timeout(self.idle_timeout, self.response.chunk()).await {
+        match timeout(self.idle_timeout, next_chunk(&mut self.response)).await {
             Ok(piece) => piece.map_err(|e| broken(broken_connection(&e))),
             Err(_) => {
                 let span = humantime::format_duration(self.idle_timeout);

@@ -5,10 +5,14 @@ use std::path::Path;
 use std::time::Duration;
 
 use http::StatusCode;
+use hyper_util::client::legacy;
 use roster_registry::names::{Incarnation, Revision};
 pub(super) use roster_wire::error::Outcome;
 use roster_wire::error::{Code, ProblemDocument};
 use rustls::CertificateError;
+
+/// An error of the HTTP client.
+type Cause = dyn std::error::Error + 'static;
 
 /// The failure of a call or a watch.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -157,8 +161,9 @@ impl Error {
         Self::Refused(Box::new(Problem { code: Code::Forbidden.as_str().into(), ..problem }))
     }
 
-    pub(super) fn no_response(endpoint: &dyn std::fmt::Display, e: &reqwest::Error) -> Self {
-        let outcome = if e.is_connect() { Outcome::Nothing } else { Outcome::Unknown };
+    pub(super) fn no_response(endpoint: &dyn std::fmt::Display, e: &Cause) -> Self {
+        let is_unsent = e.downcast_ref().is_some_and(legacy::Error::is_connect);
+        let outcome = if is_unsent { Outcome::Nothing } else { Outcome::Unknown };
         let detail = if has_no_connection(e) { NO_CONNECTION.into() } else { root_cause(e) };
         Self::NoAnswer { endpoint: endpoint.to_string(), detail, outcome }
     }
@@ -169,7 +174,7 @@ impl Error {
 pub(super) const NO_CONNECTION: &str = "connection refused or closed";
 
 /// Describes an error in the middle of an answer's body.
-pub(super) fn broken_connection(e: &reqwest::Error) -> String {
+pub(super) fn broken_connection(e: &Cause) -> String {
     if has_no_connection(e) {
         "the connection broke".into()
     } else {
@@ -177,7 +182,7 @@ pub(super) fn broken_connection(e: &reqwest::Error) -> String {
     }
 }
 
-fn has_no_connection(e: &reqwest::Error) -> bool {
+fn has_no_connection(e: &Cause) -> bool {
     let cause = innermost(e);
     match cause.downcast_ref::<io::Error>().map(io::Error::kind) {
         Some(kind) => [
@@ -195,7 +200,7 @@ fn has_no_connection(e: &reqwest::Error) -> bool {
 }
 
 /// Explains a failed TLS handshake and says what to change; `None` for other errors.
-pub(super) fn tls_problem(e: &reqwest::Error, ca_file: Option<&Path>) -> Option<String> {
+pub(super) fn tls_problem(e: &Cause, ca_file: Option<&Path>) -> Option<String> {
     let mut cause = innermost(e);
     // `source()` of an I/O error skips the error that it wraps, which is the one from rustls.
     while let Some(inner) = cause.downcast_ref::<io::Error>().and_then(io::Error::get_ref) {
@@ -225,8 +230,7 @@ pub(super) fn tls_problem(e: &reqwest::Error, ca_file: Option<&Path>) -> Option<
 }
 
 /// Returns the innermost cause; the outer ones only say that a request failed.
-fn innermost(e: &reqwest::Error) -> &(dyn std::error::Error + 'static) {
-    let mut cause: &(dyn std::error::Error + 'static) = e;
+fn innermost(mut cause: &Cause) -> &Cause {
     while let Some(inner) = cause.source() {
         cause = inner;
     }
@@ -234,7 +238,7 @@ fn innermost(e: &reqwest::Error) -> &(dyn std::error::Error + 'static) {
 }
 
 /// Returns the innermost cause as text, without the system's error number.
-fn root_cause(e: &reqwest::Error) -> String {
+fn root_cause(e: &Cause) -> String {
     let text = innermost(e).to_string();
     match text.split_once(" (os error ") {
         Some((message, _)) => message.to_owned(),

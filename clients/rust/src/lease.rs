@@ -14,7 +14,6 @@
 use std::time::Duration;
 
 use roster_registry::names::{Incarnation, Revision};
-use rustix::time::{ClockId, Timespec, clock_gettime};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
@@ -26,13 +25,6 @@ const MARGIN_PARTS: u32 = 5;
 /// Tokio's timers stand still while the machine is suspended.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A clock that keeps running while the machine is suspended. On Linux, the monotonic clock stops
-/// during a suspension.
-#[cfg(target_os = "linux")]
-const CLOCK: ClockId = ClockId::Boottime;
-#[cfg(not(target_os = "linux"))]
-const CLOCK: ClockId = ClockId::Monotonic;
-
 /// A reading of a monotonic clock that keeps running while this machine is suspended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct BootTime(Duration);
@@ -43,10 +35,7 @@ impl BootTime {
     }
 
     pub fn now() -> Self {
-        let Timespec { tv_sec, tv_nsec } = clock_gettime(CLOCK);
-        // The clock starts at 0, so neither number is negative.
-        let (seconds, nanos) = (tv_sec.try_into().unwrap_or(0), tv_nsec.try_into().unwrap_or(0));
-        Self(Duration::new(seconds, nanos))
+        Self(roster_world::boot_time())
     }
 }
 

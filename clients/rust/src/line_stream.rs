@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
-use reqwest::Response;
 use tokio::time::timeout;
 
+use crate::connections::{Response, next_chunk};
 use crate::error::broken_connection;
 
 /// Maximum length of a line. The longest lines are ring events, which list all slots: about 5 MB
@@ -45,7 +45,7 @@ impl LineStream {
             if let Some(line) = self.cut()? {
                 return Ok(line);
             }
-            match self.response.chunk().await {
+            match next_chunk(&mut self.response).await {
                 Ok(Some(chunk)) => self.buffer.extend_from_slice(&chunk),
                 Ok(None) => return Err("the node ended the stream".into()),
                 Err(e) => return Err(broken_connection(&e)),

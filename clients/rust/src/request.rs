@@ -4,12 +4,13 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
-use reqwest::Response;
-use reqwest::header::{
-    AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderValue, IF_MATCH, IF_NONE_MATCH, RETRY_AFTER,
+use http::header::{
+    ACCEPT, AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderValue, IF_MATCH, IF_NONE_MATCH,
+    RETRY_AFTER,
 };
-use reqwest::{Method, StatusCode};
+use http::{Method, StatusCode};
+use http_body_util::Full;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use roster_registry::names::{InvalidName, Revision};
 use roster_wire::headers::{IDEMPOTENCY_KEY, REVISION};
 use roster_wire::query::{Consistency, EventFilterParams, ReadParams};
@@ -18,7 +19,7 @@ use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::backoff::Backoff;
-use crate::connections::HttpClients;
+use crate::connections::{HttpClients, Response, next_chunk};
 use crate::error::{Error, Outcome, Problem, tls_problem};
 use crate::failures::Failures;
 use crate::ring::LONG_POLL_WAIT;
@@ -228,7 +229,7 @@ impl Call {
     }
 
     pub(super) fn accept(mut self, kind: &'static str) -> Self {
-        self.headers.insert(reqwest::header::ACCEPT, HeaderValue::from_static(kind));
+        self.headers.insert(ACCEPT, HeaderValue::from_static(kind));
         self
     }
 
@@ -240,6 +241,20 @@ impl Call {
     pub(super) fn within(mut self, timeouts: Timeouts) -> Self {
         self.timeouts = Some(timeouts);
         self
+    }
+
+    fn request(&self, endpoint: &endpoints::Endpoint) -> Result<http::Request<Full<Bytes>>, Error> {
+        let mut url = endpoint.url(&self.path);
+        if !self.query.is_empty() {
+            url.push(if self.path.contains('?') { '&' } else { '?' });
+            url +=
+                &form_urlencoded::Serializer::new(String::new()).extend_pairs(&self.query).finish();
+        }
+        let request = http::Request::builder().method(self.method.clone()).uri(url);
+        let request = request.body(Full::new(self.body.clone().unwrap_or_default()));
+        let mut request = request.map_err(|e| Error::Invalid(format!("invalid request: {e}")))?;
+        *request.headers_mut() = self.headers.clone();
+        Ok(request)
     }
 
     fn may_retry_after(&self, error: &Error) -> bool {
@@ -494,22 +509,9 @@ impl Client {
         call: &Call,
         token: Option<HeaderValue>,
     ) -> Result<Response, Error> {
-        let http =
-            if call.idempotent && !call.new_connection { &http.pooled } else { &http.unpooled };
-        let mut request = http
-            .request(call.method.clone(), endpoint.url(&call.path))
-            .query(&call.query)
-            .headers(call.headers.clone());
-        if let Some(token) = token {
-            request = request.header(AUTHORIZATION, token);
-        }
-        if let Some(body) = &call.body {
-            request = request.body(body.clone());
-        }
-        request.send().await.map_err(|e| {
-            if e.is_builder() {
-                return Error::Invalid(format!("invalid request: {e}"));
-            }
+        let mut request = call.request(endpoint)?;
+        request.headers_mut().extend(token.map(|token| (AUTHORIZATION, token)));
+        http.send(request, call.idempotent && !call.new_connection).await.map_err(|e| {
             match tls_problem(&e, self.options.ca_file.as_deref()) {
                 Some(detail) => Error::Untrusted { endpoint: endpoint.to_string(), detail },
                 None => Error::no_response(endpoint, &e),
@@ -625,7 +627,9 @@ async fn read(
     bytes_max: usize,
 ) -> Result<Bytes, Error> {
     let mut body = BytesMut::new();
-    while let Some(chunk) = response.chunk().await.map_err(|e| Error::no_response(endpoint, &e))? {
+    while let Some(chunk) =
+        next_chunk(&mut response).await.map_err(|e| Error::no_response(endpoint, &e))?
+    {
         if body.len() + chunk.len() > bytes_max {
             return Err(Error::NotRoster {
                 endpoint: endpoint.to_string(),

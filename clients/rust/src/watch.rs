@@ -5,7 +5,7 @@ use std::fmt;
 use std::time::Duration;
 
 use futures::stream::{BoxStream, StreamExt, unfold};
-use reqwest::header::CONTENT_TYPE;
+use http::header::CONTENT_TYPE;
 use roster_registry::names::Revision;
 use roster_wire::query::{Restart, WatchParams};
 use roster_wire::scalar::Millis;

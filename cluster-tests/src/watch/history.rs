@@ -101,7 +101,8 @@ impl WatchHistory {
         self.lock().writes.len()
     }
 
-    /// Compares all observations; panics at the first contradiction.
+    /// Compares all observations; panics at the first contradiction. The statistics are those of
+    /// the first range of revisions whose changes are all known.
     pub fn check(&self) -> Checked {
         let seen = self.lock();
         let (full, narrow): (Vec<_>, Vec<_>) =
@@ -109,24 +110,34 @@ impl WatchHistory {
         let mut changes = Changes::default();
         full.iter().for_each(|run| changes.take(run));
         narrow.iter().for_each(|run| changes.check_run(run));
-        let first = seen.snapshots.iter().filter(|snapshot| snapshot.interest.is_all());
-        let first = first.min_by_key(|snapshot| snapshot.revision).expect("a full snapshot");
-        let upto = changes.covered_from(first.revision);
-        let mut checked = Checked {
-            covered: (first.revision, upto),
-            changes: changes.revisions.len(),
-            events: changes.revisions.values().map(Vec::len).sum(),
-            runs: seen.runs.len(),
-            ..Checked::default()
+        // Where no stream has the changes, as after a restore, the next initial state starts anew.
+        let first_after = |revision: u64| {
+            let full = seen.snapshots.iter().filter(|snapshot| snapshot.interest.is_all());
+            full.filter(|it| it.revision > revision).min_by_key(|snapshot| snapshot.revision)
         };
-        replay(&seen, &changes, first, &mut checked);
-        checked.writes = seen
-            .writes
-            .iter()
-            .filter(|write| (first.revision + 1..=upto).contains(&write.revision))
-            .inspect(|write| changes.check_write(write))
-            .count();
-        println!("one history: {checked:?}");
+        let check_from = |first: &Snapshot| {
+            let upto = changes.covered_from(first.revision);
+            let mut checked = Checked {
+                covered: (first.revision, upto),
+                changes: changes.revisions.len(),
+                events: changes.revisions.values().map(Vec::len).sum(),
+                runs: seen.runs.len(),
+                ..Checked::default()
+            };
+            replay(&seen, &changes, first, &mut checked);
+            checked.writes = seen
+                .writes
+                .iter()
+                .filter(|write| (first.revision + 1..=upto).contains(&write.revision))
+                .inspect(|write| changes.check_write(write))
+                .count();
+            checked
+        };
+        let checked = check_from(first_after(0).expect("a full snapshot"));
+        let mut upto = checked.covered.1;
+        while let Some(first) = first_after(upto) {
+            upto = check_from(first).covered.1;
+        }
         checked
     }
 }
@@ -251,6 +262,8 @@ impl State {
                 let (session, owner) = (&event["value"]["session"], &event["value"]["owner"]);
                 format!("{} {session} {owner}", str_field("id"))
             }
+            Some("alarm") => format!("{} {}", event["value"]["scope"], event["value"]["node"]),
+            Some("worker") => format!("{} {} {}", str_field("id"), event["set"], event["shard"]),
             Some(_) | None => str_field("id"),
         };
         (str_field("app"), str_field("kind"), id)
@@ -300,7 +313,7 @@ impl State {
         assert_eq!(
             listed.iter().collect::<Vec<_>>(),
             expected,
-            "node {}: list of {} at revision {} (left) differs from the events (right)",
+            "S1: node {}: list of {} at revision {} (left) differs from the events (right)",
             list.node,
             list.app,
             list.revision
@@ -317,7 +330,7 @@ impl State {
         let Snapshot { who, revision, .. } = snapshot;
         assert_eq!(
             actual, expected,
-            "{who}: initial state at revision {revision} (left) differs from the events (right)"
+            "S8: {who}: initial state at revision {revision} (left) differs from the events (right)"
         );
     }
 }

@@ -2,7 +2,6 @@
 //! taken from their output.
 
 use std::fs;
-use std::time::Duration;
 
 use cluster_tests::cluster::{Cluster, READY_WITHIN};
 use cluster_tests::ports;
@@ -169,11 +168,14 @@ async fn one_of_two_empty_nodes_is_started_with_its_misplaced_folder() {
 
 #[tokio::test]
 async fn the_network_is_repaired_when_it_is_blamed() {
-    let mut cluster = three_nodes().apart(Duration::ZERO).start().await;
-    cluster.client().at(1).register("pay", "a", "10m").await.expect("registered");
-    cluster.network().cut([(1, 3), (2, 3)]);
+    let mut cluster = with_an_instance().await;
+    // To the others, a node that listens on another port is one behind a firewall.
+    let elsewhere = ports::free(cluster.peer(3).ip(), 1)[0].to_string();
+    cluster.stop(3).await;
+    cluster.start_with_setting(3, "--peer-listen", &elsewhere);
     advised(&cluster, &format!("whether a firewall blocks {}", cluster.peer(3))).await;
-    cluster.network().cut([]);
+    cluster.stop(3).await;
+    cluster.start(3, &[]);
     is_mended(&mut cluster).await;
 }
 

@@ -17,6 +17,7 @@ use cluster_tests::metrics::Metrics;
 use cluster_tests::seed::Seed;
 use cluster_tests::wait::until;
 use cluster_tests::watch::{Form, Stream};
+use cluster_tests::{apply, simulated};
 use reqwest::Method;
 use roster_client::{
     Client as RosterClient, LockSettings, Options, Registration, SessionSettings, Status,
@@ -29,7 +30,6 @@ use tokio::time::timeout;
 use crate::three_nodes;
 
 /// Time limit for a client to notice that its cluster was replaced by one restored from a backup.
-/// Allows for a busy machine.
 const RECOVERS_WITHIN: Duration = Duration::from_secs(30);
 
 const TTL: Duration = Duration::from_secs(5);
@@ -51,6 +51,15 @@ fn failed(output: Output, code: i32) -> String {
 async fn back_up(cluster: &Cluster, folder: &Path) -> PathBuf {
     let printed = succeeded(cluster.run(&["backup", text(folder)]).await);
     PathBuf::from(printed.lines().next().expect("the path"))
+}
+
+/// Like [`back_up`], without the command line.
+async fn download_backup(cluster: &Cluster, folder: &Path) -> PathBuf {
+    let (client, file) = (cluster.client(), folder.join("backup"));
+    let at = client.at(1);
+    let backup = at.begin(at.request(Method::GET, "/v1/backup")).await.expect("it begins");
+    fs::write(&file, backup.bytes().await.expect("all of it")).expect("written");
+    file
 }
 
 fn text(path: &Path) -> &str {
@@ -182,7 +191,7 @@ async fn numbers_of_the_earlier_cluster_mean_nothing_after_a_restore() {
     .await;
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn clients_go_on_with_a_restored_cluster() {
     let mut cluster = three_nodes().set("--restore-grace", "5s").start().await;
     let folder = TempDir::new().expect("a folder");
@@ -196,7 +205,7 @@ async fn clients_go_on_with_a_restored_cluster() {
     let lock = SessionSettings { name: "holder".into(), ttl: Some(TTL) };
     let lock = LockSettings { session: lock, wait: RECOVERS_WITHIN, ..LockSettings::default() };
     let mut held = app_client.lock("db", &lock).await.expect("it is free");
-    let backup = back_up(&cluster, folder.path()).await;
+    let backup = download_backup(&cluster, folder.path()).await;
     // A second process takes over the instance `b` after the backup was made. So the backup has the
     // first process's record, and after the restore the second process has to replace it again.
     let mut successor =
@@ -228,11 +237,11 @@ async fn clients_go_on_with_a_restored_cluster() {
 }
 
 /// The holder is unknown to the backup, and does not reach the restored cluster (invariant S17).
-#[tokio::test]
+#[apply(simulated)]
 async fn a_restored_cluster_grants_a_lock_only_after_its_earlier_holder_has_stopped() {
     let mut cluster = three_nodes().start().await;
     let folder = TempDir::new().expect("a folder");
-    let backup = back_up(&cluster, folder.path()).await;
+    let backup = download_backup(&cluster, folder.path()).await;
     let balancer = Balancer::start(vec![cluster.api(1)], READY_WITHIN, Silent::Closed).await;
     let only_this_address = Options { retry_timeout: Duration::ZERO, ..Options::default() };
     let cut_off = RosterClient::with(&balancer.address.to_string(), only_this_address);

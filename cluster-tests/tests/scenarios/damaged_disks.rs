@@ -10,6 +10,7 @@ use cluster_tests::cluster::{Cluster, READY_WITHIN};
 use cluster_tests::faults::{copy_folder, files_in, newest_log_file, zero_a_sector};
 use cluster_tests::history::{History, Sent};
 use cluster_tests::wait::{holds_throughout, until};
+use cluster_tests::{apply, simulated};
 
 use crate::{three_nodes, wait_for_reason, wait_until_voter};
 
@@ -240,9 +241,9 @@ async fn a_follower_whose_folder_is_put_back_makes_no_majority_and_remembers_tha
     history.check(&cluster).await;
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_follower_that_gets_no_entries_is_not_ready_and_the_other_one_may_not_stop() {
-    let plan = three_nodes().apart(Duration::ZERO).set("--request-timeout", "2s");
+    let plan = three_nodes().set("--request-timeout", "2s");
     let mut cluster = plan.set("--election-timeout", "1s").start().await;
     let client = cluster.client();
     let (leader, followers) = cluster.leader_and_followers().await;

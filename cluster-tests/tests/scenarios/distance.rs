@@ -6,6 +6,7 @@ use cluster_tests::client::Client;
 use cluster_tests::cluster::{Plan, READY_WITHIN};
 use cluster_tests::metrics::Metrics;
 use cluster_tests::wait::until;
+use cluster_tests::{apply, simulated};
 use serde_json::{Value, json};
 
 use crate::three_nodes;
@@ -19,12 +20,12 @@ const CONTINENTS: Duration = Duration::from_millis(150);
 /// A longer round-trip time than between any two places on Earth.
 const TOO_FAR: Duration = Duration::from_millis(400);
 
-#[tokio::test]
+#[apply(simulated)]
 async fn three_regions_are_served_with_the_default_settings() {
     serves_and_replaces_its_leader(three_nodes().apart(REGIONS)).await;
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn three_continents_are_served_with_a_longer_election_timeout() {
     let plan = three_nodes().apart(CONTINENTS).set("--election-timeout", "500ms");
     serves_and_replaces_its_leader(plan).await;
@@ -33,7 +34,7 @@ async fn three_continents_are_served_with_a_longer_election_timeout() {
 /// Without lease reads, the leader waits for a majority to confirm its leadership before each check
 /// for expired sessions. It must not mistake this wait for a stall of its own process. Stalls do
 /// not count towards TTLs, so sessions would expire far too late.
-#[tokio::test]
+#[apply(simulated)]
 async fn distance_does_not_lengthen_ttls() {
     let plan = three_nodes().apart(CONTINENTS).set("--election-timeout", "1s");
     let cluster = plan.set("--lease-reads", false).start().await;
@@ -43,23 +44,14 @@ async fn distance_does_not_lengthen_ttls() {
         let metrics = Metrics::of(&at).await.expect("metrics");
         metrics.value("roster_lease_clock_paused_seconds_total", &[])
     };
-    // On a busy machine, the leader really stalls now and then. So retry until one TTL passes
-    // without a stall.
-    until("a TTL passes without a pause of the clock", READY_WITHIN, async || {
-        let before = paused().await;
-        at.register("pay", "a", "1s").await.expect("registered");
-        until("it is evicted", READY_WITHIN, async || {
-            at.get("/v1/apps/pay/instances/a")
-                .await
-                .err()
-                .filter(|e| e.status() == Some(404))
-                .ok_or("it is there")
-        })
-        .await;
-        let seconds = paused().await - before;
-        if seconds == 0.0 { Ok(()) } else { Err(format!("it paused for {seconds} s")) }
+    let before = paused().await;
+    at.register("pay", "a", "1s").await.expect("registered");
+    until("it is evicted", READY_WITHIN, async || {
+        let gone = at.get("/v1/apps/pay/instances/a").await.err();
+        gone.filter(|e| e.status() == Some(404)).ok_or("it is there")
     })
     .await;
+    assert_eq!(paused().await, before, "the clock of the leases was paused");
 }
 
 async fn serves_and_replaces_its_leader(plan: Plan) {
@@ -81,7 +73,7 @@ async fn serves_and_replaces_its_leader(plan: Plan) {
     client.at(next).register("pay", "after", "1m").await.expect("registered");
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn nodes_too_far_apart_raise_an_alarm_whose_advice_helps() {
     let mut cluster = three_nodes().apart(TOO_FAR).prepare();
     cluster.start_all();
@@ -101,6 +93,7 @@ async fn nodes_too_far_apart_raise_an_alarm_whose_advice_helps() {
     let advice = detail.split(ADVICE).nth(1).expect("an advice");
     let timeout = advice.split(' ').next().expect("a duration");
 
+    drop(cluster);
     let cluster = three_nodes().apart(TOO_FAR).set("--election-timeout", timeout).start().await;
     let client = cluster.client();
     for node in cluster.ids() {
@@ -109,7 +102,7 @@ async fn nodes_too_far_apart_raise_an_alarm_whose_advice_helps() {
     wait_without_alarms(&client, 1).await;
 }
 
-/// Waits until there are no alarms. A busy machine can make round trips too long for a moment.
+/// Waits until there are no alarms.
 async fn wait_without_alarms(client: &Client, node: u64) {
     until("there are no alarms", READY_WITHIN, async || {
         let status = client.at(node).get("/v1/cluster").await.map_err(|e| e.to_string())?.json();

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use cluster_tests::client::Client;
 use cluster_tests::cluster::{Cluster, READY_WITHIN};
 use cluster_tests::wait::until;
+use cluster_tests::{apply, simulated};
 use serde_json::{Value, json};
 
 use crate::{newest_snapshot, three_nodes};
@@ -16,7 +17,7 @@ const FLOW: &str = "/v1/apps/pay/documents/flow";
 /// Number of times that two writers race to update one document.
 const RACES: u64 = 20;
 
-#[tokio::test]
+#[apply(simulated)]
 async fn documents_survive_a_crash_of_all_nodes() {
     let mut cluster = three_nodes().snapshot_every(20).start().await;
     let client = cluster.client();
@@ -70,7 +71,7 @@ async fn documents_survive_a_crash_of_all_nodes() {
     .await;
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn of_two_writers_with_the_same_etag_exactly_one_succeeds() {
     let cluster = three_nodes().start().await;
     let client = cluster.client();

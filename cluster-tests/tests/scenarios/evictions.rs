@@ -1,19 +1,21 @@
 //! An evicted or deregistered instance is removed exactly once on all nodes, together with its
 //! shard.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use cluster_tests::client::{CallError, NodeClient};
 use cluster_tests::history::{History, Sent, logged_removals, wait_for_removals};
 use cluster_tests::load::{Load, Shape};
 use cluster_tests::seed::Seed;
 use cluster_tests::wait::until;
+use cluster_tests::{apply, simulated};
+use tokio::time::Instant;
 
 use crate::three_nodes;
 
 const TTL: Duration = Duration::from_secs(2);
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_silent_instance_is_evicted_with_its_shard_in_one_revision() {
     let mut seed = Seed::from_env("a_silent_instance");
     let cluster = three_nodes().start().await;
@@ -93,7 +95,7 @@ async fn read_presence(at: &NodeClient<'_>, id: &str) -> Result<(u64, (bool, boo
     }
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_deregistered_instance_disappears_with_its_shard_and_is_not_evicted_later() {
     let cluster = three_nodes().start().await;
     let client = cluster.client();

@@ -7,6 +7,7 @@ use cluster_tests::cluster::{Cluster, READY_WITHIN};
 use cluster_tests::faults::files_in;
 use cluster_tests::seed::Seed;
 use cluster_tests::wait::until;
+use cluster_tests::{apply, simulated};
 use serde_json::Value;
 
 use crate::three_nodes;
@@ -59,7 +60,7 @@ async fn a_node_killed_right_after_it_created_its_log_starts_again() {
 /// Only node 1, which has the lowest id, may initialize the cluster. If it loses its disk halfway
 /// through, no other node takes over. So node 1 must tell the operator what to do, instead of
 /// waiting silently.
-#[tokio::test]
+#[apply(simulated)]
 async fn a_bootstrap_node_that_lost_its_disk_before_the_first_entry_reports_what_to_do() {
     let mut cluster = three_nodes().start().await;
     cluster.kill_all();

@@ -1,44 +1,19 @@
 //! Nearly full disks. A node refuses writes when its free disk space falls below
-//! `--disk-reserve-mib`. The tests set that limit just below the free space, so they need not write
-//! much to reach it.
+//! `--disk-reserve-mib`.
 
-use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use cluster_tests::client::{CallError, Client};
 use cluster_tests::cluster::Cluster;
-use cluster_tests::faults::{Filler, free_bytes};
 use cluster_tests::history::History;
 use cluster_tests::load::{Load, Shape};
 use cluster_tests::seed::Seed;
 use cluster_tests::wait::{holds_throughout, until};
+use cluster_tests::{apply, simulated};
 use reqwest::Method;
 use serde_json::{Value, json};
-use tokio::sync::Mutex;
 
-use crate::{newest_snapshot, three_nodes};
-
-const MIB: u64 = 1 << 20;
-
-/// Bytes by which the free disk space initially exceeds `--disk-reserve-mib`, the limit below which
-/// a node refuses writes.
-const HEADROOM: u64 = 64 * MIB;
-
-/// Locked by a test while it depends on the free space, since the tests share a filesystem.
-static FREE_SPACE: Mutex<()> = Mutex::const_new(());
-
-/// Returns a filesystem whose free space other processes hardly change: in memory if possible.
-fn quiet_filesystem() -> PathBuf {
-    let memory = Path::new("/dev/shm");
-    let usable = memory.is_dir() && free_bytes(memory) > 4 * HEADROOM;
-    if usable { memory.to_owned() } else { std::env::temp_dir() }
-}
-
-/// Fills the disk until the free space is below `--disk-reserve-mib`, so that nodes refuse writes.
-fn fill(disk: &Path) -> Filler {
-    let path = disk.join(format!("roster-filler-{}", std::process::id()));
-    Filler::new(path, HEADROOM + 8 * MIB).expect("a file of that size")
-}
+use crate::{newest_snapshot, three_nodes, wait_for_reason};
 
 /// Returns the active alarms as seen by a node.
 async fn alarms(client: &Client, node: u64) -> Vec<Value> {
@@ -46,21 +21,10 @@ async fn alarms(client: &Client, node: u64) -> Vec<Value> {
     view["alarms"].as_array().expect("a list").clone()
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_node_with_a_nearly_full_disk_refuses_writes_and_recovers_by_itself() {
-    let _alone = FREE_SPACE.lock().await;
     let mut seed = Seed::from_env("a_nearly_full_disk");
-    let disk = quiet_filesystem();
-    // Only node 1 refuses writes when free space runs low (`--disk-reserve-mib`). The other nodes
-    // accept writes however little space is free, so one of them can take over as the leader.
-    let reserve = (free_bytes(&disk) - HEADROOM) / MIB;
-    let cluster = three_nodes()
-        .set_at(1, "--disk-reserve-mib", reserve)
-        .set_at(2, "--disk-reserve-mib", 0)
-        .set_at(3, "--disk-reserve-mib", 0)
-        .data_under(1, &disk)
-        .start()
-        .await;
+    let cluster = three_nodes().start().await;
     let client = cluster.client();
     let newest_of = |node| newest_snapshot(&cluster.data_dir(node).join("snapshots"));
     let first = newest_of(1);
@@ -80,7 +44,7 @@ async fn a_node_with_a_nearly_full_disk_refuses_writes_and_recovers_by_itself() 
     let leader_id = cluster.leader().await;
     println!("filling the disk of node 1; the leader is node {leader_id}");
 
-    let filler = fill(&disk);
+    cluster.disk(1).set_full(true);
     until("node 1 refuses writes", Duration::from_secs(5), async || {
         match client.at(1).register("pay", "refused", "1m").await {
             Ok(_) => Err("a write was accepted".to_owned()),
@@ -143,7 +107,7 @@ async fn a_node_with_a_nearly_full_disk_refuses_writes_and_recovers_by_itself() 
     let refused = client.at(1).get("/v1/watch").await.expect_err("it has nothing to send");
     assert_eq!(refused.code(), "not-ready", "{refused}");
 
-    drop(filler);
+    cluster.disk(1).set_full(false);
     until("node 1 accepts writes again", Duration::from_secs(10), async || {
         client.at(1).ready().await?;
         client.at(1).register("pay", "taken", "1m").await
@@ -161,28 +125,17 @@ async fn heartbeats(client: &Client, app: &str, id: &str) {
     client.at(1).heartbeat(app, id, live.incarnation).await.expect("renewed through node 1");
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn without_disk_space_on_a_majority_every_node_refuses_writes_and_names_the_full_disks() {
-    let _alone = FREE_SPACE.lock().await;
-    let disk = quiet_filesystem();
-    let reserve = (free_bytes(&disk) - HEADROOM) / MIB;
     // The nodes' request timeout is longer than the client's. So a request that the nodes leave
     // waiting, instead of refusing it, times out at the client and fails the test.
-    let mut cluster = three_nodes()
-        .set("--request-timeout", "1m")
-        .set_at(1, "--disk-reserve-mib", reserve)
-        .set_at(2, "--disk-reserve-mib", reserve)
-        .set_at(3, "--disk-reserve-mib", 0)
-        .data_under(1, &disk)
-        .data_under(2, &disk)
-        .start()
-        .await;
+    let mut cluster = three_nodes().set("--request-timeout", "1m").start().await;
     let client = cluster.client();
     let kept = client.at(3).register("pay", "kept", "4s").await.expect("registered");
     let writer = tokio::spawn(write_until_refused(client.clone()));
     println!("filling the disks of nodes 1 and 2; the leader is node {}", cluster.leader().await);
 
-    let filler = fill(&disk);
+    [1, 2].into_iter().for_each(|id| cluster.disk(id).set_full(true));
     until("no node is ready", Duration::from_secs(10), async || {
         for node in [1, 2, 3] {
             match client.at(node).ready().await {
@@ -229,7 +182,7 @@ async fn without_disk_space_on_a_majority_every_node_refuses_writes_and_names_th
         }
     })
     .await;
-    drop(filler);
+    [1, 2].into_iter().for_each(|id| cluster.disk(id).set_full(false));
     until("writes succeed", Duration::from_secs(10), async || {
         client.at(3).register("pay", "taken", "1m").await
     })
@@ -265,4 +218,14 @@ async fn wait_until_healthy(cluster: &mut Cluster) {
         Ok(())
     })
     .await;
+}
+
+#[tokio::test]
+async fn a_node_compares_its_reserve_with_the_free_space_of_its_real_disk() {
+    let mut cluster = three_nodes().nodes(1).start().await;
+    cluster.stop(1).await;
+    let disk = rustix::fs::statvfs(cluster.data_dir(1)).expect("a file system");
+    let twice_its_size = (disk.f_blocks * disk.f_frsize) >> 19;
+    cluster.start(1, &["--disk-reserve-mib", &twice_its_size.to_string()]);
+    wait_for_reason(&cluster.client(), 1, &["its disk is nearly full"]).await;
 }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use cluster_tests::client::{CallError, NodeClient};
 use cluster_tests::wait::until;
+use cluster_tests::{apply, simulated};
 use reqwest::Method;
 use serde_json::{Value, json};
 
@@ -31,7 +32,7 @@ async fn heartbeat_msgpack(node: NodeClient<'_>, body: &Value) -> Result<Value, 
     Ok(rmp_serde::from_slice(&answer).expect("msgpack"))
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn every_node_answers_a_batch_alike_in_both_encodings() {
     let cluster = three_nodes().start().await;
     let client = cluster.client();
@@ -78,7 +79,7 @@ async fn every_node_answers_a_batch_alike_in_both_encodings() {
     }
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn batches_sent_to_any_node_renew_the_leases() {
     let cluster = three_nodes().start().await;
     let client = cluster.client();

@@ -5,8 +5,9 @@ use std::time::Duration;
 use cluster_tests::client::{Client, NodeClient, instance};
 use cluster_tests::cluster::READY_WITHIN;
 use cluster_tests::locks::{acquire, holds, release, session, wait_for_queue_length};
-use cluster_tests::network::CLIENTS;
+use cluster_tests::simulation::CLIENTS;
 use cluster_tests::wait::{holds_throughout, until};
+use cluster_tests::{apply, simulated};
 use futures::future::join_all;
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -26,11 +27,11 @@ async fn stays_unregistered(client: &Client, at: u64, id: &str) {
     .await;
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_late_request_does_not_take_a_lock_from_its_holder() {
-    let cluster = three_nodes().apart(Duration::ZERO).start().await;
+    let cluster = three_nodes().start().await;
     let client = cluster.client().with_timeout(READY_WITHIN);
-    let (at, impatient) = (client.at(1), cluster.client_through_network().with_timeout(PATIENCE));
+    let (at, impatient) = (client.at(1), cluster.client().with_timeout(PATIENCE));
     let (first, waiter) = (session(&at, "first", "10m").await, session(&at, "waiter", "10m").await);
     let first_token = acquire(&at, "db", &first, "0s").await.expect("it is free");
     let touched = async || at.get(&format!("/v1/sessions/{waiter}")).await.expect("open").etag;
@@ -49,18 +50,14 @@ async fn a_late_request_does_not_take_a_lock_from_its_holder() {
         drop(late);
         release(&at, "db", first_token).await.expect("released")
     });
-    let token = match token {
-        Ok(token) => token,
-        // On a busy machine, the withdrawal may come before the release.
-        Err(_) => acquire(&at, "db", &waiter, "0s").await.expect("it is free"),
-    };
+    let token = token.expect("it is granted");
     holds_throughout("the lock stays held", EFFECT_WITHIN, async || {
         holds(&at, "db", token).await.expect("an answer").then_some(()).ok_or("it was released")
     })
     .await;
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_node_that_stood_still_drops_the_writes_whose_clients_have_gone() {
     let mut cluster = three_nodes().start().await;
     let client = cluster.client();
@@ -103,9 +100,9 @@ async fn a_node_that_stood_still_drops_the_writes_whose_clients_have_gone() {
     }
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_leader_drops_a_write_that_was_held_up_on_its_way_from_a_follower() {
-    let plan = three_nodes().apart(Duration::ZERO).set("--election-timeout", "1s");
+    let plan = three_nodes().set("--election-timeout", "1s");
     let cluster = plan.set("--request-timeout", "3s").start().await;
     let client = cluster.client();
     let (leader, followers) = cluster.leader_and_followers().await;
@@ -116,7 +113,7 @@ async fn a_leader_drops_a_write_that_was_held_up_on_its_way_from_a_follower() {
     stays_unregistered(&client, leader, "held-up").await;
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_node_that_waits_for_a_leader_drops_the_writes_whose_clients_have_gone() {
     let mut cluster = three_nodes().set("--request-timeout", "1m").start().await;
     let client = cluster.client();

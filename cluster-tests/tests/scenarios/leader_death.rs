@@ -1,19 +1,21 @@
 //! Crashes of the leader while clients write.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use cluster_tests::cluster::READY_WITHIN;
 use cluster_tests::history::{History, logged_removals};
 use cluster_tests::load::{Load, Shape};
 use cluster_tests::seed::Seed;
 use cluster_tests::wait::until;
+use cluster_tests::{apply, simulated};
 use serde_json::json;
+use tokio::time::Instant;
 
 use crate::three_nodes;
 
 const KILLS: usize = 3;
 
-#[tokio::test]
+#[apply(simulated)]
 async fn killing_the_leader_loses_no_acknowledged_write() {
     let mut seed = Seed::from_env("killing_the_leader");
     let mut cluster = three_nodes().start().await;
@@ -82,7 +84,7 @@ async fn wait_for_progress(history: &History, load: &Load, more: usize) {
     .await;
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_request_retried_after_the_leaders_death_gets_its_first_answer() {
     let mut cluster = three_nodes().start().await;
     let client = cluster.client();
@@ -107,7 +109,7 @@ async fn a_request_retried_after_the_leaders_death_gets_its_first_answer() {
 /// An election needs two fsyncs in a row: the candidate stores its vote, then a voter does. If
 /// another node starts a new election before both are done, the first election fails. With slow
 /// disks, this could repeat many times.
-#[tokio::test]
+#[apply(simulated)]
 async fn slow_disks_do_not_cause_repeated_elections() {
     const DEATHS: u64 = 6;
     let mut cluster = three_nodes().slow_syncs(Duration::from_millis(20)).start().await;
@@ -122,12 +124,11 @@ async fn slow_disks_do_not_cause_repeated_elections() {
     }
     let elections = client.at(cluster.leader().await).node().await.expect("answers").term - before;
     println!("{elections} elections for {DEATHS} leader crashes");
-    // The limit leaves room for a busy machine. An idle one needs about 7 elections in total, while
-    // elections that keep interrupting each other add up to more than 100.
-    assert!(elections <= 5 * DEATHS, "{elections} elections for {DEATHS} leader crashes");
+    // Elections that keep interrupting each other add up to more than 100.
+    assert!(elections <= 2 * DEATHS, "{elections} elections for {DEATHS} leader crashes");
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_disk_too_slow_for_elections_is_logged() {
     let mut cluster = three_nodes().slow_syncs(Duration::from_millis(250)).prepare();
     cluster.start_all();

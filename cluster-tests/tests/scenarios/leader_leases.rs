@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use cluster_tests::cluster::{Cluster, READY_WITHIN};
 use cluster_tests::wait::until;
+use cluster_tests::{apply, simulated};
 use roster_client::Incarnation;
 
 use crate::{operate, three_nodes};
@@ -15,7 +16,7 @@ const SHORT: [&str; 2] = ["--election-timeout", "500ms"];
 /// Starts three nodes with these settings, and cuts node 1 off while it leads. Returns the
 /// incarnation of the instance that it has registered last.
 async fn cut_off_leader(settings: [[&str; 2]; 3]) -> (Cluster, Incarnation) {
-    let mut cluster = three_nodes().apart(Duration::ZERO).prepare();
+    let mut cluster = three_nodes().prepare();
     (1..).zip(&settings).for_each(|(id, setting)| cluster.start(id, setting));
     cluster.ready().await;
     let client = cluster.client();
@@ -36,13 +37,13 @@ async fn is_silent_once_another_node_leads(cluster: &Cluster, incarnation: Incar
     client.at(1).heartbeat("pay", "a", incarnation).await.expect_err("it no longer leads");
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_leader_relies_on_the_shortest_election_timeout() {
     let (cluster, incarnation) = cut_off_leader([LONG, SHORT, SHORT]).await;
     is_silent_once_another_node_leads(&cluster, incarnation).await;
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_restarted_node_keeps_the_lease_that_it_has_granted() {
     let (mut cluster, incarnation) = cut_off_leader([LONG; 3]).await;
     for id in [2, 3] {

@@ -3,6 +3,7 @@
 use cluster_tests::client::NodeClient;
 use cluster_tests::cluster::{Cluster, READY_WITHIN};
 use cluster_tests::wait::until;
+use cluster_tests::{apply, simulated};
 use reqwest::Method;
 use serde_json::{Value, json};
 
@@ -26,7 +27,7 @@ async fn ask(at: &NodeClient<'_>, method: Method, path: &str, id: &str) {
     drop(at.send(at.request(method, path).header("request-id", id)).await);
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn failed_requests_are_logged_once_with_their_id_and_ordinary_ones_are_not() {
     let mut cluster = three_nodes().set("--request-timeout", "1s").start().await;
     let client = cluster.client();
@@ -74,7 +75,7 @@ async fn the_access_log_has_a_line_for_each_request() {
     assert_eq!(of_request(&lines, "nowhere")[0]["route"], "unmatched");
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn cluster_events_are_logged_with_term_and_index() {
     let mut cluster = three_nodes().start().await;
     let client = cluster.client();

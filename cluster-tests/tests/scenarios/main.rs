@@ -1,5 +1,7 @@
-//! Scenarios with real node processes, three unless a test says otherwise. Each test has a cluster
-//! of its own, so tests run in parallel. A failed test prints the last lines of its nodes' logs.
+//! Scenarios with whole clusters, three nodes unless a test says otherwise. Tests with
+//! `#[apply(simulated)]` run in simulated time, and alike on every machine. The others start real
+//! processes, for what only these show: files, signals, threads, TLS, ports and the command line.
+//! A failed test prints the last lines of its nodes' logs.
 
 mod advice;
 mod backups;
@@ -42,6 +44,8 @@ mod upgrades;
 mod watches;
 mod wrong_disks;
 
+use std::io;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use cluster_tests::client::Client;
@@ -49,11 +53,17 @@ use cluster_tests::cluster::{Plan, READY_WITHIN};
 use cluster_tests::faults::files_in;
 use cluster_tests::wait::until;
 use reqwest::Method;
+use roster_world::Socket;
 use serde_json::Value;
 
 /// Returns the configuration of a three-node cluster with default settings.
 fn three_nodes() -> Plan {
     Plan::new(env!("CARGO_BIN_EXE_roster-under-test"))
+}
+
+/// Opens a connection, in the simulation or for real.
+async fn connect(address: SocketAddr) -> io::Result<Box<dyn Socket>> {
+    roster_world::connect(&[address], READY_WITHIN).await
 }
 
 /// Waits until node `asked` reports node `id` as a voter.

@@ -9,6 +9,7 @@ use cluster_tests::cluster::{Cluster, Plan, READY_WITHIN};
 use cluster_tests::history::{History, Sent};
 use cluster_tests::metrics::Metrics;
 use cluster_tests::wait::until;
+use cluster_tests::{apply, simulated};
 use reqwest::Method;
 use serde_json::json;
 
@@ -52,12 +53,12 @@ fn refusal(refused: Result<(), CallError>) -> String {
     refused.expect_err("it is refused").code().to_owned()
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_cluster_grows_from_one_node_to_three_and_outlives_the_first() {
     grows_and_outlives_the_first_node(three_nodes()).await;
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_cluster_with_frequent_snapshots_grows_and_outlives_its_first_node() {
     grows_and_outlives_the_first_node(three_nodes().snapshot_every(50)).await;
 }
@@ -90,7 +91,7 @@ async fn grows_and_outlives_the_first_node(plan: Plan) {
     history.check(&cluster).await;
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_standby_takes_the_place_of_a_lost_voter() {
     let mut cluster = three_nodes().set("--replace-voter-after", "2s").start().await;
     let client = cluster.client();
@@ -109,7 +110,7 @@ async fn a_standby_takes_the_place_of_a_lost_voter() {
     wait_for_voters(&client, lost, &voters).await;
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_removed_leader_hands_over_and_can_only_return_as_a_new_node() {
     let mut cluster = three_nodes().start().await;
     let history = History::new();
@@ -140,7 +141,7 @@ async fn a_removed_leader_hands_over_and_can_only_return_as_a_new_node() {
     history.check(&cluster).await;
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn the_only_voter_can_be_replaced_by_another_node() {
     let mut cluster = three_nodes().nodes(1).start().await;
     cluster.client().at(1).register("pay", "before", "10m").await.expect("registered");
@@ -166,7 +167,7 @@ async fn the_only_voter_can_be_replaced_by_another_node() {
     assert_eq!(status.code(), USAGE, "{log}");
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn removing_an_unknown_node_during_an_election_is_refused() {
     let mut cluster = three_nodes().start().await;
     let client = cluster.client();
@@ -182,7 +183,7 @@ async fn removing_an_unknown_node_during_an_election_is_refused() {
     assert_eq!(refusal(answer), "unknown-node");
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn no_change_of_the_nodes_costs_the_majority() {
     let mut cluster = three_nodes().start().await;
     let client = cluster.client();
@@ -241,7 +242,7 @@ async fn prints(cluster: &Cluster, command: &str, text: &str) {
     .await;
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_drained_node_does_not_lead_until_it_is_resumed() {
     let cluster = three_nodes().start().await;
     let client = cluster.client();
@@ -263,9 +264,9 @@ async fn a_drained_node_does_not_lead_until_it_is_resumed() {
     assert_eq!(cluster.leader().await, leader);
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_drained_node_that_alone_can_win_leads_and_then_hands_over() {
-    let mut cluster = three_nodes().apart(Duration::ZERO).start().await;
+    let mut cluster = three_nodes().start().await;
     let (client, history) = (cluster.client(), History::new());
     operate(&client, 3, "drain").await;
     let leader = cluster.leader().await;
@@ -284,15 +285,15 @@ async fn a_drained_node_that_alone_can_win_leads_and_then_hands_over() {
     assert!(history.missing(&listed).is_empty());
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_leader_leads_on_if_the_node_that_should_take_over_dies() {
-    let plan = three_nodes().apart(Duration::ZERO).set("--election-timeout", "2s");
+    let plan = three_nodes().set("--election-timeout", "2s");
     let mut cluster = plan.start().await;
     let client = cluster.client();
     operate(&client, 3, "drain").await;
     let leader = cluster.leader().await;
     let dying = 3 - leader;
-    let mut transfer = cluster.network().hold_request(leader, dying, "from_leader");
+    let transfer = cluster.network().hold_request(leader, dying, "from_leader");
     let lead = format!("/v1/cluster/nodes/{dying}/lead");
     tokio::select! {
         answer = change(&client, leader, Method::POST, &lead) => panic!("no transfer: {answer:?}"),
@@ -308,7 +309,7 @@ async fn a_leader_leads_on_if_the_node_that_should_take_over_dies() {
 
 /// With the default settings, a newcomer gets the cluster's first snapshot, whose membership has the
 /// leader's earlier disk.
-#[tokio::test]
+#[apply(simulated)]
 async fn nodes_join_and_are_replaced_while_a_node_with_a_replaced_disk_leads() {
     let mut cluster = three_nodes().set("--election-timeout", "1s").start().await;
     cluster.kill(2);
@@ -329,7 +330,7 @@ async fn nodes_join_and_are_replaced_while_a_node_with_a_replaced_disk_leads() {
 
 /// If the target of a leadership transfer does not respond, Raft accepts no writes until the next
 /// election. So the leader has to refuse such a transfer.
-#[tokio::test]
+#[apply(simulated)]
 async fn the_leadership_is_not_transferred_to_a_frozen_node() {
     let cluster = three_nodes().set("--election-timeout", "2s").start().await;
     let client = cluster.client();
@@ -346,7 +347,7 @@ async fn the_leadership_is_not_transferred_to_a_frozen_node() {
 /// A node with an emptied disk first receives old log entries. These include memberships in which
 /// its id was a voter, perhaps the only one. The node must not stand for election based on such a
 /// membership (invariant S14).
-#[tokio::test]
+#[apply(simulated)]
 async fn a_new_disk_does_not_elect_itself_by_old_memberships() {
     let mut cluster = three_nodes().nodes(1).start().await;
     let client = cluster.client();
@@ -376,7 +377,7 @@ async fn a_new_disk_does_not_elect_itself_by_old_memberships() {
     assert_eq!(client.at(1).node().await.expect("its status").term, term, "there was an election");
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn two_operators_cannot_remove_more_nodes_together_than_one_could() {
     let mut cluster = three_nodes().start().await;
     let standby = cluster.join(1);
@@ -402,7 +403,7 @@ async fn two_operators_cannot_remove_more_nodes_together_than_one_could() {
 /// A new node first receives the cluster's initial snapshot, which does not list it as a member. An
 /// old node that is cut off from the leader has not heard of the new member either. When the new
 /// node contacts that outdated node, it must not get the answer that it was removed.
-#[tokio::test]
+#[apply(simulated)]
 async fn a_node_that_was_just_added_is_not_taken_for_a_removed_one() {
     let plan = three_nodes().apart(Duration::from_millis(200)).set("--election-timeout", "2s");
     let mut cluster = plan.start().await;

@@ -9,6 +9,7 @@ use cluster_tests::client::{Client, NodeClient};
 use cluster_tests::cluster::READY_WITHIN;
 use cluster_tests::metrics::{Family, Metrics};
 use cluster_tests::wait::until;
+use cluster_tests::{apply, simulated};
 use reqwest::Method;
 use serde_json::json;
 
@@ -98,7 +99,7 @@ async fn metrics_follow_the_naming_conventions() {
     assert!(text.contains("# TYPE roster_proposals_total counter\n") && !text.contains("# EOF"));
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn counters_count_what_happens() {
     let cluster = three_nodes().start().await;
     let client = cluster.client();
@@ -164,7 +165,7 @@ async fn counters_count_what_happens() {
     .await;
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn names_given_by_clients_never_become_labels() {
     let cluster = three_nodes().nodes(1).start().await;
     let client = cluster.client();
@@ -197,7 +198,7 @@ async fn names_given_by_clients_never_become_labels() {
     assert_eq!(after.value("roster_http_requests_total", &unmatched), 334.0);
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn an_app_has_metrics_of_its_own_if_its_policy_asks_for_it() {
     let cluster = three_nodes().nodes(1).start().await;
     let client = cluster.client();
@@ -213,7 +214,7 @@ async fn an_app_has_metrics_of_its_own_if_its_policy_asks_for_it() {
     assert!(text.contains(r#"roster_app_instances{app="odd\"\\",state="up"} 0.0"#), "{text}");
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_node_that_waits_for_others_reports_so_in_its_metrics() {
     let mut cluster = three_nodes().prepare();
     cluster.start(1, &[]);

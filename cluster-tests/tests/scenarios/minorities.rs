@@ -7,6 +7,7 @@ use cluster_tests::client::{CallError, CallResult};
 use cluster_tests::cluster::Cluster;
 use cluster_tests::metrics::Metrics;
 use cluster_tests::wait::until;
+use cluster_tests::{apply, simulated};
 use roster_client::Incarnation;
 use roster_storage::disk::{LOG_DIR, SNAPSHOTS_DIR};
 use serde_json::{Value, json};
@@ -16,7 +17,7 @@ use crate::three_nodes;
 /// Time limit for a node to notice that it lost its quorum, or has one again.
 const WITHIN: Duration = Duration::from_secs(20);
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_leader_alone_answers_only_reads_that_may_be_stale() {
     let mut cluster = three_nodes().set("--request-timeout", "1s").start().await;
     let client = cluster.client();
@@ -32,7 +33,7 @@ async fn a_leader_alone_answers_only_reads_that_may_be_stale() {
     serves_only_stale_reads(&mut cluster, leader).await;
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_follower_alone_answers_only_reads_that_may_be_stale() {
     let mut cluster = three_nodes().set("--request-timeout", "1s").start().await;
     let client = cluster.client();
@@ -46,7 +47,7 @@ async fn a_follower_alone_answers_only_reads_that_may_be_stale() {
     serves_only_stale_reads(&mut cluster, followers[1]).await;
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_lone_leader_reports_a_leader_again_once_another_node_is_back() {
     let mut cluster = three_nodes().set("--request-timeout", "1s").start().await;
     let client = cluster.client();
@@ -66,7 +67,7 @@ async fn a_lone_leader_reports_a_leader_again_once_another_node_is_back() {
     at.register("pay", "b", "1m").await.expect("registered");
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_node_that_has_not_got_the_state_yet_gives_readers_no_empty_lists() {
     let mut cluster = three_nodes().start().await;
     let client = cluster.client();

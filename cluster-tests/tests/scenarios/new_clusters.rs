@@ -9,6 +9,7 @@ use cluster_tests::client::{Client, NodeClient, instance};
 use cluster_tests::cluster::Cluster;
 use cluster_tests::locks::session_number;
 use cluster_tests::watch::{Form, Stream};
+use cluster_tests::{apply, simulated};
 use reqwest::Method;
 use roster_client::{
     Client as RosterClient, Incarnation, Item, LockSettings, Registration, Revision,
@@ -82,7 +83,7 @@ impl Numbers {
     }
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn numbers_of_an_earlier_cluster_are_lower_and_mean_nothing_in_the_new_one() {
     let mut cluster = three_nodes().start().await;
     let client = cluster.client();
@@ -132,7 +133,7 @@ async fn numbers_of_an_earlier_cluster_are_lower_and_mean_nothing_in_the_new_one
     }
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn clients_of_an_earlier_cluster_go_on_with_the_new_one() {
     let mut cluster = three_nodes().start().await;
     let client = cluster.client();

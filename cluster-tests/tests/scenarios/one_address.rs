@@ -12,6 +12,7 @@ use cluster_tests::locks::{
 };
 use cluster_tests::metrics::Metrics;
 use cluster_tests::wait::until;
+use cluster_tests::{apply, simulated};
 use roster_client::{AcquiredLock, Call, Client, Error, LockMode, Registration, SessionSettings};
 use serde_json::json;
 use tokio::process::Command;
@@ -94,7 +95,7 @@ async fn waits_outlast_a_load_balancer_that_ends_silent_connections() {
     assert_eq!(queued, won);
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn candidates_keep_their_places_behind_a_load_balancer_that_ends_silent_connections() {
     let cluster = three_nodes().start().await;
     let nodes = cluster.client();
@@ -125,7 +126,7 @@ async fn candidates_keep_their_places_behind_a_load_balancer_that_ends_silent_co
     assert_eq!(queued.count(), 2, "a place was lost: {events:?}");
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn calls_and_waits_outlast_connections_that_a_firewall_drops_without_notice() {
     let cluster = three_nodes().start().await;
     let firewall = async || balancer(&cluster, Duration::from_secs(1), Silent::Dropped).await;
@@ -151,7 +152,7 @@ async fn calls_and_waits_outlast_connections_that_a_firewall_drops_without_notic
     assert!(fencing_token_of(waits).await > fencing_token);
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_client_with_the_address_of_one_node_learns_the_others_and_outlives_it() {
     let mut cluster = three_nodes().start().await;
     let client = Client::new(&cluster.api(1).to_string()).expect("a client");

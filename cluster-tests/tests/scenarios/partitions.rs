@@ -6,7 +6,9 @@ use std::time::Duration;
 use cluster_tests::client::{CallError, Client};
 use cluster_tests::cluster::{Cluster, Plan};
 use cluster_tests::wait::{holds_throughout, until};
+use cluster_tests::{apply, simulated};
 use futures::future::select_ok;
+use tokio::time::sleep;
 
 use crate::three_nodes;
 
@@ -14,9 +16,6 @@ const NODES: usize = 5;
 
 /// Time limit for electing a new leader, long enough for several election attempts.
 const NEW_LEADER_WITHIN: Duration = Duration::from_secs(30);
-
-/// An election timeout long enough that a busy machine causes no elections.
-const ELECTION_TIMEOUT: &str = "1s";
 
 /// Time for which writes have to keep succeeding in each partition, longer than an election
 /// timeout.
@@ -26,7 +25,7 @@ const SPAN: Duration = Duration::from_millis(1_300);
 /// Index 0 is the node that was the leader when the partition began.
 type Links = Vec<(usize, usize)>;
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_leader_that_is_cut_off_from_a_majority_is_replaced() {
     let partitions: Vec<_> = partitions().into_iter().filter(|links| !leads(links)).collect();
     assert_eq!(partitions.len(), 12);
@@ -40,12 +39,13 @@ async fn a_leader_that_is_cut_off_from_a_majority_is_replaced() {
     }
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_leader_that_reaches_a_majority_is_not_disturbed_by_the_others() {
-    let cluster = five_nodes().set("--election-timeout", ELECTION_TIMEOUT).start().await;
+    let cluster = five_nodes().start().await;
     for links in partitions().into_iter().filter(leads) {
         cut_to(&cluster, &links).await;
         holds_throughout(&format!("writes succeed with {links:?}"), SPAN, async || {
+            sleep(SPAN / 10).await;
             write_anywhere(&cluster.client()).await
         })
         .await;
@@ -53,7 +53,7 @@ async fn a_leader_that_reaches_a_majority_is_not_disturbed_by_the_others() {
 }
 
 fn five_nodes() -> Plan {
-    three_nodes().nodes(NODES as u64).apart(Duration::ZERO)
+    three_nodes().nodes(NODES as u64)
 }
 
 /// Heals the network, waits for a leader that all nodes know, and then cuts all links between nodes

@@ -8,8 +8,10 @@ use cluster_tests::history::{History, Incarnation, Sent, logged_removals};
 use cluster_tests::load::{Load, Shape};
 use cluster_tests::seed::Seed;
 use cluster_tests::wait::{holds_throughout, until};
+use cluster_tests::{apply, simulated};
 use futures::future::join_all;
 use tokio::task::JoinSet;
+use tokio::time::sleep;
 
 use crate::three_nodes;
 
@@ -24,21 +26,20 @@ const WAITING_READS: usize = 20;
 
 /// A leader that is paused for 2.5 election timeouts has to stay the leader. openraft's election
 /// timer alone would replace it after two timeouts, but Roster waits for four.
-#[tokio::test]
+#[apply(simulated)]
 async fn a_leader_that_pauses_for_a_moment_is_kept() {
     let cluster = three_nodes().set("--election-timeout", "1s").start().await;
     let client = cluster.client();
     let leader = cluster.leader().await;
     let term = client.at(leader).node().await.expect("answers").term;
     cluster.pause(leader);
-    let pause = Duration::from_millis(2_500);
-    holds_throughout("the leader is paused", pause, async || Ok::<_, String>(())).await;
+    sleep(Duration::from_millis(2_500)).await;
     cluster.resume_node(leader);
     client.at(leader).register("pay", "a", "1m").await.expect("registered");
     assert_eq!(client.at(leader).node().await.expect("answers").term, term, "it was replaced");
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_resumed_leader_evicts_no_live_instance_and_serves_no_stale_read() {
     let mut seed = Seed::from_env("a_resumed_leader");
     // The app `late` loses all of its instances at the end. With thresholds of 100 %, this does not

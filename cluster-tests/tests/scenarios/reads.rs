@@ -7,14 +7,14 @@ use cluster_tests::client::instance;
 use cluster_tests::cluster::READY_WITHIN;
 use cluster_tests::history::{History, Sent};
 use cluster_tests::wait::until;
+use cluster_tests::{apply, simulated};
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
-use crate::three_nodes;
+use crate::{connect, three_nodes};
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_registration_is_readable_on_all_nodes_at_once() {
     let cluster = three_nodes().start().await;
     let client = cluster.client();
@@ -45,7 +45,7 @@ async fn a_registration_is_readable_on_all_nodes_at_once() {
 
 /// Nodes apply the log at different times. Every answer, even a 404, has to show the result of all
 /// writes up to the revision that it names.
-#[tokio::test]
+#[apply(simulated)]
 async fn answers_of_all_nodes_fit_their_revisions() {
     const INSTANCES: usize = 4;
     const ROUNDS: usize = 100;
@@ -85,7 +85,7 @@ async fn answers_of_all_nodes_fit_their_revisions() {
     history.check(&cluster).await;
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_stopping_node_keeps_receiving_writes_until_it_has_answered_its_reads() {
     let mut cluster = three_nodes().start().await;
     let (leader, followers) = cluster.leader_and_followers().await;
@@ -101,12 +101,12 @@ async fn a_stopping_node_keeps_receiving_writes_until_it_has_answered_its_reads(
          content-length: {}\r\n\r\n",
         body.len()
     );
-    let mut read = TcpStream::connect(address).await.expect("connected");
+    let mut read = connect(address).await.expect("connected");
     read.write_all(head.as_bytes()).await.expect("sent");
-    read.peek(&mut [0]).await.expect("the node asks for the body");
+    read.read_u8().await.expect("the node asks for the body");
     let finish_read = async {
         until("the node accepts no connections", READY_WITHIN, async || {
-            TcpStream::connect(address).await.err().ok_or("it still does")
+            connect(address).await.err().ok_or("it still does")
         })
         .await;
         client.at(leader).register("pay", "newest", "1m").await.expect("registered");

@@ -6,6 +6,7 @@ use cluster_tests::client::Client;
 use cluster_tests::cluster::{Plan, READY_WITHIN};
 use cluster_tests::history::{History, Sent};
 use cluster_tests::wait::{holds_throughout, until};
+use cluster_tests::{apply, simulated};
 use roster_wire::cluster::Role;
 
 use crate::{three_nodes, wait_until_voter};
@@ -27,7 +28,7 @@ async fn fill(at: &[u64], client: &Client, history: &History, app: &str) {
     }
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_node_with_an_empty_disk_does_not_vote_and_reports_why() {
     let mut cluster = few_entries_kept().start().await;
     let client = cluster.client();
@@ -80,7 +81,7 @@ async fn a_node_with_an_empty_disk_does_not_vote_and_reports_why() {
 }
 
 /// Node 1 created the cluster. With a new disk it joins like any other node.
-#[tokio::test]
+#[apply(simulated)]
 async fn the_disk_of_the_node_that_created_the_cluster_can_be_replaced() {
     let mut cluster = three_nodes().start().await;
     let client = cluster.client();
@@ -100,12 +101,12 @@ async fn the_disk_of_the_node_that_created_the_cluster_can_be_replaced() {
     history.check(&cluster).await;
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_node_with_a_new_disk_catches_up_from_a_snapshot_and_votes_again() {
     catches_up_and_votes_again(few_entries_kept()).await;
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_node_with_a_new_disk_catches_up_from_the_whole_log_and_votes_again() {
     catches_up_and_votes_again(three_nodes()).await;
 }
@@ -148,7 +149,7 @@ async fn catches_up_and_votes_again(plan: Plan) {
 
 /// The leader loses its disk while one follower is down. Only a leader can readmit the wiped node,
 /// and the remaining follower cannot elect one alone.
-#[tokio::test]
+#[apply(simulated)]
 async fn a_node_with_a_new_disk_waits_for_a_leader_and_logs_it_once() {
     let mut cluster = three_nodes().start().await;
     let client = cluster.client();
@@ -173,7 +174,7 @@ async fn a_node_with_a_new_disk_waits_for_a_leader_and_logs_it_once() {
     wait_until_voter(&client, followers[1], leader).await;
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_node_with_a_new_disk_reports_that_the_leader_lacks_a_majority() {
     let mut cluster = three_nodes().start().await;
     let client = cluster.client();

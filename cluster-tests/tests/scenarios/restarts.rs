@@ -10,6 +10,7 @@ use cluster_tests::client::{CallError, Client};
 use cluster_tests::cluster::Cluster;
 use cluster_tests::history::{History, Sent, wait_for_removals};
 use cluster_tests::wait::{holds_throughout, until};
+use cluster_tests::{apply, simulated};
 use futures::future::join_all;
 use roster_wire::instance::RegisteredView;
 use serde_json::Value;
@@ -20,7 +21,7 @@ use crate::three_nodes;
 const TTL: Duration = Duration::from_secs(3);
 const INSTANCES: usize = 30;
 
-#[tokio::test]
+#[apply(simulated)]
 async fn instances_survive_a_crash_of_all_nodes_and_get_a_full_ttl() {
     let mut cluster = three_nodes().snapshot_every(20).start().await;
     let client = cluster.client();
@@ -135,7 +136,7 @@ const WRITERS_PER_NODE: usize = 8;
 
 /// The leader transfers its leadership before it closes its connections: writes that followers
 /// forward are answered by the old or the new leader.
-#[tokio::test]
+#[apply(simulated)]
 async fn a_clean_leader_stop_leaves_no_forwarded_write_in_doubt() {
     let mut cluster = three_nodes().start().await;
     let client = cluster.client();

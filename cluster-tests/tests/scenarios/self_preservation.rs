@@ -13,6 +13,7 @@ use cluster_tests::history::logged_removals;
 use cluster_tests::locks::{acquire, session};
 use cluster_tests::metrics::Metrics;
 use cluster_tests::wait::{holds_throughout, until};
+use cluster_tests::{apply, simulated};
 use reqwest::Method;
 use serde_json::{Value, json};
 use tokio::task::JoinHandle;
@@ -199,7 +200,7 @@ fn check_removed_once(cluster: &Cluster, app: &str, count: usize) {
     }
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_mass_loss_marks_instances_suspect_and_all_can_recover() {
     let cluster = with_eviction_time(NO_EVICTIONS).start().await;
     let client = cluster.client();
@@ -228,7 +229,7 @@ async fn a_mass_loss_marks_instances_suspect_and_all_can_recover() {
     check_removed_once(&cluster, "pay", 0);
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn self_preservation_evicts_slowly_and_ends_by_itself() {
     let cluster = with_eviction_time("20s").start().await;
     let client = cluster.client();
@@ -253,7 +254,7 @@ async fn self_preservation_evicts_slowly_and_ends_by_itself() {
     check_removed_once(&cluster, "pay", 40);
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn overrides_suspend_a_small_eviction_and_allow_a_large_one() {
     let cluster = with_eviction_time(NO_EVICTIONS).start().await;
     let client = cluster.client();
@@ -299,7 +300,7 @@ async fn start_workers(client: &Client, via: u64) -> [InstanceGroup; 2] {
     [workers, pay]
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn others_take_over_after_a_mass_loss_of_workers_and_lock_holders() {
     let cluster = with_eviction_time(NO_EVICTIONS).start().await;
     let client = cluster.client();
@@ -352,7 +353,7 @@ async fn a_policy_keeps_silent_workers_until_it_is_changed() {
     wait_for_shards(&at, [92, 0, 8]).await;
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn instances_behind_an_unreachable_node_are_not_evicted() {
     let cluster = with_eviction_time(NO_EVICTIONS).start().await;
     let client = cluster.client();
@@ -382,7 +383,7 @@ async fn instances_behind_an_unreachable_node_are_not_evicted() {
     check_removed_once(&cluster, "pay", 1);
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn self_preservation_survives_a_leader_change() {
     let mut cluster = with_eviction_time(NO_EVICTIONS).start().await;
     let client = cluster.client();

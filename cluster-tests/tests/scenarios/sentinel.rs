@@ -8,13 +8,14 @@ use cluster_tests::client::Client;
 use cluster_tests::cluster::Cluster;
 use cluster_tests::history::wait_for_removals;
 use cluster_tests::wait::{holds_throughout, until};
+use cluster_tests::{apply, simulated};
 use reqwest::Method;
+use roster_world::Socket;
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
-use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::three_nodes;
+use crate::{connect, three_nodes};
 
 /// Longest time that a real Sentinel client waits for the answer to a heartbeat.
 const SENDER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -53,7 +54,7 @@ fn netty_http(app: &str, port: u16) -> String {
 /// end in CRLF.
 async fn send(to: SocketAddr, request: &str) -> String {
     let exchange = async {
-        let mut stream = TcpStream::connect(to).await.expect("it connects");
+        let mut stream = connect(to).await.expect("it connects");
         stream.write_all(request.as_bytes()).await.expect("it is sent");
         let mut reader = BufReader::new(stream);
         let status = line(&mut reader).await;
@@ -73,7 +74,7 @@ async fn send(to: SocketAddr, request: &str) -> String {
     timeout(SENDER_TIMEOUT, exchange).await.expect("an answer in time")
 }
 
-async fn line(reader: &mut BufReader<TcpStream>) -> String {
+async fn line(reader: &mut BufReader<Box<dyn Socket>>) -> String {
     let mut line = String::new();
     reader.read_line(&mut line).await.expect("a line");
     assert!(line.len() < 4_096, "{line}");
@@ -114,7 +115,7 @@ async fn heartbeat_everywhere(cluster: &Cluster) {
     }
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_sentinel_machine_appears_on_all_nodes_and_is_evicted_when_its_heartbeats_stop() {
     let cluster = three_nodes().set("--sentinel-ttl", "2s").start().await;
     let client = cluster.client();
@@ -194,7 +195,7 @@ async fn shared_ids(client: &Client, node: u64) -> Vec<String> {
     shared.map(|alarm| alarm["detail"].as_str().expect("a detail").to_owned()).collect()
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn machines_that_send_the_same_address_are_named_in_an_alarm_and_write_no_log_entries() {
     let ttl = Duration::from_secs(6);
     let cluster = three_nodes().set("--sentinel-ttl", "6s").start().await;
@@ -214,7 +215,7 @@ async fn machines_that_send_the_same_address_are_named_in_an_alarm_and_write_no_
     for node in cluster.ids() {
         let shared = shared_ids(&client, node).await;
         let [detail] = shared.as_slice() else { panic!("node {node}: {shared:?}") };
-        for named in hostnames.iter().chain(&["172.17.0.2:8719", "127.0.0.1", "client.ip"]) {
+        for named in hostnames.iter().chain(&["172.17.0.2:8719", "127.0.1.0", "client.ip"]) {
             assert!(detail.contains(named), "{named}: {detail}");
         }
     }
@@ -260,7 +261,7 @@ async fn last_heartbeat(client: &Client, node: u64) -> Result<(u64, bool), Strin
     Ok((at, machine["observed"] == true))
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn heartbeats_by_others_keep_a_machine_registered_and_are_distinguished_by_every_leader() {
     let mut cluster = three_nodes().set("--sentinel-ttl", "2s").start().await;
     let client = cluster.client();
@@ -317,7 +318,7 @@ async fn heartbeats_by_others_keep_a_machine_registered_and_are_distinguished_by
     .await;
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_machine_with_rare_heartbeats_gets_a_longer_ttl() {
     let interval = TTL + Duration::from_secs(1);
     let cluster = three_nodes().set("--sentinel-ttl", "2s").start().await;

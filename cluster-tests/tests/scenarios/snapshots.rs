@@ -1,21 +1,23 @@
 //! Tests of snapshot triggers, damaged snapshots, and snapshots from a faulty sender.
 
 use std::fs;
-use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpStream};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use cluster_tests::client::instance;
 use cluster_tests::cluster::{Cluster, READY_WITHIN};
 use cluster_tests::faults::flip_a_bit;
 use cluster_tests::wait::until;
+use cluster_tests::{apply, simulated};
 use roster_wire::instance::RegisteredView;
+use roster_world::Socket;
 use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::time::Instant;
 
-use crate::{newest_snapshot, newest_snapshot_file, three_nodes};
+use crate::{connect, newest_snapshot, newest_snapshot_file, three_nodes};
 
 /// The test writes few but large entries, so only their size can trigger the snapshot.
-#[tokio::test]
+#[apply(simulated)]
 async fn a_snapshot_is_written_after_a_number_of_bytes() {
     let cluster = three_nodes().nodes(1).set("--snapshot-every-mib", 1).start().await;
     let snapshots = cluster.data_dir(1).join("snapshots");
@@ -39,7 +41,7 @@ async fn a_snapshot_is_written_after_a_number_of_bytes() {
 /// The next snapshot is due only when the log has grown by the size of the last snapshot, even if
 /// `--snapshot-every-mib` is smaller. Otherwise a cluster with a large state would spend most of
 /// its time writing snapshots.
-#[tokio::test]
+#[apply(simulated)]
 async fn the_next_snapshot_of_a_large_state_waits_for_as_much_log() {
     const INSTANCES: u64 = 700;
     let cluster = three_nodes().nodes(1).set("--snapshot-every-mib", 1).start().await;
@@ -68,7 +70,7 @@ async fn the_next_snapshot_of_a_large_state_waits_for_as_much_log() {
     assert!(writes > INSTANCES / 2, "the next snapshot came after only {writes} writes");
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_leader_replaces_its_damaged_snapshot_for_a_new_node() {
     let mut cluster = three_nodes().nodes(1).start().await;
     cluster.client().at(1).register("pay", "a", "10m").await.expect("registered");
@@ -83,43 +85,45 @@ async fn a_leader_replaces_its_damaged_snapshot_for_a_new_node() {
 }
 
 /// A node receives one snapshot at a time, so a sender that died must not block the next one.
-#[tokio::test]
+#[apply(simulated)]
 async fn a_sender_that_stops_in_the_middle_times_out() {
     let cluster = three_nodes().nodes(1).start().await;
-    let mut dead = send_snapshot(&cluster, "expect: 100-continue\r\n", b"2\r\n\x00\x00\r\n");
+    let mut dead = send_snapshot(&cluster, "expect: 100-continue\r\n", b"2\r\n\x00\x00\r\n").await;
     // The node answers `100 Continue` when it is ready for the body. From then on, it accepts no
     // other snapshot.
-    assert_eq!(answer(&mut dead), "HTTP/1.1 100 Continue\r\n\r\n");
-    let mut other = send_snapshot(&cluster, "", b"2\r\n\x00\x00\r\n0\r\n\r\n");
-    assert!(answer(&mut other).starts_with("HTTP/1.1 503"), "two snapshots are received at once");
+    assert_eq!(answer(&mut dead).await, "HTTP/1.1 100 Continue\r\n\r\n");
+    let mut other = send_snapshot(&cluster, "", b"2\r\n\x00\x00\r\n0\r\n\r\n").await;
+    assert!(
+        answer(&mut other).await.starts_with("HTTP/1.1 503"),
+        "two snapshots are received at once"
+    );
     let begun = Instant::now();
-    let gave_up = answer(&mut dead);
+    let gave_up = answer(&mut dead).await;
     assert!(gave_up.starts_with("HTTP/1.1 408"), "{gave_up}");
     assert!(begun.elapsed() > Duration::from_secs(5), "a slow sender was not given enough time");
-    let mut other = send_snapshot(&cluster, "", b"2\r\n\x00\x00\r\n0\r\n\r\n");
-    let refused = answer(&mut other);
+    let mut other = send_snapshot(&cluster, "", b"2\r\n\x00\x00\r\n0\r\n\r\n").await;
+    let refused = answer(&mut other).await;
     assert!(refused.starts_with("HTTP/1.1 400") && refused.contains("its head"), "{refused}");
 }
 
 /// Starts to send a snapshot to node 1, as a node of its cluster would.
-fn send_snapshot(cluster: &Cluster, expect: &str, body: &[u8]) -> TcpStream {
+async fn send_snapshot(cluster: &Cluster, expect: &str, body: &[u8]) -> Box<dyn Socket> {
     let identity = fs::read(cluster.data_dir(1).join("identity.json")).expect("it has one");
     let identity: Value = serde_json::from_slice(&identity).expect("it is whole");
     let string_of = |value: &Value| value.as_str().expect("a text").to_owned();
     let (id, disk) = (string_of(&identity["cluster"]["id"]), string_of(&identity["disk_id"]));
-    let peer: SocketAddr = cluster.list()[2..].parse().expect("an address");
-    let mut stream = TcpStream::connect(peer).expect("it takes connections");
-    stream.set_read_timeout(Some(READY_WITHIN)).expect("set");
+    let peer = cluster.peer(1);
+    let mut stream = connect(peer).await.expect("it takes connections");
     let head = format!(
         "POST /raft/snapshot HTTP/1.1\r\nhost: {peer}\r\nroster-cluster: {id}\r\nroster-from: 9\r\n\
          roster-from-disk: x\r\nroster-to-disk: {disk}\r\n{expect}transfer-encoding: chunked\r\n\r\n"
     );
-    stream.write_all(&[head.as_bytes(), body].concat()).expect("sent");
+    stream.write_all(&[head.as_bytes(), body].concat()).await.expect("sent");
     stream
 }
 
-fn answer(stream: &mut TcpStream) -> String {
+async fn answer(stream: &mut Box<dyn Socket>) -> String {
     let mut bytes = vec![0; 4096];
-    let length = stream.read(&mut bytes).expect("an answer");
+    let length = stream.read(&mut bytes).await.expect("an answer");
     String::from_utf8_lossy(&bytes[..length]).into_owned()
 }

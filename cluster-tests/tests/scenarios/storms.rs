@@ -1,6 +1,6 @@
 //! Load peaks: sessions that return after an outage, mass registrations, and lasting overload.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use cluster_tests::client::Client;
 use cluster_tests::cluster::Cluster;
@@ -8,8 +8,10 @@ use cluster_tests::fleet::{Fleet, SLOT};
 use cluster_tests::history::{History, Sent, logged_removals};
 use cluster_tests::seed::Seed;
 use cluster_tests::wait::{holds_throughout, until};
+use cluster_tests::{apply, simulated};
 use roster_wire::cluster::ClusterView;
 use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
 
 use crate::three_nodes;
 
@@ -29,12 +31,10 @@ const OUTAGE: Duration = Duration::from_secs(6);
 /// Number of concurrent registrations.
 const REGISTRATIONS: usize = 1_000;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated)]
 async fn sessions_return_from_an_outage_without_a_thundering_herd() {
     let mut seed = Seed::from_env("sessions_return_from_an_outage");
-    // Long election timeouts, because tests that run in parallel can stall the nodes.
-    let plan = three_nodes().set("--election-timeout", "2500ms");
-    let cluster = plan.start().await;
+    let cluster = three_nodes().start().await;
     let client = cluster.client();
     let mut fleet = Fleet::start(&client, SESSIONS, SESSIONS_TTL, &mut seed).await;
     wait_for_heartbeats(&fleet, SESSIONS as u64).await;
@@ -43,7 +43,7 @@ async fn sessions_return_from_an_outage_without_a_thundering_herd() {
     // Start the outage by pausing both followers. The leader then has no majority and refuses
     // heartbeats, and the followers do not answer at all.
     followers.iter().for_each(|id| cluster.pause(*id));
-    holds_throughout("no majority is left", OUTAGE, async || Ok::<_, String>(())).await;
+    sleep(OUTAGE).await;
     followers.iter().for_each(|id| cluster.resume_node(*id));
     let leader = cluster.leader().await;
     let term = term(&client, leader).await;
@@ -85,7 +85,7 @@ fn register_at_once(client: &Client, seed: &mut Seed) -> impl Future<Output = us
                     return;
                 }
                 let pause = Duration::from_millis(seed.below(1_000) as u64);
-                tokio::time::sleep(pause).await;
+                sleep(pause).await;
             }
         });
     }
@@ -117,7 +117,7 @@ const BUSY_TTL: &str = "9s";
 /// TTL requested by instances that send no heartbeats.
 const SILENT_TTL: Duration = Duration::from_secs(4);
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated)]
 async fn scaled_ttls_are_respected_across_a_leader_change() {
     let mut seed = Seed::from_env("scaled_ttls_are_respected");
     let plan =

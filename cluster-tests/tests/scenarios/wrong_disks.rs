@@ -6,6 +6,7 @@ use std::time::Duration;
 use cluster_tests::cluster::{Cluster, READY_WITHIN};
 use cluster_tests::faults::{copy_folder, files_in};
 use cluster_tests::wait::{holds_throughout, until};
+use cluster_tests::{apply, simulated};
 use roster_wire::cluster::Role;
 
 use crate::{three_nodes, wait_for_reason, wait_until_voter};
@@ -36,7 +37,7 @@ fn warnings(cluster: &Cluster, node: u64, of: &str) -> usize {
     log.lines().filter(|line| line.contains("\"WARN\"") && line.contains(of)).count()
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_node_with_the_data_of_another_cluster_does_not_vote_and_reports_why() {
     let mut cluster = three_nodes().start().await;
     let id_of = async |cluster: &Cluster| {
@@ -111,7 +112,7 @@ fn entry(list: &str, id: u64) -> String {
     list.split(',').find(|entry| entry.starts_with(&start)).expect("it is listed").to_owned()
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_node_reports_a_changed_address_as_an_error() {
     let mut cluster = three_nodes().start().await;
     let client = cluster.client();

@@ -19,7 +19,7 @@ use std::fmt;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures::StreamExt;
 use openraft::Instant as _;
@@ -37,8 +37,10 @@ use roster_registry::names::{NodeId, Revision, SessionId};
 use roster_registry::version::Version;
 use roster_storage::raft_types::{LogId, TypeConfig, Vote, alias};
 use roster_storage::version::Published;
+use roster_world::wall_ms;
 use tokio::sync::watch;
 use tokio::task::yield_now;
+use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
 
 use crate::leader::batcher::{BatchLimits, Batcher};
@@ -48,7 +50,6 @@ use crate::raft::Raft;
 use crate::raft::network::ReportedCommit;
 use crate::raft::peer_timing::PeerTiming;
 use crate::raft::rpc::{LogEnd, NotAppended, NotLeader, Proposed};
-use crate::wall_ms;
 
 /// Limits for batches of reads that need a read index. All reads of a batch share one read index.
 /// Two batches may run concurrently, so that a read that arrives during a batch need not wait for
@@ -326,7 +327,7 @@ impl Leader {
         // The deadline leaves time for the batch of reads ahead of this one, which takes at most
         // one leader lease. A read that is still queued at the deadline fails, and its caller
         // retries.
-        let deadline = tokio::time::Instant::now() + self.lease * 2;
+        let deadline = Instant::now() + self.lease * 2;
         let read = self.read_batches.ask((), 0, deadline).await;
         read.map_err(|why| Unavailable::from(why).to_string()).flatten()
     }
@@ -687,6 +688,7 @@ mod tests {
     use roster_storage::disk::{Disk, LogOptions};
     use roster_storage::raft_types::PeerNode;
     use roster_storage::version::Observer;
+    use roster_storage::volume::FileSystem;
 
     use super::*;
     use crate::raft::leader_becomes;
@@ -742,6 +744,7 @@ mod tests {
             Observer::applied(&*self.leases, version, changes);
             // `block_in_place` lets Tokio move this thread's other tasks elsewhere while apply is
             // blocked.
+            #[expect(clippy::disallowed_methods, reason = "the test is about real threads")]
             tokio::task::block_in_place(|| {
                 while self.held.load(Ordering::Acquire) {
                     thread::yield_now();
@@ -782,7 +785,8 @@ mod tests {
 
     /// Starts a cluster of one node, which leads and is ready to accept heartbeats.
     async fn single_node(held: &BlockingObserver, folder: &Path) -> Leader {
-        let disk = Disk::open(folder, LogOptions::default(), Arc::new(held.clone()), None);
+        let disk =
+            Disk::open(&FileSystem, folder, LogOptions::default(), Arc::new(held.clone()), None);
         let disk = disk.expect("an empty folder");
         let (published, commit) = (disk.state_machine.published(), ReportedCommit::default());
         let network = Network::new(Peers::of_new_disk(), commit.clone());
@@ -794,7 +798,7 @@ mod tests {
         let raft = raft.await.expect("it starts");
         raft.initialize(BTreeMap::from([(1, PeerNode::default())])).await.expect("it is new");
         leader_becomes(&raft, |leader| leader == Some(1)).await.expect("it runs");
-        let guard = Arc::new(DiskGuard::new(1, folder.to_owned(), 0));
+        let guard = Arc::new(DiskGuard::new(1, Arc::new(FileSystem), folder.to_owned(), 0));
         let leases = held.leases.clone();
         let timing = Arc::new(PeerTiming::new(lease));
         let leader = Leader::new(raft, published.clone(), leases, guard, commit, timing, true);

@@ -10,9 +10,9 @@ use roster_api::machine_process;
 use roster_api::registry::{Heartbeat, HeartbeatError, HeartbeatTarget, Renewed};
 use roster_registry::names::{Incarnation, InstanceKey, NodeId, SessionId};
 use roster_registry::version::Version;
+use roster_world::wall_ms;
 
 use crate::leases::{LeaseTable, Leases, NotRenewed};
-use crate::wall_ms;
 
 /// Renews the sessions of a group of heartbeats. The leader creates a `Renewer` after it has
 /// confirmed that it still leads. Use it only for heartbeats that arrived before that confirmation

@@ -17,7 +17,8 @@
 //! nearly the same rate.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Instant;
+
+use tokio::time::Instant;
 
 use super::table::SLOT_MS;
 

@@ -24,7 +24,6 @@ mod table;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
-use std::time::Instant;
 
 use arc_swap::ArcSwapOption;
 use parking_lot::Mutex;
@@ -38,6 +37,7 @@ use roster_registry::version::Version;
 use roster_storage::version::{Observer, Published};
 use tokio::sync::watch;
 use tokio::task::yield_now;
+use tokio::time::Instant;
 
 use clock::LeaseClock;
 use ring_epochs::RingEpochs;

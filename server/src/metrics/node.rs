@@ -5,11 +5,12 @@ use std::fmt::Error;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
 use roster_api::token_expiry::expiring;
+use roster_world::wall_ms;
 
 use super::encoder::{Families, NANOSECONDS, family};
 use super::{MetricsSource, flag};
+use crate::VERSION;
 use crate::node::process;
-use crate::{VERSION, wall_ms};
 
 /// Writes the metrics that are available even while the node is still starting.
 pub fn write(source: &MetricsSource, to: &mut Families<'_>) -> Result<(), Error> {

@@ -5,16 +5,17 @@
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use roster_api::log_limiter::LogLimiter;
 use roster_api::registry::Alarm;
 use roster_registry::names::NodeId;
+use roster_storage::volume::Volume;
+use roster_world::wall_ms;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
-
-use crate::wall_ms;
 
 /// Interval at which free space is checked. Even writes of 500 MB/s need two intervals to use up a
 /// free-space reserve of 256 MiB, so the node notices before the disk is really full.
@@ -27,6 +28,7 @@ const RECOVERY_MARGIN_MAX: u64 = 32 << 20;
 #[derive(Debug)]
 pub struct DiskGuard {
     node: NodeId,
+    volume: Arc<dyn Volume>,
     path: PathBuf,
     reserve_bytes: u64,
     full: watch::Sender<FullDisks>,
@@ -62,9 +64,9 @@ impl Full {
 }
 
 impl DiskGuard {
-    pub fn new(node: NodeId, path: PathBuf, reserve_bytes: u64) -> Self {
+    pub fn new(node: NodeId, volume: Arc<dyn Volume>, path: PathBuf, reserve_bytes: u64) -> Self {
         let (full, full_nodes, warnings) = Default::default();
-        let guard = Self { node, path, reserve_bytes, full, full_nodes, warnings };
+        let guard = Self { node, volume, path, reserve_bytes, full, full_nodes, warnings };
         guard.measure();
         guard
     }
@@ -143,8 +145,7 @@ impl DiskGuard {
 
     /// Returns the free bytes on the disk, without those that are reserved for root.
     pub fn free_bytes(&self) -> std::io::Result<u64> {
-        let fs = rustix::fs::statvfs(&self.path)?;
-        Ok(fs.f_bavail.saturating_mul(fs.f_frsize))
+        self.volume.free_bytes(&self.path)
     }
 
     /// Checks the free space and stores whether the disk is full. Once full, the disk counts as
@@ -199,11 +200,13 @@ impl DiskGuard {
 
 #[cfg(test)]
 mod tests {
+    use roster_storage::volume::FileSystem;
+
     use super::*;
 
     #[test]
     fn the_disk_of_a_node_that_does_not_answer_stays_full_until_it_says_otherwise() {
-        let guard = DiskGuard::new(1, PathBuf::from("/"), 0);
+        let guard = DiskGuard::new(1, Arc::new(FileSystem), PathBuf::from("/"), 0);
         let find = |answers: [Option<bool>; 3]| guard.find_full_nodes((1..).zip(answers));
         assert_eq!(find([Some(false), Some(true), None]), [2].into());
         assert_eq!(find([Some(false), None, Some(true)]), [2, 3].into());

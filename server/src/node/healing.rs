@@ -180,7 +180,7 @@ pub async fn watch_disk(
     loop {
         if is_in_doubt && candidacy.has_required_log() {
             let log = log.clone();
-            let ended = tokio::task::spawn_blocking(move || log.end_doubt()).await;
+            let ended = roster_world::blocking(move || log.end_doubt()).await;
             if let Ok(Err(error)) = &ended {
                 tracing::warn!(%error, "cannot record that the log is complete; trying again");
             }

@@ -3,6 +3,7 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::future::poll_fn;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -23,8 +24,8 @@ use hyper_util::server::graceful::GracefulConnection;
 use parking_lot::Mutex;
 use roster_api::log_limiter::LogLimiter;
 use roster_api::{ApiService, ClientConnection, ConnectionKind, InUse};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use roster_world::{Listener, Socket};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::runtime::Handle;
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep, timeout};
@@ -34,7 +35,7 @@ use tokio_util::task::TaskTracker;
 use tower::Service;
 
 use crate::config::ConfigError;
-use crate::raft::connection::{KEEP_ALIVE_EVERY, KEEP_ALIVE_TIMEOUT, keep_alive};
+use crate::raft::connection::{KEEP_ALIVE_EVERY, KEEP_ALIVE_TIMEOUT};
 use crate::raft::refusals::Refusals;
 use crate::raft::rpc::header::FROM;
 use crate::tls::{self, Certificates, Encryption};
@@ -63,9 +64,9 @@ const NEEDS_HTTPS: &str = concat!(
 /// Time that in-flight requests get to finish when the node stops.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Milliseconds after which a client is disconnected if it has stopped reading its response or
+/// Time after which a client is disconnected if it has stopped reading its response or
 /// acknowledging TCP segments.
-const STALLED_MS: u32 = 60_000;
+const STALLED: Duration = Duration::from_secs(60);
 
 /// Maximum size of an HTTP/1 connection's write buffer, which is also the maximum size of a request
 /// head.
@@ -105,11 +106,6 @@ const REFUSED_AT_ONCE: usize = 128;
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
 const REFUSED_BYTES_MAX: u64 = 64 * 1024;
 
-/// Length of the listen backlog. When it is full, a connecting client is delayed by a second until
-/// TCP retries. tokio's default of 128 is too low for a restart, when all clients reconnect
-/// together.
-const BACKLOG: u32 = 4096;
-
 /// Delay after `accept` fails. If the process has run out of file descriptors, an immediate retry
 /// would only spin.
 pub const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
@@ -120,16 +116,10 @@ pub fn bind(
     setting: &str,
     address: SocketAddr,
     runtime: &Handle,
-) -> Result<TcpListener, ConfigError> {
+) -> Result<Box<dyn Listener>, ConfigError> {
     // A socket belongs to the runtime that is entered while the socket is created.
     let _runtime_guard = runtime.enter();
-    let listen = |socket: TcpSocket| {
-        socket.set_reuseaddr(true)?;
-        socket.bind(address)?;
-        socket.listen(BACKLOG)
-    };
-    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() };
-    socket.and_then(listen).map_err(|e| ConfigError {
+    roster_world::listen(address).map_err(|e| ConfigError {
         setting: setting.into(),
         problem: format!(
             "cannot listen on {address}: {e}; stop the process that uses it or choose another \
@@ -190,7 +180,7 @@ impl HttpService for Router {}
 /// limit are refused immediately instead of being left to wait, so that the client can try another
 /// node.
 pub async fn serve(
-    listener: TcpListener,
+    listener: Box<dyn Listener>,
     handler: impl HttpService,
     callers: Callers,
     encryption: Encryption,
@@ -314,7 +304,7 @@ impl Opening {
 
 /// Sends a response without looking at the request. Then reads the request for a moment: closing a
 /// socket with unread data resets the connection, and the client might lose the response.
-async fn refuse(mut stream: TcpStream, answer: Vec<u8>) {
+async fn refuse(mut stream: Box<dyn Socket>, answer: Vec<u8>) {
     let respond = async {
         stream.write_all(&answer).await?;
         stream.shutdown().await?;
@@ -347,12 +337,12 @@ enum Protocol {
 /// Fails if the client has closed the connection already, unless it only reads: it has given up on
 /// its write while this node stood still (invariant S19). hyper would notice that too late, since
 /// tokio reads a new connection without waiting for its events.
-async fn detect(stream: &TcpStream) -> std::io::Result<Protocol> {
+async fn detect(stream: &dyn Socket) -> std::io::Result<Protocol> {
     let mut begin = [0; HTTP2.len()];
     loop {
-        match stream.peek(&mut begin).await? {
+        match poll_fn(|cx| stream.poll_peek(cx, &mut ReadBuf::new(&mut begin))).await? {
             0 => return Err(std::io::ErrorKind::UnexpectedEof.into()),
-            _ if begin != *GET && is_closed_by_peer(stream) => {
+            _ if begin != *GET && stream.is_closed_by_peer() => {
                 return Err(std::io::ErrorKind::ConnectionAborted.into());
             }
             _ if begin[0] == tls::FIRST_BYTE => return Ok(Protocol::Tls),
@@ -363,23 +353,9 @@ async fn detect(stream: &TcpStream) -> std::io::Result<Protocol> {
     }
 }
 
-/// Returns whether the other end has closed a connection that may still have unread data.
-#[cfg(target_os = "linux")]
-fn is_closed_by_peer(stream: &TcpStream) -> bool {
-    use rustix::event::{PollFd, PollFlags, Timespec, poll};
-    poll(&mut [PollFd::new(stream, PollFlags::RDHUP)], Some(&Timespec::default())) == Ok(1)
-}
-
-/// Other systems tell that only once the data has been read.
-#[cfg(not(target_os = "linux"))]
-fn is_closed_by_peer(_: &TcpStream) -> bool {
-    false
-}
-
-async fn connection(stream: TcpStream, from: IpAddr, port: Arc<Port<impl HttpService>>) {
+async fn connection(stream: Box<dyn Socket>, from: IpAddr, port: Arc<Port<impl HttpService>>) {
     let is_peer = matches!(port.callers, Callers::Nodes(_));
-    let kept = if is_peer { keep_alive(&stream) } else { Ok(()) };
-    if let Err(e) = stream.set_nodelay(true).and(kept) {
+    if is_peer && let Err(e) = stream.keep_alive(KEEP_ALIVE_EVERY, KEEP_ALIVE_TIMEOUT) {
         return tracing::debug!("connection closed at once: {e}");
     }
     let limit = match port.encryption {
@@ -388,7 +364,7 @@ async fn connection(stream: TcpStream, from: IpAddr, port: Arc<Port<impl HttpSer
     };
     let (closed, _arrival) = port.opening.begin(&port.stop);
     let protocol = tokio::select! {
-        detected = timeout(limit, detect(&stream)) => detected,
+        detected = timeout(limit, detect(&*stream)) => detected,
         () = closed.cancelled() => return,
     };
     let protocol = match protocol {
@@ -396,9 +372,7 @@ async fn connection(stream: TcpStream, from: IpAddr, port: Arc<Port<impl HttpSer
         Ok(Err(e)) => return tracing::debug!("connection closed before a request: {e}"),
         Err(_) => return tracing::debug!("connection closed: no request in time"),
     };
-    // An error is ignored: some systems do not support this option, and `serve_http` has a write
-    // timeout, too.
-    let _ = rustix::net::sockopt::set_tcp_user_timeout(&stream, STALLED_MS);
+    stream.limit_stalls(STALLED);
     let kind = match port.encryption {
         Encryption::Off => ConnectionKind::Plaintext,
         Encryption::Optional(_) | Encryption::Required(_) => ConnectionKind::PlaintextOnTlsPort,
@@ -427,7 +401,7 @@ async fn connection(stream: TcpStream, from: IpAddr, port: Arc<Port<impl HttpSer
 }
 
 async fn serve_tls(
-    stream: TcpStream,
+    stream: Box<dyn Socket>,
     certificates: &Certificates,
     mut caller: Caller,
     port: &Port<impl HttpService>,
@@ -478,7 +452,7 @@ pub async fn serve_http(
     closed: CancellationToken,
 ) {
     let mut stream = TimeoutStream::new(stream);
-    stream.set_write_timeout(Some(Duration::from_millis(STALLED_MS.into())));
+    stream.set_write_timeout(Some(STALLED));
     let stream = TokioIo::new(Box::pin(stream));
     let Caller { connection, is_peer } = caller;
     let in_use = InUse::default();
@@ -500,6 +474,7 @@ pub async fn serve_http(
             .keep_alive_timeout(KEEP_ALIVE_TIMEOUT);
         if is_peer {
             builder
+                .auto_date_header(false)
                 .initial_stream_window_size(4 << 20)
                 .initial_connection_window_size(8 << 20)
                 .max_frame_size(256 << 10)
@@ -586,6 +561,7 @@ async fn run_connection(
 mod tests {
     use axum::Extension;
     use futures::future::select_all;
+    use tokio::net::TcpStream;
 
     use super::*;
 

@@ -304,14 +304,7 @@ fn find_link(folder: &Path, enters: &dyn Fn(&OsStr) -> bool) -> io::Result<Optio
 
 /// Returns 128 random bits in hexadecimal.
 pub fn random_id() -> io::Result<String> {
-    Ok(random_bytes()?.iter().map(|b| format!("{b:02x}")).collect())
-}
-
-/// Returns 128 cryptographically secure random bits.
-pub fn random_bytes() -> io::Result<[u8; 16]> {
-    let mut bytes = [0; 16];
-    io::Read::read_exact(&mut File::open("/dev/urandom")?, &mut bytes)?;
-    Ok(bytes)
+    Ok(roster_world::random_bytes()?.iter().map(|b| format!("{b:02x}")).collect())
 }
 
 #[cfg(test)]

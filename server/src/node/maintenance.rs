@@ -8,6 +8,7 @@ use openraft::async_runtime::WatchReceiver;
 use roster_api::log_limiter::LogLimiter;
 use roster_api::registry::Unavailable;
 use roster_storage::raft_types::{LogId, TypeConfig};
+use roster_world::wall_ms;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use super::disk_space::CHECK_EVERY;
@@ -19,7 +20,6 @@ use super::status::Status;
 use crate::leader::forward::Forward;
 use crate::raft::Raft;
 use crate::raft::candidacy::Candidacy;
-use crate::wall_ms;
 use crate::watch::Watches;
 
 type Fatal = openraft::errors::Fatal<TypeConfig>;

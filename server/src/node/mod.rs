@@ -36,6 +36,8 @@ use roster_registry::access::Access;
 use roster_registry::command::LEVEL;
 use roster_registry::names::NodeId;
 use roster_storage::raft_types::PeerNode;
+use roster_storage::volume::Volume;
+use roster_world::wall_ms;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio_util::task::TaskTracker;
@@ -57,12 +59,12 @@ use crate::raft::removal::Removal;
 use crate::raft::rpc::{CalledBy, FormCluster, LogEnd, Probe, ProbeAnswer};
 use crate::raft::{Raft, known_leader};
 use crate::tls::Encryption;
-use crate::wall_ms;
 
 /// A Roster node. Exists for the whole life of the process, even before Raft runs.
 pub struct Node {
     pub config: Config,
     pub data: Arc<DataDir>,
+    volume: Arc<dyn Volume>,
     identity: watch::Sender<Identity>,
     /// Held while the identity is read, changed and written to disk.
     changing_identity: Mutex<()>,
@@ -105,6 +107,7 @@ impl Node {
         config: Config,
         encryption: Encryption,
         data: Arc<DataDir>,
+        volume: Arc<dyn Volume>,
         identity: Identity,
         background: Handle,
     ) -> Self {
@@ -115,6 +118,7 @@ impl Node {
             timing: Arc::new(PeerTiming::new(config.election_timeout)),
             config,
             data,
+            volume,
             identity: watch::Sender::new(identity),
             changing_identity: Mutex::default(),
             opened: OnceLock::new(),

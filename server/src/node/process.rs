@@ -8,7 +8,7 @@ use rustix::fs::Mode;
 
 /// Sets the umask so that only this user can read new files. The node's state contains token
 /// digests and the secret key for session ids.
-pub(super) fn make_files_private() {
+pub fn make_files_private() {
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
 }
 
@@ -116,8 +116,6 @@ pub fn restart() -> std::io::Error {
 
 #[cfg(test)]
 mod tests {
-    use std::time::{SystemTime, UNIX_EPOCH};
-
     use super::*;
 
     #[test]
@@ -125,7 +123,7 @@ mod tests {
         assert!(usage().memory_bytes > 0);
         assert!(status().is_some_and(|status| status.threads > 0 && status.virtual_bytes > 0));
         assert!(open_files().is_some_and(|open| open > 0));
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_secs_f64();
+        let now = roster_world::wall_ms() as f64 / 1e3;
         let started = started_at_seconds().expect("it started");
         let day = 86_400.0;
         assert!((now - day..now + 10.0).contains(&started), "{started}");

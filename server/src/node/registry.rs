@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use bytes::Bytes;
 use futures::future::BoxFuture;
 use roster_api::registry::{
     Administration, Alarm, Background, Check, ClusterNode, ClusterStatus, Consistency,
@@ -18,8 +19,9 @@ use roster_registry::command::{Command, EncodedCommand, Outcome};
 use roster_registry::events::{EventFilter, Kinds};
 use roster_registry::names::{NodeId, Revision, SessionId, ShardSetName};
 use roster_registry::version::Version;
-use roster_storage::disk::write_backup;
+use roster_storage::disk::send_backup;
 use roster_storage::raft_types::PeerNode;
+use tokio::sync::mpsc;
 use tokio::task::yield_now;
 
 use super::raft_node::RaftNode;
@@ -190,8 +192,8 @@ impl Store for Node {
         self.running.get().map_or_else(Arc::default, |running| running.replica.published.load())
     }
 
-    fn write_backup(&self, out: &mut dyn io::Write, version: &Version) -> io::Result<()> {
-        write_backup(out, version)
+    async fn send_backup(&self, out: mpsc::Sender<Bytes>, version: &Version) -> io::Result<()> {
+        send_backup(out, version).await
     }
 
     fn access(&self) -> Option<Arc<Access>> {

@@ -1,13 +1,13 @@
 //! Round trips to the other nodes. Raises an alarm if they are too long for the election timeout.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use roster_api::registry::Alarm;
 use roster_registry::names::NodeId;
-
-use crate::wall_ms;
+use roster_world::wall_ms;
+use tokio::time::Instant;
 
 /// Code of the alarm for round trips that are too long for the election timeout.
 pub const SLOW_NETWORK: &str = "slow-network";

@@ -121,9 +121,10 @@ mod tests {
         let threads = Threads::start(one_each).expect("they start");
         let (answer, name_server) = mpsc::channel::<()>();
         let (sender, ended) = mpsc::channel();
+        #[expect(clippy::disallowed_methods, reason = "the test is about real threads")]
         std::thread::spawn(move || {
             threads.run(async {
-                tokio::task::spawn_blocking(move || name_server.recv());
+                drop(roster_world::blocking(move || name_server.recv()));
             });
             sender.send(())
         });

@@ -7,6 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use openraft::async_runtime::WatchReceiver;
 use openraft::storage::RaftLogStorage;
 use roster_api::Authentication;
@@ -17,6 +18,8 @@ use roster_registry::names::Revision;
 use roster_registry::version::Version;
 use roster_storage::disk::{Backup, Disk, DiskError, FirstState, LOG_DIR, LogOptions};
 use roster_storage::version::{AppliedState, LoadProgress, Observer};
+use roster_storage::volume::Volume;
+use roster_world as world;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
@@ -35,10 +38,9 @@ use crate::node::admin_socket::AdminSocket;
 use crate::node::background::TASKS_PER_THREAD;
 use crate::node::disk_space::DiskGuard;
 use crate::node::http_server::{Callers, ConnectionLimit, bind, serve};
-use crate::node::identity::{DataDir, HISTORY_DIR, Identity, random_bytes};
+use crate::node::identity::{DataDir, HISTORY_DIR, Identity};
 use crate::node::maintenance::{Maintenance, check_leader};
 use crate::node::members::MemberChanges;
-use crate::node::process::make_files_private;
 use crate::node::raft_node::{RaftNode, Storage};
 use crate::node::replica::Replica;
 use crate::node::runtimes::RuntimeHandles;
@@ -78,6 +80,7 @@ pub enum Ended {
 /// runtime, the one that runs Raft.
 pub async fn run(
     config: Config,
+    volume: Arc<dyn Volume>,
     runtimes: RuntimeHandles,
     asked_to_stop: CancellationToken,
 ) -> Result<Ended, StartError> {
@@ -86,9 +89,8 @@ pub async fn run(
     let Some(encryption) = loaded.transpose().map_err(StartError::File)? else {
         return Ok(Ended::Stopped);
     };
-    make_files_private();
     let read = move || backup::read(&config).map(|backup| (config, backup));
-    let read = tokio::task::spawn_blocking(read).await;
+    let read = world::blocking(read).await;
     let (config, backup) = read.map_err(|e| StartError::Raft(e.to_string()))??;
     let data = Arc::new(DataDir::open(&config.data_dir)?);
     let identity = data.identity(config.node_id)?;
@@ -130,7 +132,7 @@ pub async fn run(
         "starting node"
     );
     let background = runtimes.background.clone();
-    let node = Arc::new(Node::new(config, encryption.clone(), data, identity, background));
+    let node = Arc::new(Node::new(config, encryption.clone(), data, volume, identity, background));
     runtimes.clients.spawn(node.timing.clone().pulse());
     let tasks = TaskTracker::new();
     let peers_stop = CancellationToken::new();
@@ -191,10 +193,10 @@ pub async fn run(
     if let Some(running) = running {
         // Errors are ignored: the next start checks the history's files, and learns the committed
         // index from the leader.
-        let (log, watches) = (running.storage.log.clone(), running.watches.clone());
+        let log = running.storage.log.clone();
         let write = move || log.write_committed().and_then(|()| log.wait_until_written());
-        drop(timeout(LAST_WRITE_TIMEOUT, tokio::task::spawn_blocking(write)).await);
-        drop(tokio::task::spawn_blocking(move || watches.stop()).await);
+        drop(timeout(LAST_WRITE_TIMEOUT, world::blocking(write)).await);
+        running.watches.stop().await;
     }
     let applied = running.map(|running| running.replica.applied());
     tracing::info!(revision = applied, "stopped");
@@ -372,7 +374,7 @@ async fn create_state_if_new(
     }
     let summary = backup.as_ref().map(|backup| backup.summary).unwrap_or_default();
     let NewCluster { members, began_after, level } = form_cluster(node, summary).await?;
-    let session_key = SessionKey::new(random_bytes()?);
+    let session_key = SessionKey::new(world::random_bytes()?);
     let node = node.clone();
     let keeps_tokens = node.config.restore_tokens;
     let grace_ms = node.config.restore_grace.map(|grace| grace.as_millis() as u64);
@@ -389,7 +391,7 @@ async fn create_state_if_new(
         let source = backup.as_ref().map(|backup| (backup, restore));
         Ok::<_, StartError>(Disk::create(node.data.path(), state, source)?)
     };
-    let created = tokio::task::spawn_blocking(create);
+    let created = world::blocking(create);
     created.await.map_err(|e| StartError::Raft(e.to_string()))?.map(Some)
 }
 
@@ -450,8 +452,8 @@ impl Observer for ApplyObservers {
         self.leases.replaced(version);
     }
 
-    fn before_snapshot(&self, upto: Revision) {
-        self.watches.before_snapshot(upto);
+    fn before_snapshot(&self, upto: Revision) -> BoxFuture<'_, ()> {
+        self.watches.before_snapshot(upto)
     }
 }
 
@@ -486,8 +488,9 @@ async fn open_disk(
         watches: watches.clone(),
         loading: node.loading.clone(),
     });
-    let open = move || Disk::open(&folder, LogOptions::default(), observer, first);
-    let opened = tokio::task::spawn_blocking(open);
+    let volume = node.volume.clone();
+    let open = move || Disk::open(&*volume, &folder, LogOptions::default(), observer, first);
+    let opened = world::blocking(open);
     let mut disk = opened.await.map_err(|e| StartError::Raft(e.to_string()))??;
     // Records that the Raft log exists, so that later starts treat a missing log as an error. A
     // crash just before this line is harmless: a new log holds no vote yet, so nothing could be
@@ -520,7 +523,7 @@ async fn open_disk(
                 folder.display()
             );
         }
-        watches.keep_history(node.data.path(), limits);
+        watches.keep_history(&node.volume, node.data.path(), limits);
     }
     Ok(OpenedDisk { disk, leases, watches })
 }
@@ -565,7 +568,7 @@ async fn start_raft(
         return Err(BootstrapError::LogLost(cluster.id).into());
     }
     let (folder, reserve) = (config.data_dir.clone(), config.disk_reserve_bytes);
-    let guard = Arc::new(DiskGuard::new(config.node_id, folder, reserve));
+    let guard = Arc::new(DiskGuard::new(config.node_id, node.volume.clone(), folder, reserve));
     let leader = Arc::new(Leader::new(
         raft.clone(),
         published.clone(),

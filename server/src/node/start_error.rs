@@ -48,6 +48,13 @@ pub enum StartError {
     Raft(String),
 }
 
+impl StartError {
+    /// Returns whether a restart would fail in the same way.
+    pub fn outlasts_restart(&self) -> bool {
+        matches!(self, Self::Config(_) | Self::Removed(_))
+    }
+}
+
 impl From<DiskError> for StartError {
     fn from(error: DiskError) -> Self {
         match error {

@@ -11,6 +11,7 @@ use roster_api::traffic::Traffic;
 use roster_registry::command::LEVEL;
 use roster_registry::names::NodeId;
 use roster_storage::raft_types::PeerNode;
+use roster_world::wall_ms;
 use tokio::time::Instant;
 
 use super::Node;
@@ -18,6 +19,7 @@ use super::disk_space::{Full, FullDisks};
 use super::members::{followers_up, voter_limits};
 use super::replica::{CAUGHT_UP_WITHIN, Replica};
 use super::round_trips::RoundTrips;
+use crate::VERSION;
 use crate::leader::heartbeat_calls::HeartbeatCalls;
 use crate::leader::heartbeat_queue::HeartbeatQueue;
 use crate::leases::Leases;
@@ -27,7 +29,6 @@ use crate::raft::peers::{Peers, Purpose};
 use crate::raft::rpc::{StatusAnswer, path};
 use crate::raft::voters::VoterLimits;
 use crate::tls::Certificates;
-use crate::{VERSION, wall_ms};
 
 /// Time limit for another node's answer to a status request.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);

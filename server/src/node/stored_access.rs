@@ -65,5 +65,5 @@ pub async fn keep(published: Published, data: Arc<DataDir>) {
 async fn write(data: &Arc<DataDir>, access: Arc<Access>) -> io::Result<()> {
     let data = data.clone();
     let write = move || data.replace(FILE, &serde_json::to_vec(&*access)?);
-    tokio::task::spawn_blocking(write).await.map_err(io::Error::other)?
+    roster_world::blocking(write).await?
 }

@@ -28,6 +28,7 @@ use roster_registry::command::LEVEL;
 use roster_registry::names::{NodeId, Revision};
 use roster_storage::disk::Summary;
 use roster_storage::raft_types::PeerNode;
+use roster_world::wall_ms;
 use tokio::time::sleep;
 
 use super::link::{Link, Protocol};
@@ -35,7 +36,6 @@ use super::rpc::{AddMember, CalledBy, FormCluster, Probe, ProbeAnswer, path};
 use crate::config::{ClusterList, Config};
 use crate::node::Node;
 use crate::node::identity::random_id;
-use crate::wall_ms;
 
 /// Interval at which a new node probes the other nodes, asking which cluster they belong to.
 const ASK_EVERY: Duration = Duration::from_millis(100);

@@ -150,7 +150,7 @@ impl Candidacy {
             // The delay is staggered by node, since nodes that wait equally long would split the
             // vote.
             let delay = election_timeout * timeouts + election_timeout * self.position() / 4;
-            let remaining = since.and_then(|since| delay.checked_sub(since));
+            let remaining = since.filter(|since| *since < delay).map(|since| delay - since);
             let leads = known_leader(&self.raft).as_ref() == Some(self.raft.node_id());
             self.is_timer_paused.store(leads || remaining.is_some(), Ordering::Relaxed);
             self.update_timer();
@@ -208,6 +208,7 @@ mod tests {
     use roster_storage::disk::{Disk, LogOptions};
     use roster_storage::raft_types::PeerNode;
     use roster_storage::version::AppliedState;
+    use roster_storage::volume::FileSystem;
 
     use super::*;
     use crate::config::Settings;
@@ -231,7 +232,8 @@ mod tests {
         let catalog = Catalog::of_new_cluster(Revision(1), LEVEL, SessionKey::new([1; 16]));
         let state = AppliedState::of_new_cluster(catalog, [(1, member)].into());
         let first = Disk::create(folder, state, None).expect("an empty folder");
-        let disk = Disk::open(folder, LogOptions::default(), Arc::new(()), Some(first));
+        let disk =
+            Disk::open(&FileSystem, folder, LogOptions::default(), Arc::new(()), Some(first));
         let disk = disk.expect("it opens");
         let network = Network::new(Peers::of_new_disk(), ReportedCommit::default());
         let timing = raft_config(&config, 1).expect("valid");

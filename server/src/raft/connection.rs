@@ -10,11 +10,8 @@ use http_body_util::combinators::BoxBody;
 use hyper::body::Incoming;
 use hyper::client::conn::{TrySendError, http1, http2};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use rustix::net::sockopt::{
-    set_socket_keepalive, set_tcp_keepcnt, set_tcp_keepidle, set_tcp_keepintvl,
-};
+use roster_world::Socket;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
 use tokio::sync::watch;
 
 use super::dns::Lookups;
@@ -28,18 +25,9 @@ pub const KEEP_ALIVE_EVERY: Duration = Duration::from_secs(5);
 /// peer that lost power or network, and so could not close the connection itself.
 pub const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Enables TCP keep-alive on a connection between nodes. Nodes keep idle connections open, to avoid
-/// slow DNS lookups, and the probes detect a peer that dies meanwhile.
-pub fn keep_alive(stream: &TcpStream) -> std::io::Result<()> {
-    set_tcp_keepidle(stream, KEEP_ALIVE_EVERY)?;
-    set_tcp_keepintvl(stream, KEEP_ALIVE_EVERY)?;
-    set_tcp_keepcnt(
-        stream,
-        KEEP_ALIVE_TIMEOUT.as_secs().div_ceil(KEEP_ALIVE_EVERY.as_secs()) as u32,
-    )?;
-    set_socket_keepalive(stream, true)?;
-    Ok(())
-}
+/// Time limit for opening a connection to a peer. If a call with a shorter time limit gives up, the
+/// attempt continues in the background.
+pub const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Concurrency of calls over a connection, which decides the HTTP version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -161,10 +149,12 @@ trait Stream: AsyncRead + AsyncWrite + Unpin + Send + 'static {}
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> Stream for S {}
 
-async fn connect(addresses: &[SocketAddr]) -> Result<TcpStream, String> {
-    let stream = TcpStream::connect(addresses).await.map_err(|e| e.to_string())?;
-    stream.set_nodelay(true).map_err(|e| e.to_string())?;
-    keep_alive(&stream).map_err(|e| e.to_string())?;
+/// Nodes keep idle connections open, to avoid slow DNS lookups. TCP's probes detect a peer that dies
+/// meanwhile.
+async fn connect(addresses: &[SocketAddr]) -> Result<Box<dyn Socket>, String> {
+    let stream = roster_world::connect(addresses, CONNECT_TIMEOUT).await;
+    let stream = stream.map_err(|e| e.to_string())?;
+    stream.keep_alive(KEEP_ALIVE_EVERY, KEEP_ALIVE_TIMEOUT).map_err(|e| e.to_string())?;
     Ok(stream)
 }
 

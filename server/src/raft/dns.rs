@@ -72,8 +72,7 @@ fn spawn_lookup(lookup: impl Future<Output = Found> + Send + 'static) -> Lookup 
 }
 
 async fn look_up(peer: String) -> Found {
-    let addresses = tokio::net::lookup_host(peer).await.map_err(|e| e.to_string())?;
-    Ok(addresses.collect())
+    roster_world::look_up(peer).await.map_err(|e| e.to_string())
 }
 
 #[cfg(test)]

@@ -14,13 +14,13 @@ use openraft::async_runtime::WatchReceiver;
 use parking_lot::RwLock;
 use roster_api::registry::{Alarm, Role};
 use roster_registry::names::{NodeId, Revision};
+use roster_world::wall_ms;
 use tokio::time::Instant;
 
 use super::bootstrap::RESTORE_ADVICE;
 use super::recent_elections::RecentElections;
 use super::{Raft, known_leader};
 use crate::leader::Leader;
-use crate::wall_ms;
 
 /// Time after the start of a node during which a missing leader is not logged, since the first
 /// election takes a moment.

@@ -19,8 +19,8 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::connection::Connection;
 pub use super::connection::{Body, Protocol};
+use super::connection::{CONNECT_TIMEOUT, Connection};
 use super::dns::Lookups;
 use super::peer_timing::PeerTiming;
 use super::refusals::Refusals;
@@ -28,10 +28,6 @@ use super::removal::{Dismissal, Removal};
 use super::rpc::header;
 use crate::node::identity::Identity;
 use crate::tls::Encryption;
-
-/// Time limit for opening a connection to a peer. If a call with a shorter time limit gives up, the
-/// attempt continues in the background, see [`KeptConnection::opening`].
-const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Maximum size of a peer's response. Far above what even a batch of forwarded requests needs.
 const ANSWER_BYTES_MAX: usize = 64 << 20;

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use futures::future::{Either, select};
+use futures::stream::{StreamExt as _, TryStreamExt as _, once, try_unfold};
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
 use openraft::OptionalSend;
@@ -29,7 +30,7 @@ use roster_storage::disk::SnapshotFile;
 use roster_storage::raft_types::{LogId, PeerNode, TypeConfig, Vote, alias};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::sync::{Semaphore, SemaphorePermit, mpsc, watch};
+use tokio::sync::{Semaphore, SemaphorePermit, watch};
 use tokio::time::timeout;
 
 use super::link::{CallError, Link, Protocol};
@@ -48,9 +49,6 @@ const RETRY_EVERY: Duration = Duration::from_millis(100);
 
 /// Size of the chunks in which a snapshot is sent.
 const SNAPSHOT_CHUNK_BYTES: usize = 256 << 10;
-
-/// Maximum number of snapshot chunks that have been read from disk and wait to be sent.
-const SNAPSHOT_CHUNKS_AHEAD: usize = 4;
 
 /// Maximum time without progress while a snapshot is sent.
 const SNAPSHOT_STALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -353,23 +351,16 @@ fn snapshot_body(
     let mut first = BytesMut::with_capacity(4 + head.len());
     first.put_u32(head.len() as u32);
     first.put_slice(&head);
-    let (pieces, received) = mpsc::channel::<std::io::Result<Bytes>>(SNAPSHOT_CHUNKS_AHEAD);
-    tokio::task::spawn_blocking(move || {
-        let take = |piece: Bytes| pieces.blocking_send(Ok(piece)).is_ok();
-        if take(first.freeze())
-            && let Err(e) = snapshot.send(SNAPSHOT_CHUNK_BYTES, |piece| take(piece.into()))
-        {
+    let pieces = try_unfold((snapshot.outgoing(), progress), |(mut file, progress)| async {
+        let read = roster_world::blocking(move || (file.read(SNAPSHOT_CHUNK_BYTES), file));
+        let (piece, file) = read.await?;
+        let piece = piece.inspect_err(|e| {
             tracing::error!("{e}. This node writes a new snapshot; check its disk");
-            // Pass the error on to the request body. If the body is gone, the call has already
-            // ended.
-            drop(pieces.blocking_send(Err(e.into())));
-        }
-    });
-    let frames = futures::stream::unfold((received, progress), |(mut received, progress)| async {
-        let piece = received.recv().await?;
+        })?;
         progress.send_replace(());
-        Some((piece.map(Frame::data), (received, progress)))
+        Ok(piece.map(|piece| (Bytes::from(piece), (file, progress))))
     });
+    let frames = once(async { Ok(first.freeze()) }).chain(pieces).map_ok(Frame::data);
     Ok(BodyExt::boxed(StreamBody::new(frames)))
 }
 

@@ -2,7 +2,7 @@
 //! is one [`Link`] per member and purpose. A link is replaced when the member gets another address
 //! or a new data folder (disk id).
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use openraft::async_runtime::WatchReceiver;
@@ -15,7 +15,7 @@ use crate::raft::Raft;
 use crate::raft::link::{Link, LinkContext, Protocol};
 
 /// Purpose of a link. Each purpose has its own connection, so that none is delayed by another.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Purpose {
     Writes,
     Reads,
@@ -45,7 +45,7 @@ pub struct Peers {
     /// runtime. Links for heartbeats use `heartbeat_runtime` instead.
     runtime: Handle,
     heartbeat_runtime: Handle,
-    links: Mutex<HashMap<(NodeId, Purpose), Arc<Link>>>,
+    links: Mutex<BTreeMap<(NodeId, Purpose), Arc<Link>>>,
 }
 
 impl Peers {

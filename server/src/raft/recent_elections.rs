@@ -6,9 +6,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use roster_api::registry::Alarm;
+use roster_world::wall_ms;
 use tokio::time::Instant;
-
-use crate::wall_ms;
 
 /// This many elections within [`WITHIN`] raise the alarm.
 const TOO_MANY: usize = 5;

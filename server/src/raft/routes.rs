@@ -353,7 +353,7 @@ async fn snapshot(State(peer): State<Peer>, request: Request) -> Answer {
     };
     let free_bytes = running.replica.disk.free_bytes().unwrap_or(u64::MAX);
     let (head, incoming) = receive(&peer.node, free_bytes, request.into_body()).await?;
-    let snapshot = tokio::task::spawn_blocking(move || incoming.finish(head.bytes, head.checksum))
+    let snapshot = roster_world::blocking(move || incoming.finish(head.bytes, head.checksum))
         .await
         .map_err(fatal)?
         .map_err(|e| Refused(StatusCode::BAD_REQUEST, e.to_string()))?;
@@ -408,7 +408,8 @@ async fn receive(
     }
     incoming.write(&start).map_err(|e| broken(&e))?;
     while let Some(piece) = next_piece(&mut stream).await? {
-        tokio::task::block_in_place(|| incoming.write(&piece)).map_err(|e| broken(&e))?;
+        let written = roster_world::blocking(move || incoming.write(&piece).map(|()| incoming));
+        incoming = written.await.map_err(fatal)?.map_err(|e| broken(&e))?;
     }
     Ok((head, incoming))
 }

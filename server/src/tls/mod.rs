@@ -15,9 +15,10 @@ use parking_lot::Mutex;
 use roster_api::log_limiter::LogLimiter;
 use roster_api::registry::Alarm;
 use roster_registry::names::NodeId;
+use roster_world::Socket;
+use roster_world::wall_ms;
 use rustls::pki_types::ServerName;
 use rustls::{CertificateError, Error, PeerIncompatible};
-use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tokio::task::yield_now;
 use tokio::time::sleep;
@@ -26,7 +27,6 @@ use webpki::EndEntityCert;
 
 use self::folder::{CertificateSet, Unusable};
 use crate::config::{ConfigError, Security};
-use crate::wall_ms;
 
 /// DNS name that marks a certificate as a node's. No other certificate of the same CA may have it.
 pub const NODE_NAME: &str = "node.roster";
@@ -149,9 +149,9 @@ impl Certificates {
     /// error is a message for users that says why the caller was refused.
     pub async fn accept(
         &self,
-        stream: TcpStream,
+        stream: Box<dyn Socket>,
         is_peer: bool,
-    ) -> Result<server::TlsStream<TcpStream>, String> {
+    ) -> Result<server::TlsStream<Box<dyn Socket>>, String> {
         let hello = LazyConfigAcceptor::new(Default::default(), stream).await.map_err(describe)?;
         let set = self.current.load_full();
         let (config, turns) = if is_peer {
@@ -185,9 +185,9 @@ impl Certificates {
     /// Performs the TLS handshake with another node as the client. `protocol` is the ALPN id.
     pub async fn connect(
         &self,
-        stream: TcpStream,
+        stream: Box<dyn Socket>,
         protocol: &[u8],
-    ) -> Result<client::TlsStream<TcpStream>, String> {
+    ) -> Result<client::TlsStream<Box<dyn Socket>>, String> {
         let connector = TlsConnector::from(self.current.load().peer_client.clone());
         let connector = connector.with_alpn(vec![protocol.to_owned()]);
         connector.connect(node_name(), stream).await.map_err(describe)

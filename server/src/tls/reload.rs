@@ -5,12 +5,11 @@ use std::sync::Arc;
 use roster_api::log_limiter::LogLimiter;
 use roster_api::registry::Alarm;
 use roster_registry::names::NodeId;
-use tokio::task::spawn_blocking;
+use roster_world::wall_ms;
 use tokio::time::sleep;
 
 use super::folder::{self, CertificateSet, Files, Unusable};
 use super::{Certificates, READ_EVERY};
-use crate::wall_ms;
 
 impl Certificates {
     /// Uses new certificate files as soon as they are valid. Open connections are not closed.
@@ -20,7 +19,7 @@ impl Certificates {
         loop {
             sleep(READ_EVERY).await;
             let this = self.clone();
-            let Ok(read) = spawn_blocking(move || Files::read(&this.folder)).await else {
+            let Ok(read) = roster_world::blocking(move || Files::read(&this.folder)).await else {
                 continue;
             };
             // The files may be replaced one after another. They are used only if two consecutive

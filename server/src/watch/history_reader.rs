@@ -66,7 +66,7 @@ impl Trail {
     /// Returns the revision after which a reader must start to get all changes made after the
     /// wall-clock time `wall_ms`. Returns 0 if even the first kept change is stamped later.
     pub async fn start_revision_for_time(&self, wall_ms: u64) -> Revision {
-        let now_ms = crate::wall_ms();
+        let now_ms = roster_world::wall_ms();
         let read = move |history: &History| (history.since(wall_ms, now_ms), history.newest());
         let read = self.read_history(read).await;
         let (mut since, kept) = read.unwrap_or_else(|| (Since::new(wall_ms, now_ms), None));
@@ -125,8 +125,14 @@ mod tests {
     use tokio::runtime::Handle;
     use tokio_util::sync::CancellationToken;
 
+    use roster_storage::volume::{FileSystem, Volume};
+
     use super::*;
     use crate::watch::{WatchLimits, Watches};
+
+    fn volume() -> Arc<dyn Volume> {
+        Arc::new(FileSystem)
+    }
 
     fn change(revision: u64, minute: u64) -> Arc<Change> {
         let stamp = Stamp { cluster_ms: revision, wall_ms: minute * 60_000 };
@@ -147,20 +153,20 @@ mod tests {
             WatchLimits { watchers_max: 1, queue_changes_max: 1, queue_bytes_max: 1, cache };
         let watches = Watches::new(limits, Handle::current(), CancellationToken::new());
         let unlimited = HistoryLimits { bytes_max: u64::MAX, age_max_ms: u64::MAX };
-        watches.keep_history(temp_dir.path(), unlimited);
+        watches.keep_history(&volume(), temp_dir.path(), unlimited);
         for (revision, minute) in (1..).zip(MINUTES) {
             watches.cache().lock().push(change(revision, minute));
             // The cache holds only four changes. `before_snapshot` waits until these are on disk,
             // so that none is lost when the next ones displace them.
             if revision == 4 {
-                watches.before_snapshot(Revision(revision));
+                watches.before_snapshot(Revision(revision)).await;
             }
         }
         for (since, after) in [(9, 0), (10, 1), (11, 2), (12, 3), (13, 3), (14, 6), (15, 7)] {
             let found = watches.all.start_revision_for_time(since * 60_000).await;
             assert_eq!(found, Revision(after), "changes since minute {since}");
         }
-        watches.stop();
+        watches.stop().await;
     }
 
     /// Starts after `revision`, with next to no room for ordinary changes in memory and on disk.
@@ -170,7 +176,7 @@ mod tests {
             WatchLimits { watchers_max: 1, queue_changes_max: 1, queue_bytes_max: 1, cache };
         let watches = Watches::new(limits, Handle::current(), CancellationToken::new());
         watches.begin(Revision(revision));
-        watches.keep_history(data, HistoryLimits { bytes_max: 1, age_max_ms: u64::MAX });
+        watches.keep_history(&volume(), data, HistoryLimits { bytes_max: 1, age_max_ms: u64::MAX });
         watches
     }
 
@@ -205,14 +211,14 @@ mod tests {
         let expected = [revoked];
         assert_eq!(administrative(&watches, last).await, expected);
 
-        watches.before_snapshot(last);
-        watches.stop();
+        watches.before_snapshot(last).await;
+        watches.stop().await;
         let restarted = cramped(data.path(), last.0);
         assert_eq!(administrative(&restarted, last).await, expected);
         let trail = restarted.trail(Kind::Token.into());
         assert_eq!(trail.covered_ranges().await, [(Revision(2), last)]);
         assert_eq!(trail.last_revision_before(15 * 60_000).await, Revision(2));
-        restarted.stop();
+        restarted.stop().await;
     }
 
     /// Revisions 1 to 3 are on disk, 4 to 10 were replaced by a snapshot, 11 and 12 are on disk and
@@ -223,14 +229,14 @@ mod tests {
         let cache = WatchCacheLimits { changes_max: 1, bytes_max: u64::MAX };
         let trail = Trail::new(cache, Handle::current(), CancellationToken::new());
         let unlimited = HistoryLimits { bytes_max: u64::MAX, age_max_ms: u64::MAX };
-        trail.keep_history(data.path().join("history"), unlimited);
+        trail.keep_history(volume(), data.path().join("history"), unlimited);
         let writer = trail.writer().expect("it keeps a history");
         for revision in [1, 2, 3, 11, 12, 13] {
             if revision == 11 {
                 trail.cache().lock().reset_to(Revision(10));
             }
             trail.cache().lock().push(change(revision, 0));
-            writer.before_snapshot(Revision(revision));
+            writer.before_snapshot(Revision(revision)).await;
         }
         let changes = |revisions: &[u64]| {
             Step::Changes(revisions.iter().map(|revision| change(*revision, 0)).collect())
@@ -248,15 +254,15 @@ mod tests {
         assert_eq!(cursor.backwards(&trail).await, changes(&[12, 11]));
         assert_eq!(cursor.backwards(&trail).await, Step::Missing { continue_at: Revision(3) });
         assert_eq!(cursor.position, Revision(10));
-        writer.stop();
+        writer.stop().await;
     }
 
     #[tokio::test]
     async fn a_reader_does_not_wait_for_a_history_without_changes() {
         let data = tempfile::tempdir().expect("a folder");
         let watches = cramped(data.path(), 50);
-        watches.before_snapshot(Revision(50));
+        watches.before_snapshot(Revision(50)).await;
         assert!(administrative(&watches, Revision(50)).await.is_empty());
-        watches.stop();
+        watches.stop().await;
     }
 }

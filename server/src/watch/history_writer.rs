@@ -7,17 +7,17 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::thread::{self, Thread};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use parking_lot::{Condvar, Mutex};
+use parking_lot::Mutex;
 use roster_registry::events::{Compacted, WatchCache};
 use roster_registry::names::Revision;
 use roster_storage::history::{GapReason, History, HistoryError, HistoryLimits};
-
-use crate::wall_ms;
+use roster_storage::volume::Volume;
+use roster_world::wall_ms;
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep, timeout};
 
 /// Maximum time until a change is written to the on-disk event history. If a crash loses unwritten
 /// changes, replaying the Raft log produces them again.
@@ -63,27 +63,27 @@ pub type SharedWatchCache = Arc<Mutex<WatchCache>>;
 
 /// Spawns the writer thread, which opens the history in `folder` and keeps copying new changes into
 /// it from `cache`, the recent changes in memory.
-pub fn start(folder: PathBuf, cache: SharedWatchCache, limits: HistoryLimits) -> HistoryHandle {
+pub fn start(
+    volume: Arc<dyn Volume>,
+    folder: PathBuf,
+    cache: SharedWatchCache,
+    limits: HistoryLimits,
+) -> HistoryHandle {
     let shared = Arc::new(Shared::default());
     let handle = HistoryHandle { shared: shared.clone() };
-    // A guard that wakes all waiting threads when the writer thread exits or panics.
+    // A guard that wakes all who wait when the writer thread exits or panics.
     let ending = WakeOnExit(shared.clone());
     let clock = AgeClock::new(wall_ms());
-    let writer =
-        Writer { shared: shared.clone(), cache, began: false, unwritten_since: None, clock };
-    let started = thread::Builder::new().name("history".into()).spawn(move || {
+    let writer = Writer { shared, cache, began: false, unwritten_since: None, clock };
+    let started = roster_world::thread("history", 0, async move {
         let _ending = ending;
-        writer.run(folder, limits);
+        writer.run(&*volume, folder, limits).await;
     });
-    match started {
-        Ok(thread) => {
-            // Cannot fail, since only this line sets the value.
-            let _ = shared.thread.set(thread.thread().clone());
-        }
-        Err(e) => tracing::error!(
+    if let Err(e) = started {
+        tracing::error!(
             "the event history is disabled until the next restart: cannot start its thread: {e}. \
              The registry keeps running"
-        ),
+        );
     }
     handle
 }
@@ -97,7 +97,7 @@ pub struct HistoryHandle {
 impl HistoryHandle {
     /// Returns the history; `None` while it is being opened, or if it is off because of an error.
     pub fn reader(&self) -> Option<Arc<History>> {
-        match &self.shared.state.lock().stage {
+        match &self.shared.state.borrow().stage {
             Stage::Open(history) => Some(history.clone()),
             Stage::Opening | Stage::Off => None,
         }
@@ -105,13 +105,13 @@ impl HistoryHandle {
 
     /// Returns whether the history is still being opened.
     pub fn is_opening(&self) -> bool {
-        matches!(self.shared.state.lock().stage, Stage::Opening)
+        matches!(self.shared.state.borrow().stage, Stage::Opening)
     }
 
     /// Returns the revision up to which all changes are on disk, or are recorded as missing. `None`
     /// while the history is not open.
     pub fn durable_upto(&self) -> Option<Revision> {
-        let state = self.shared.state.lock();
+        let state = self.shared.state.borrow();
         matches!(state.stage, Stage::Open(_)).then_some(state.durable_upto)
     }
 
@@ -120,7 +120,7 @@ impl HistoryHandle {
     pub fn wake(&self) {
         let wakes = self.shared.wakes.fetch_add(1, Ordering::Relaxed) + 1;
         if self.shared.idle.load(Ordering::Relaxed) || wakes.is_multiple_of(WAKES_MAX) {
-            self.shared.unpark();
+            self.shared.work.notify_one();
         }
     }
 
@@ -133,48 +133,36 @@ impl HistoryHandle {
 
     /// Waits until the event history has all changes up to `upto` on disk, or has recorded them as
     /// missing. Gives up after 30 seconds, and returns at once if the history is off.
-    pub fn before_snapshot(&self, upto: Revision) {
-        let deadline = Instant::now() + SNAPSHOT_WAIT_MAX;
-        let mut state = self.shared.state.lock();
-        state.wanted = state.wanted.max(upto);
-        self.shared.unpark();
-        while state.durable_upto < upto && !state.is_off() {
-            if self.shared.changed.wait_until(&mut state, deadline).timed_out() {
-                tracing::warn!(
-                    "the event history is late: it ends at revision {}, the snapshot at {upto}. If \
-                     this node stops now, `roster events` will lack the changes between them; the \
-                     registry itself is complete",
-                    state.durable_upto
-                );
-                return;
-            }
+    pub async fn before_snapshot(&self, upto: Revision) {
+        self.shared.state.send_modify(|state| state.wanted = state.wanted.max(upto));
+        if !self.shared.ask(SNAPSHOT_WAIT_MAX, |state| state.durable_upto >= upto).await {
+            tracing::warn!(
+                "the event history is late: it ends at revision {}, the snapshot at {upto}. If \
+                 this node stops now, `roster events` will lack the changes between them; the \
+                 registry itself is complete",
+                self.shared.state.borrow().durable_upto
+            );
         }
     }
 
     /// Stops the writer after a last sync.
-    pub fn stop(&self) {
-        let deadline = Instant::now() + STOP_WAIT_MAX;
-        let mut state = self.shared.state.lock();
-        state.stopping = true;
-        self.shared.unpark();
-        while !state.is_off() {
-            if self.shared.changed.wait_until(&mut state, deadline).timed_out() {
-                return tracing::warn!(
-                    "stopping without having written all of the event history; the next start checks \
-                     its files, and the state is not affected"
-                );
-            }
+    pub async fn stop(&self) {
+        self.shared.state.send_modify(|state| state.stopping = true);
+        if !self.shared.ask(STOP_WAIT_MAX, |_| false).await {
+            tracing::warn!(
+                "stopping without having written all of the event history; the next start checks \
+                 its files, and the state is not affected"
+            );
         }
     }
 }
 
 #[derive(Default)]
 struct Shared {
-    /// Never locked during disk access.
-    state: Mutex<State>,
-    /// Notified when the state changes.
-    changed: Condvar,
-    thread: OnceLock<Thread>,
+    /// Never borrowed during disk access.
+    state: watch::Sender<State>,
+    /// Ends the writer's pause.
+    work: Notify,
     /// True while the writer has no unwritten changes, so that every new change must wake it. The
     /// writer sets this flag before it looks for new changes, so that it misses no wake-up.
     idle: AtomicBool,
@@ -210,24 +198,21 @@ impl State {
 }
 
 impl Shared {
-    fn unpark(&self) {
-        if let Some(thread) = self.thread.get() {
-            thread.unpark();
-        }
-    }
-
-    fn update_state(&self, change: impl FnOnce(&mut State)) {
-        change(&mut self.state.lock());
-        self.changed.notify_all();
+    /// Wakes the writer, and waits until `is_done` or the history is off. Returns false if that takes
+    /// longer than `limit`.
+    async fn ask(&self, limit: Duration, is_done: impl Fn(&State) -> bool) -> bool {
+        self.work.notify_one();
+        let mut state = self.state.subscribe();
+        timeout(limit, state.wait_for(|state| is_done(state) || state.is_off())).await.is_ok()
     }
 }
 
-/// Guard that marks the history as off when the writer's thread ends, and wakes waiting threads.
+/// Guard that marks the history as off when the writer's thread ends, and wakes those who wait.
 struct WakeOnExit(Arc<Shared>);
 
 impl Drop for WakeOnExit {
     fn drop(&mut self) {
-        self.0.update_state(|state| state.stage = Stage::Off);
+        self.0.state.send_modify(|state| state.stage = Stage::Off);
     }
 }
 
@@ -243,30 +228,35 @@ struct Writer {
 }
 
 impl Writer {
-    fn run(mut self, folder: PathBuf, limits: HistoryLimits) {
-        let Some(history) = self.open(&folder, limits) else { return };
+    async fn run(mut self, volume: &dyn Volume, folder: PathBuf, limits: HistoryLimits) {
+        let Some(history) = self.open(volume, &folder, limits).await else { return };
         let history = Arc::new(history);
         // Sets the clock that expires old changes to the time of the newest stored change, so that
         // it also detects a clock jump from while the node was down.
         self.clock = AgeClock::new(history.newest_ms().unwrap_or_else(wall_ms));
-        self.shared.update_state(|state| state.stage = Stage::Open(history.clone()));
+        self.shared.state.send_modify(|state| state.stage = Stage::Open(history.clone()));
         // The result can be ignored, because the next line logs any error.
-        let _ = self.follow(&history);
+        let _ = self.follow(&history).await;
         log_history_messages(&history);
     }
 
-    fn open(&self, folder: &Path, limits: HistoryLimits) -> Option<History> {
+    async fn open(
+        &self,
+        volume: &dyn Volume,
+        folder: &Path,
+        limits: HistoryLimits,
+    ) -> Option<History> {
         let deadline = Instant::now() + BUSY_WAIT_MAX;
         loop {
-            match History::open(folder, limits) {
+            match History::open(volume, folder, limits) {
                 Ok(history) => {
                     log_history_messages(&history);
                     return Some(history);
                 }
                 Err(HistoryError::Busy { .. })
-                    if Instant::now() < deadline && !self.shared.state.lock().stopping =>
+                    if Instant::now() < deadline && !self.shared.state.borrow().stopping =>
                 {
-                    thread::sleep(SHORT_PAUSE);
+                    sleep(SHORT_PAUSE).await;
                 }
                 Err(error) => {
                     tracing::error!("{error}");
@@ -278,12 +268,12 @@ impl Writer {
 
     /// Copies changes from the watch cache to the history until the node stops or the history
     /// fails.
-    fn follow(&mut self, history: &History) -> Result<(), HistoryError> {
+    async fn follow(&mut self, history: &History) -> Result<(), HistoryError> {
         let mut unchecked = Some(Revision(0));
         loop {
             self.shared.idle.store(self.unwritten_since.is_none(), Ordering::Relaxed);
             let (stopping, asked, durable_upto) = {
-                let state = self.shared.state.lock();
+                let state = self.shared.state.borrow();
                 (state.stopping, state.wanted > state.durable_upto, state.durable_upto)
             };
             self.take(history)?;
@@ -308,7 +298,7 @@ impl Writer {
             unchecked = unchecked.and_then(|from| history.check(from, CHECK_BLOCKS));
             // Sleeps only briefly while checksums of stored blocks remain to be verified, or while
             // `before_snapshot` waits for a revision that has not reached the in-memory cache yet.
-            self.pause(if asked || unchecked.is_some() { SHORT_PAUSE } else { CHECK_EVERY });
+            self.pause(if asked || unchecked.is_some() { SHORT_PAUSE } else { CHECK_EVERY }).await;
         }
     }
 
@@ -374,15 +364,16 @@ impl Writer {
         history.sync(self.clock.now_ms(wall_ms()))?;
         self.unwritten_since = None;
         let durable_upto = history.appended().unwrap_or_default();
-        self.shared.update_state(|state| state.durable_upto = durable_upto);
+        self.shared.state.send_modify(|state| state.durable_upto = durable_upto);
         Ok(())
     }
 
     /// Sleeps until woken, until the buffered changes are due for a sync, or until `at_most` has
     /// passed.
-    fn pause(&self, at_most: Duration) {
+    async fn pause(&self, at_most: Duration) {
         let until_due = self.unwritten_since.map(|s| WRITTEN_WITHIN.saturating_sub(s.elapsed()));
-        thread::park_timeout(until_due.unwrap_or(at_most).min(at_most));
+        let pause = until_due.unwrap_or(at_most).min(at_most);
+        let _ = timeout(pause, self.shared.work.notified()).await;
     }
 }
 
@@ -430,6 +421,8 @@ mod tests {
     use roster_registry::events::{Change, Event, EventFilter, WatchCacheLimits};
     use roster_registry::names::AppName;
     use roster_storage::history::Gap;
+    use roster_storage::volume::FileSystem;
+    use tokio::task::yield_now;
 
     use super::*;
 
@@ -450,11 +443,11 @@ mod tests {
     }
 
     /// Waits until the history is open, without a time limit.
-    fn reader(handle: &HistoryHandle) -> Arc<History> {
+    async fn reader(handle: &HistoryHandle) -> Arc<History> {
         loop {
             match handle.reader() {
                 Some(history) => return history,
-                None => thread::yield_now(),
+                None => yield_now().await,
             }
         }
     }
@@ -474,42 +467,42 @@ mod tests {
         assert_eq!(clock.now_ms(3_000), 3_000, "it was corrected");
     }
 
-    #[test]
-    fn changes_before_a_snapshot_survive_a_restart() {
+    #[tokio::test]
+    async fn changes_before_a_snapshot_survive_a_restart() {
         let temp_dir = tempfile::tempdir().expect("a folder");
         let folder = temp_dir.path().join("history");
         let shared = new_cache(10, 100);
-        let handle = start(folder.clone(), shared.clone(), LIMITS);
+        let handle = start(Arc::new(FileSystem), folder.clone(), shared.clone(), LIMITS);
         push(&shared, 11..=30);
         handle.wake();
-        handle.before_snapshot(Revision(30));
-        assert_eq!(reader(&handle).covered_ranges(), [(Revision(11), Revision(30))]);
+        handle.before_snapshot(Revision(30)).await;
+        assert_eq!(reader(&handle).await.covered_ranges(), [(Revision(11), Revision(30))]);
         push(&shared, 31..=40);
-        handle.stop();
+        handle.stop().await;
         assert!(handle.reader().is_none());
         // The node starts again from a snapshot at revision 30 and replays the log after it.
         let shared = new_cache(30, 100);
         push(&shared, 31..=50);
-        let handle = start(folder, shared, LIMITS);
-        handle.before_snapshot(Revision(50));
-        let history = reader(&handle);
+        let handle = start(Arc::new(FileSystem), folder, shared, LIMITS);
+        handle.before_snapshot(Revision(50)).await;
+        let history = reader(&handle).await;
         assert_eq!(history.covered_ranges(), [(Revision(11), Revision(50))]);
         assert_eq!(revisions(&history, 10), (11..=50).collect::<Vec<_>>());
     }
 
-    #[test]
-    fn a_gap_at_the_end_is_reported_to_readers_at_once() {
+    #[tokio::test]
+    async fn a_gap_at_the_end_is_reported_to_readers_at_once() {
         let temp_dir = tempfile::tempdir().expect("a folder");
         let folder = temp_dir.path().join("history");
         let shared = new_cache(10, 100);
-        let handle = start(folder.clone(), shared.clone(), LIMITS);
+        let handle = start(Arc::new(FileSystem), folder.clone(), shared.clone(), LIMITS);
         push(&shared, 11..=30);
-        handle.stop();
+        handle.stop().await;
         // The node starts again from a snapshot at revision 60, and there are no changes after it.
-        let handle = start(folder, new_cache(60, 100), LIMITS);
-        let history = reader(&handle);
+        let handle = start(Arc::new(FileSystem), folder, new_cache(60, 100), LIMITS);
+        let history = reader(&handle).await;
         while history.appended() < Some(Revision(60)) {
-            thread::yield_now();
+            yield_now().await;
         }
         let (after, upto) = (Revision(30), Revision(60));
         let gap = Gap { after, upto, reason: GapReason::Failed };
@@ -519,64 +512,67 @@ mod tests {
         assert!(!history.covers_or_will(Revision(45), upto));
     }
 
-    #[test]
-    fn a_snapshot_waits_for_changes_that_are_not_yet_in_the_watch_cache() {
+    #[tokio::test]
+    async fn a_snapshot_waits_for_changes_that_are_not_yet_in_the_watch_cache() {
         let temp_dir = tempfile::tempdir().expect("a folder");
         let shared = new_cache(0, 100);
-        let handle = start(temp_dir.path().join("history"), shared.clone(), LIMITS);
-        let history = reader(&handle);
+        let handle =
+            start(Arc::new(FileSystem), temp_dir.path().join("history"), shared.clone(), LIMITS);
+        let history = reader(&handle).await;
         let waiting = {
             let handle = handle.clone();
-            thread::spawn(move || handle.before_snapshot(Revision(10)))
+            tokio::spawn(async move { handle.before_snapshot(Revision(10)).await })
         };
-        while handle.shared.state.lock().wanted < Revision(10) {
-            thread::yield_now();
+        while handle.shared.state.borrow().wanted < Revision(10) {
+            yield_now().await;
         }
         assert_eq!(history.newest(), None);
         push(&shared, 1..=9);
         // Revision 10 is a log entry that causes no event.
         shared.lock().advance_to(Revision(10));
-        waiting.join().expect("it returns");
+        waiting.await.expect("it returns");
         assert_eq!(history.newest(), Some(Revision(10)));
     }
 
-    #[test]
-    fn a_stop_writes_the_remaining_changes() {
+    #[tokio::test]
+    async fn a_stop_writes_the_remaining_changes() {
         let temp_dir = tempfile::tempdir().expect("a folder");
         let folder = temp_dir.path().join("history");
         let shared = new_cache(0, 100);
-        let handle = start(folder.clone(), shared.clone(), LIMITS);
+        let handle = start(Arc::new(FileSystem), folder.clone(), shared.clone(), LIMITS);
         // Waits until the history is open, so that `stop` can write to it.
-        drop(reader(&handle));
+        drop(reader(&handle).await);
         push(&shared, 1..=40);
-        handle.stop();
-        let handle = start(folder, new_cache(40, 100), LIMITS);
-        assert_eq!(reader(&handle).covered_ranges(), [(Revision(1), Revision(40))]);
+        handle.stop().await;
+        let handle = start(Arc::new(FileSystem), folder, new_cache(40, 100), LIMITS);
+        assert_eq!(reader(&handle).await.covered_ranges(), [(Revision(1), Revision(40))]);
     }
 
-    #[test]
-    fn a_change_is_written_soon_without_a_request() {
+    #[tokio::test]
+    async fn a_change_is_written_soon_without_a_request() {
         let temp_dir = tempfile::tempdir().expect("a folder");
         let shared = new_cache(0, 100);
-        let handle = start(temp_dir.path().join("history"), shared.clone(), LIMITS);
-        let history = reader(&handle);
+        let handle =
+            start(Arc::new(FileSystem), temp_dir.path().join("history"), shared.clone(), LIMITS);
+        let history = reader(&handle).await;
         for revision in 1..=3 {
             push(&shared, revision..=revision);
             handle.wake();
             while history.newest() != Some(Revision(revision)) {
-                thread::yield_now();
+                yield_now().await;
             }
         }
         assert_eq!(revisions(&history, 0), [1, 2, 3]);
     }
 
-    #[test]
-    fn changes_dropped_from_the_watch_cache_become_a_gap_with_a_reason() {
+    #[tokio::test]
+    async fn changes_dropped_from_the_watch_cache_become_a_gap_with_a_reason() {
         let temp_dir = tempfile::tempdir().expect("a folder");
         let shared = new_cache(0, 100);
-        let handle = start(temp_dir.path().join("history"), shared.clone(), LIMITS);
+        let handle =
+            start(Arc::new(FileSystem), temp_dir.path().join("history"), shared.clone(), LIMITS);
         push(&shared, 1..=10);
-        handle.before_snapshot(Revision(10));
+        handle.before_snapshot(Revision(10)).await;
         {
             // Holding the cache's lock keeps the writer from copying, as if it were slow.
             let mut cache = shared.lock();
@@ -584,31 +580,31 @@ mod tests {
             handle.jumped(Revision(20));
         }
         push(&shared, 21..=30);
-        handle.before_snapshot(Revision(30));
+        handle.before_snapshot(Revision(30)).await;
         *shared.lock() = WatchCache::starting_after(
             Revision(40),
             WatchCacheLimits { changes_max: 100, bytes_max: u64::MAX },
         );
         push(&shared, 41..=50);
-        handle.before_snapshot(Revision(50));
+        handle.before_snapshot(Revision(50)).await;
         let gap =
             |after, upto, reason| Gap { after: Revision(after), upto: Revision(upto), reason };
-        let history = reader(&handle);
+        let history = reader(&handle).await;
         let expected =
             [gap(10, 20, GapReason::SnapshotInstalled), gap(30, 40, GapReason::Overflow)];
         assert_eq!(history.gaps(), expected);
         assert_eq!(revisions(&history, 40), (41..=50).collect::<Vec<_>>());
     }
 
-    #[test]
-    fn a_history_that_cannot_be_opened_blocks_nobody() {
+    #[tokio::test]
+    async fn a_history_that_cannot_be_opened_blocks_nobody() {
         let temp_dir = tempfile::tempdir().expect("a folder");
         let folder = temp_dir.path().join("history");
         std::fs::write(&folder, "not a folder").expect("it is written");
-        let handle = start(folder, new_cache(0, 100), LIMITS);
-        handle.before_snapshot(Revision(5));
+        let handle = start(Arc::new(FileSystem), folder, new_cache(0, 100), LIMITS);
+        handle.before_snapshot(Revision(5)).await;
         assert!(handle.reader().is_none());
         handle.wake();
-        handle.stop();
+        handle.stop().await;
     }
 }

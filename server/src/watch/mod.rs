@@ -12,7 +12,7 @@ pub mod history_reader;
 pub mod history_writer;
 pub mod trail;
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -20,6 +20,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use futures::future::{BoxFuture, FutureExt, join_all};
 use parking_lot::{Mutex, RwLock};
 use roster_api::registry::{Feed, FeedItem, SubscribeError, Unavailable};
 use roster_registry::access::Access;
@@ -31,6 +32,7 @@ use roster_registry::names::{AppName, LockKey, Revision, SessionId};
 use roster_registry::version::Version;
 use roster_storage::history::{History, HistoryLimits};
 use roster_storage::version::Observer;
+use roster_storage::volume::Volume;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::task::yield_now;
@@ -140,12 +142,12 @@ pub struct WatchLoad {
 #[derive(Default)]
 struct Watchers {
     last: u64,
-    by_topic: HashMap<Topic, BTreeMap<u64, Arc<Watcher>>>,
+    by_topic: BTreeMap<Topic, BTreeMap<u64, Arc<Watcher>>>,
 }
 
 /// Key under which watchers are indexed, so that the dispatcher checks only the watchers that an
 /// event may concern. An event can belong to several topics.
-#[derive(Clone, PartialEq, Eq, Hash)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Topic {
     /// Every event belongs to this topic.
     Everything,
@@ -263,11 +265,11 @@ impl Watches {
     }
 
     /// Starts writing the on-disk event history, in the node's data folder.
-    pub fn keep_history(&self, data: &Path, limits: HistoryLimits) {
-        self.all.keep_history(data.join(HISTORY_DIR), limits);
+    pub fn keep_history(&self, volume: &Arc<dyn Volume>, data: &Path, limits: HistoryLimits) {
+        self.all.keep_history(volume.clone(), data.join(HISTORY_DIR), limits);
         let limits = HistoryLimits { bytes_max: ADMINISTRATIVE_DISK_BYTES, ..limits };
         for (trail, (_, folder)) in self.administrative.iter().zip(ADMINISTRATIVE) {
-            trail.keep_history(data.join(folder), limits);
+            trail.keep_history(volume.clone(), data.join(folder), limits);
         }
     }
 
@@ -317,11 +319,9 @@ impl Watches {
         }
     }
 
-    /// Stops writing the on-disk event history. Blocks while the writer does its last sync.
-    pub fn stop(&self) {
-        for history in self.writers() {
-            history.stop();
-        }
+    /// Stops writing the on-disk event history. Waits for the last sync of the writer.
+    pub async fn stop(&self) {
+        join_all(self.writers().map(HistoryHandle::stop)).await;
     }
 
     /// Counts all changes as dispatched if there is no watcher, and returns whether it did. A
@@ -489,17 +489,15 @@ impl Observer for Watches {
         }
     }
 
-    fn before_snapshot(&self, upto: Revision) {
-        for history in self.writers() {
-            history.before_snapshot(upto);
-        }
+    fn before_snapshot(&self, upto: Revision) -> BoxFuture<'_, ()> {
+        Box::pin(join_all(self.writers().map(|history| history.before_snapshot(upto))).map(drop))
     }
 }
 
 /// Groups the events of `change` by [`Topic`], and returns the event kinds that occur in each
 /// topic. Leaves out topics without watchers.
-fn touched(change: &Change, watchers: &Watchers) -> HashMap<Topic, Kinds> {
-    let mut touched: HashMap<Topic, Kinds> = HashMap::new();
+fn touched(change: &Change, watchers: &Watchers) -> BTreeMap<Topic, Kinds> {
+    let mut touched: BTreeMap<Topic, Kinds> = BTreeMap::new();
     for event in &change.events {
         for topic in topics_of(event).filter(|topic| watchers.by_topic.contains_key(topic)) {
             let kinds = touched.entry(topic).or_default();

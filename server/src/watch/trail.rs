@@ -7,6 +7,7 @@ use parking_lot::Mutex;
 use roster_registry::events::{Change, Kind, WatchCache, WatchCacheLimits};
 use roster_registry::names::Revision;
 use roster_storage::history::{History, HistoryLimits};
+use roster_storage::volume::Volume;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio::time::sleep;
@@ -46,9 +47,9 @@ impl Trail {
     }
 
     /// Starts writing changes to the on-disk event history in `folder`.
-    pub fn keep_history(&self, folder: PathBuf, limits: HistoryLimits) {
+    pub fn keep_history(&self, volume: Arc<dyn Volume>, folder: PathBuf, limits: HistoryLimits) {
         // Cannot fail, since this function is called only once, at startup.
-        drop(self.history.set(history_writer::start(folder, self.cache.clone(), limits)));
+        drop(self.history.set(history_writer::start(volume, folder, self.cache.clone(), limits)));
     }
 
     /// Adds the events of one kind among `changes`, which reach to `upto`.
@@ -93,6 +94,10 @@ impl Trail {
     ) -> Option<T> {
         let history = self.opened_history().await?;
         let _turn = self.readers.acquire().await.ok()?;
-        self.background.spawn_blocking(move || read(&history)).await.ok()
+        let reading = {
+            let _in_background = self.background.enter();
+            roster_world::blocking(move || read(&history))
+        };
+        reading.await.ok()
     }
 }

@@ -6,14 +6,17 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use bytes::Bytes;
 use roster_registry::catalog::{Catalog, Restore};
 use roster_registry::names::Revision;
 use roster_registry::version::Version;
+use tokio::sync::mpsc;
 
 use super::snapshot_format::{self as format, FileChecksum};
 use super::{Disk, DiskError, LogOptions, Summary};
 use crate::raft_types::{LogId, StoredMembership};
 use crate::version::AppliedState;
+use crate::volume::FileSystem;
 
 /// The reason why a file cannot be used as a backup.
 #[derive(Debug, thiserror::Error)]
@@ -36,11 +39,32 @@ impl From<DiskError> for BackupError {
 /// Writes a compressed backup of the state in `version`. Leaves out the state's only secret, the
 /// key that signs session ids.
 pub fn write_backup(out: impl Write, version: &Version) -> io::Result<()> {
+    format::write(out, &backup_state(version), true).map(drop)
+}
+
+/// Like [`write_backup`], but sends the file in pieces, and encodes each only once there is room for
+/// the one before.
+///
+/// # Errors
+/// [`io::ErrorKind::BrokenPipe`] if the receiver is gone.
+pub async fn send_backup(out: mpsc::Sender<Bytes>, version: &Version) -> io::Result<()> {
+    let state = backup_state(version);
+    let mut encoder = format::Encoder::new(Vec::new(), &state, true)?;
+    let mut records = state.version.catalog.records();
+    loop {
+        let ended = encoder.write_block(&mut records)?;
+        let piece = std::mem::take(encoder.file());
+        out.send(piece.into()).await.map_err(|_| io::ErrorKind::BrokenPipe)?;
+        if ended.is_some() {
+            return Ok(());
+        }
+    }
+}
+
+fn backup_state(version: &Version) -> AppliedState {
     // A restore needs neither the term of the last entry nor the members.
     let applied = Some(LogId::new_term_index(0, version.revision().0));
-    let state =
-        AppliedState::new(version.catalog.for_backup(), applied, StoredMembership::default());
-    format::write(out, &state, true).map(drop)
+    AppliedState::new(version.catalog.for_backup(), applied, StoredMembership::default())
 }
 
 /// A backup file whose bytes all match their checksums.
@@ -98,10 +122,10 @@ impl Backup {
 /// The result may include the effects of log entries that were never committed. With `before`, leaves
 /// out the entry of that revision and all later ones.
 pub fn read_stopped_node(folder: &Path, before: Option<Revision>) -> Result<Version, DiskError> {
-    let disk = Disk::open(folder, LogOptions::default(), Arc::new(()), None)?;
+    let disk = Disk::open(&FileSystem, folder, LogOptions::default(), Arc::new(()), None)?;
     let applied = disk.state_machine.published().load().revision();
     let entries = match before.unwrap_or(Revision(u64::MAX)) {
-        end if end > applied => disk.log.read(applied.0 + 1, end.0),
+        end if end > applied => disk.log.read(applied.0 + 1, end.0, usize::MAX),
         _ => Err(io::Error::other(format!(
             "its snapshot has revision {applied} already; name a later one with --before"
         ))),

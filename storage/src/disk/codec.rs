@@ -239,7 +239,7 @@ impl raft_log::Callback for WriterCallback {
 ///
 /// When the log's writer fails, it drops the requests in its queue. openraft must be notified of
 /// those, too, or the node would hang instead of stopping. So dropping an `Ack` reports a failure.
-pub(super) struct Ack {
+pub struct Ack {
     flushed: Option<IOFlushed<TypeConfig>>,
     since: Stopwatch,
     times: Arc<Histogram>,
@@ -247,11 +247,11 @@ pub(super) struct Ack {
 
 impl Ack {
     /// Starts timing a write. Its duration is added to `times` when it completes.
-    pub fn new(flushed: IOFlushed<TypeConfig>, times: &Arc<Histogram>) -> Self {
+    pub(super) fn new(flushed: IOFlushed<TypeConfig>, times: &Arc<Histogram>) -> Self {
         Self { flushed: Some(flushed), since: Stopwatch::start(), times: times.clone() }
     }
 
-    fn answer(mut self, result: io::Result<()>) {
+    pub fn answer(mut self, result: io::Result<()>) {
         if let Some(flushed) = self.flushed.take() {
             self.times.add_time(self.since.elapsed());
             flushed.io_completed(result);

@@ -41,6 +41,10 @@ impl Decoder {
             // Stop early if the receiver is gone, which happens when applying a command fails.
             while decoded_each.next().is_some_and(|command| decoded.send(command).is_ok()) {}
         };
+        #[expect(
+            clippy::disallowed_methods,
+            reason = "the thread only computes, and is waited for"
+        )]
         let started = thread::Builder::new().name("decoding".into()).spawn(decode);
         started.map_or(Self::Inline, |_| Self::Threaded(ahead))
     }

@@ -32,6 +32,7 @@ impl OpenFiles {
     /// at once and returns `None`.
     ///
     /// The thread need not be joined: exiting the process frees the rest.
+    #[expect(clippy::disallowed_methods, reason = "nothing waits for the thread")]
     pub fn free_removed(self) -> Option<JoinHandle<io::Result<()>>> {
         let Self(mut files) = self;
         files.retain(|file| file.metadata().is_ok_and(|known| known.nlink() == 0));

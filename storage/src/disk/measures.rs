@@ -1,9 +1,10 @@
 //! Measurements of the disk and of applying entries, for metrics only.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use roster_registry::histogram::Histogram;
+use tokio::time::Instant;
 
 const MS: u64 = 1_000_000;
 

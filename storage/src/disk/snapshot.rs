@@ -57,7 +57,7 @@ pub struct SnapshotFile {
     pub file: Arc<File>,
     /// Deletes the file if the snapshot is dropped before it is installed.
     unfinished: Option<Arc<TempFile>>,
-    /// True once [`Self::read`] or [`Self::send`] has failed.
+    /// True once [`Self::read`] or [`Outgoing::read`] has failed.
     is_damaged: Arc<AtomicBool>,
 }
 
@@ -155,28 +155,9 @@ impl SnapshotFile {
         Ok(bytes)
     }
 
-    /// Passes the file to `take` in pieces of `length` bytes, until `take` returns false.
-    ///
-    /// # Errors
-    /// The file cannot be read, or does not match its checksum. Both set [`Self::is_damaged`].
-    pub fn send(
-        &self,
-        length: usize,
-        mut take: impl FnMut(Vec<u8>) -> bool,
-    ) -> Result<(), DiskError> {
-        let mut sent = Checksummed::new(());
-        while sent.sum().bytes < self.bytes {
-            let piece = self.read_at(sent.sum().bytes, length).map_err(|e| self.mark_damaged(e))?;
-            sent.count(&piece);
-            if !take(piece) {
-                return Ok(());
-            }
-        }
-        if sent.sum().checksum != self.checksum {
-            let changed = io::Error::other("it has changed since it was written");
-            return Err(self.mark_damaged(DiskError::io("read", &self.path)(changed)));
-        }
-        Ok(())
+    /// Begins to read the file for a transfer.
+    pub fn outgoing(self) -> Outgoing {
+        Outgoing { snapshot: self, sent: Checksummed::new(()) }
     }
 
     fn mark_damaged(&self, e: DiskError) -> DiskError {
@@ -233,6 +214,34 @@ impl SnapshotFile {
             unfinished: Some(Arc::new(temp_file)),
             is_damaged: Arc::default(),
         }
+    }
+}
+
+/// A snapshot that is being sent.
+pub struct Outgoing {
+    snapshot: SnapshotFile,
+    sent: Checksummed<()>,
+}
+
+impl Outgoing {
+    /// Reads the next piece of up to `length` bytes; `None` at the end. Blocks on disk I/O.
+    ///
+    /// # Errors
+    /// The file cannot be read, or does not match its checksum. Both set
+    /// [`SnapshotFile::is_damaged`].
+    pub fn read(&mut self, length: usize) -> Result<Option<Vec<u8>>, DiskError> {
+        let Self { snapshot, sent } = self;
+        if sent.sum().bytes < snapshot.bytes {
+            let piece = snapshot.read_at(sent.sum().bytes, length);
+            let piece = piece.map_err(|e| snapshot.mark_damaged(e))?;
+            sent.count(&piece);
+            return Ok(Some(piece));
+        }
+        if sent.sum().checksum != snapshot.checksum {
+            let changed = io::Error::other("it has changed since it was written");
+            return Err(snapshot.mark_damaged(DiskError::io("read", &snapshot.path)(changed)));
+        }
+        Ok(None)
     }
 }
 

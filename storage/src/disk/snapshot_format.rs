@@ -227,25 +227,59 @@ pub(super) fn write(
     state: &AppliedState,
     is_compressed: bool,
 ) -> io::Result<FileChecksum> {
-    let mut out = write_header(file, &Header { is_compressed, ..Header::of(state) })?;
-    let mut compressor = is_compressed.then(compressor).transpose()?;
+    let mut encoder = Encoder::new(file, state, is_compressed)?;
     let mut records = state.version.catalog.records();
-    let mut count = 0;
-    // Leaves room for the last record, which takes the block beyond `BLOCK_BYTES`.
-    let mut block = Vec::with_capacity(2 * BLOCK_BYTES);
     loop {
+        if let Some(sum) = encoder.write_block(&mut records)? {
+            return Ok(sum);
+        }
+    }
+}
+
+/// Writes a snapshot block by block.
+pub(super) struct Encoder<W> {
+    out: Checksummed<W>,
+    compressor: Option<Compressor<'static>>,
+    block: Vec<u8>,
+    records: u64,
+}
+
+impl<W: Write> Encoder<W> {
+    /// Writes the header.
+    pub fn new(file: W, state: &AppliedState, is_compressed: bool) -> io::Result<Self> {
+        Ok(Self {
+            out: write_header(file, &Header { is_compressed, ..Header::of(state) })?,
+            compressor: is_compressed.then(compressor).transpose()?,
+            // Leaves room for the last record, which takes the block beyond `BLOCK_BYTES`.
+            block: Vec::with_capacity(2 * BLOCK_BYTES),
+            records: 0,
+        })
+    }
+
+    /// Writes a block with the next records. If there are none, ends the file and returns its
+    /// checksum.
+    pub fn write_block(
+        &mut self,
+        records: &mut impl Iterator<Item = Record>,
+    ) -> io::Result<Option<FileChecksum>> {
+        let Self { out, block, .. } = self;
         block.clear();
         while block.len() < BLOCK_BYTES
             && let Some(record) = records.next()
         {
-            encode(&mut block, &record)?;
-            count += 1;
+            encode(block, &record)?;
+            self.records += 1;
         }
-        match &mut compressor {
-            _ if block.is_empty() => return write_footer(out, count),
-            Some(compressor) => write_block(&mut out, &compressed(compressor, &block)?)?,
-            None => write_block(&mut out, &block)?,
+        match &mut self.compressor {
+            _ if block.is_empty() => return write_footer(out, self.records).map(Some),
+            Some(compressor) => write_block(out, &compressed(compressor, block)?)?,
+            None => write_block(out, block)?,
         }
+        Ok(None)
+    }
+
+    pub fn file(&mut self) -> &mut W {
+        &mut self.out.inner
     }
 }
 
@@ -271,7 +305,7 @@ pub(super) fn write_restored(
     while let Some(block) = input.block()? {
         write_block(&mut out, &block.bytes)?;
     }
-    write_footer(out, input.footer()?.records)
+    write_footer(&mut out, input.footer()?.records)
 }
 
 fn write_header<W: Write>(file: W, header: &Header) -> io::Result<Checksummed<W>> {
@@ -282,7 +316,7 @@ fn write_header<W: Write>(file: W, header: &Header) -> io::Result<Checksummed<W>
     Ok(out)
 }
 
-fn write_footer(mut out: Checksummed<impl Write>, records: u64) -> io::Result<FileChecksum> {
+fn write_footer(out: &mut Checksummed<impl Write>, records: u64) -> io::Result<FileChecksum> {
     out.write_all(&0_u32.to_be_bytes())?;
     out.write_all(&records.to_be_bytes())?;
     let checksum = out.sum().checksum;

@@ -9,16 +9,14 @@ use std::fs::File;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
-use std::thread;
 
 use futures::{Stream, StreamExt};
 use openraft::storage::{
     ApplyResponder, EntryResponder, RaftSnapshotBuilder, RaftStateMachine, Snapshot,
 };
 use parking_lot::Mutex;
-use tokio::runtime::Handle;
-use tokio::sync::oneshot;
-use tokio::task::{spawn_blocking, yield_now};
+use roster_world as world;
+use tokio::task::yield_now;
 
 use super::decoding::Decoder;
 use super::measures::{ApplyMeasures, SnapshotMeasures, Stopwatch};
@@ -125,7 +123,7 @@ pub struct StateMachine {
     snapshots: SnapshotStore,
     applying: Arc<ApplyMeasures>,
     /// The background job that loads the most recently installed snapshot and publishes its state.
-    loading: Option<Background<()>>,
+    loading: Option<world::Outcome<Result<(), DiskError>>>,
 }
 
 impl StateMachine {
@@ -175,7 +173,7 @@ impl StateMachine {
         let Some(loading) = &mut self.loading else { return Ok(()) };
         let loaded = loading.await;
         self.loading = None;
-        Ok(loaded.map_err(io::Error::other)??)
+        Ok(loaded??)
     }
 
     /// Applies `entries` to a copy of the current state and returns the copy. The first entry must
@@ -339,17 +337,16 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         }
         self.wait_until_loaded().await?;
         let snapshots = self.snapshots();
-        let installed = spawn_blocking(move || snapshots.install(snapshot)).await??;
+        let installed = world::blocking(move || snapshots.install(snapshot)).await??;
         let (published, observer) = (self.published(), self.observer.clone());
-        let runtime = Handle::current();
-        self.loading = Some(in_background(INSTALLING_NICE, move || {
+        self.loading = Some(world::thread("snapshot", INSTALLING_NICE, async move {
             let state = installed.read()?;
             let version = state.version.clone();
             let before = published.swap(state);
             observer.replaced(&version);
             // Freeing the old state, which may have a million records, takes a while. Do it on
             // another thread.
-            drop(runtime.spawn_blocking(move || drop(before)));
+            drop(world::blocking(move || drop(before)));
             Ok(())
         })?);
         Ok(())
@@ -378,34 +375,14 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
         let state =
             state.ok_or_else(|| io::Error::other("this snapshot was already written"))??;
         let (snapshots, observer) = (self.snapshots.clone(), self.observer.clone());
-        let writing = in_background(WRITING_NICE, move || {
-            observer.before_snapshot(state.version.revision());
+        let writing = world::thread("snapshot", WRITING_NICE, async move {
+            observer.before_snapshot(state.version.revision()).await;
             snapshots.write(&state)
         })?;
-        Ok(snapshot(writing.await.map_err(io::Error::other)??))
+        Ok(snapshot(writing.await??))
     }
 }
 
 fn snapshot(snapshot: SnapshotFile) -> RaftSnapshot {
     Snapshot { meta: snapshot.meta.clone(), snapshot }
-}
-
-/// The result of work on another thread.
-type Background<T> = oneshot::Receiver<Result<T, DiskError>>;
-
-/// Starts long CPU and disk work on a separate thread with a lower priority than the rest of the
-/// node.
-fn in_background<T: Send + 'static>(
-    nice: i32,
-    work: impl FnOnce() -> Result<T, DiskError> + Send + 'static,
-) -> io::Result<Background<T>> {
-    let (done, result) = oneshot::channel();
-    thread::Builder::new().name("snapshot".into()).spawn(move || {
-        // On Linux this lowers the priority of this thread and those that it starts. If that fails,
-        // the work is done at the normal priority.
-        let _ = rustix::process::nice(nice);
-        // The receiver is gone if the node is stopping.
-        drop(done.send(work()));
-    })?;
-    Ok(result)
 }

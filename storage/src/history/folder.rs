@@ -16,6 +16,7 @@ use super::keys::{GapRecord, Key, Row, UNKNOWN_FORMAT};
 use super::store::{Store, StoreError};
 use super::{HistoryError, Sizes};
 use crate::disk::fsync_dir;
+use crate::volume::Volume;
 use roster_registry::names::Revision;
 
 /// The number of consecutive attempts to open the folder that may end in a crash or kill of the
@@ -27,7 +28,7 @@ pub const SET_ASIDE_MAX: usize = 2;
 
 /// The data that [`open`] loads from the folder of the event history.
 pub(super) struct Contents {
-    pub store: Store,
+    pub store: Box<dyn Store>,
     pub rows: Vec<Row>,
     pub gap_records: Vec<(Revision, GapRecord)>,
     /// The first revision of each block whose row is unreadable. The next [`super::History::sync`]
@@ -38,6 +39,7 @@ pub(super) struct Contents {
 /// Opens the folder of the event history. A damaged one is renamed and replaced by an empty one.
 /// Adds messages for the operator to `notes`.
 pub(super) fn open(
+    volume: &dyn Volume,
     folder: &Path,
     sizes: Sizes,
     notes: &mut Vec<String>,
@@ -46,11 +48,11 @@ pub(super) fn open(
     if let Some(why) = damage_marker(folder) {
         notes.push(set_aside(folder, &why).map_err(|e| failed(e.to_string()))?);
     }
-    match opened(folder, sizes, notes) {
+    match opened(volume, folder, sizes, notes) {
         Ok(contents) => Ok(contents),
         Err(e) if is_damage(&e) => {
             notes.push(set_aside(folder, &e.to_string()).map_err(|e| failed(e.to_string()))?);
-            opened(folder, sizes, notes).map_err(|e| failed(e.to_string()))
+            opened(volume, folder, sizes, notes).map_err(|e| failed(e.to_string()))
         }
         Err(StoreError::Busy(why)) => Err(HistoryError::Busy { folder: folder.to_owned(), why }),
         Err(e) => Err(failed(e.to_string())),
@@ -75,19 +77,28 @@ pub(super) fn mark_broken(folder: &Path, why: &str) -> io::Result<()> {
     fs::write(sibling_path(folder, "broken"), why)
 }
 
-fn opened(folder: &Path, sizes: Sizes, notes: &mut Vec<String>) -> Result<Contents, StoreError> {
+fn opened(
+    volume: &dyn Volume,
+    folder: &Path,
+    sizes: Sizes,
+    notes: &mut Vec<String>,
+) -> Result<Contents, StoreError> {
     let opening = sibling_path(folder, "opening");
     let tries = tries(&opening) + 1;
     // Counts the attempt on disk, so that repeated crashes while opening are noticed. A failure to
     // write the count is harmless.
     let _ = fs::write(&opening, tries.to_string());
-    let store = Store::open(folder, sizes.segment_bytes);
+    let store = volume.open_store(folder, sizes.segment_bytes);
     let read = store.and_then(|store| read(folder, store, notes));
     let _ = fs::remove_file(&opening);
     read
 }
 
-fn read(folder: &Path, store: Store, notes: &mut Vec<String>) -> Result<Contents, StoreError> {
+fn read(
+    folder: &Path,
+    store: Box<dyn Store>,
+    notes: &mut Vec<String>,
+) -> Result<Contents, StoreError> {
     let (mut rows, mut gap_records, mut lost) = (Vec::new(), Vec::new(), Vec::new());
     let mut unreadable = |what: &str, key: &[u8], why: &str| {
         notes.push(format!("{what} {key:02x?} of the history in {} {why}", folder.display()));

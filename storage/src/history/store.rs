@@ -1,38 +1,11 @@
-//! A wrapper around sled that turns all its failures, panics included, into errors.
-//!
-//! - A panic inside sled is reported as damage. After a panic, sled is never called again, not even
-//!   to close it, since the call could hang.
-//! - sled's `flush` writes its buffers with sync_file_range, which does not protect against a power
-//!   failure. So each flush is followed by an fdatasync of sled's data file, through a handle of
-//!   our own. Opening the store syncs the directory entries of sled's files, and the file `conf`,
-//!   which sled writes once and never syncs.
-//! - **One batch, one sync.** sled frees a segment of its file once newer copies of the segment's
-//!   content are flushed, and then overwrites it. If the segment were reused before the newer
-//!   copies are synced, a power failure could lose both. So only one batch is written between two
-//!   syncs, and sled is not flushed until the whole batch is written. For the same reason sled's
-//!   background flusher is disabled.
-//! - A page of sled holds up to 17 values. sled would write a page larger than a quarter of a
-//!   segment to a separate file, which is never synced; [`super::Sizes`] keeps pages smaller than
-//!   that.
+//! The ordered map on disk in which a history keeps its blocks.
 
-use std::any::Any;
-use std::fs::File;
-use std::io;
-use std::mem::ManuallyDrop;
+use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
-use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::path::Path;
 
-use sled::{Batch, Db, IVec};
-
-use crate::disk::{ensure_dir, fsync_dir};
-
-/// The size of sled's page cache, which holds the pages that were last written or read.
-const CACHE_BYTES: u64 = 16 * 1024 * 1024;
-
-/// The reason why a call to sled failed.
+/// The reason why a call to a [`Store`] failed.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum StoreError {
+pub enum StoreError {
     #[error("it is in use: {0}")]
     Busy(String),
     /// Data on the disk is unreadable.
@@ -45,95 +18,39 @@ pub(super) enum StoreError {
     Io(String),
 }
 
-/// An open sled database.
-pub(super) struct Store {
-    sled: ManuallyDrop<Db>,
-    /// The file with sled's log, which contains all of its data.
-    data: File,
-}
+/// Keys and their values, in the order of the keys.
+pub type Pairs = Vec<(Vec<u8>, Vec<u8>)>;
 
-impl Store {
-    /// Opens the folder, creating it if it does not exist.
-    pub fn open(folder: &Path, segment_bytes: usize) -> Result<Self, StoreError> {
-        ensure_dir(folder).map_err(|e| StoreError::Io(e.to_string()))?;
-        let config = sled::Config::new()
-            .path(folder)
-            .cache_capacity(CACHE_BYTES)
-            .flush_every_ms(None)
-            .segment_size(segment_bytes);
-        let sled = call_sled(|| config.open())?;
-        let sled = ManuallyDrop::new(sled);
-        let data = sync_files(folder).map_err(|e| StoreError::Io(e.to_string()))?;
-        Ok(Self { sled, data })
-    }
-
-    pub fn get(&self, key: &[u8]) -> Result<Option<IVec>, StoreError> {
-        call_sled(|| self.sled.get(key))
-    }
+/// An open map from bytes to bytes. All methods wait for the disk.
+pub trait Store: Send + Sync {
+    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError>;
 
     /// All keys with this prefix, and their values.
-    pub fn all(&self, prefix: &[u8]) -> Result<Vec<(IVec, IVec)>, StoreError> {
-        call_sled(|| self.sled.scan_prefix(prefix).collect())
-    }
+    fn all(&self, prefix: &[u8]) -> Result<Pairs, StoreError>;
 
     /// All keys in this range.
-    pub fn keys(&self, range: RangeInclusive<Vec<u8>>) -> Result<Vec<IVec>, StoreError> {
-        call_sled(|| self.sled.range(range).keys().collect())
-    }
+    fn keys(&self, range: RangeInclusive<Vec<u8>>) -> Result<Vec<Vec<u8>>, StoreError>;
 
     /// Writes a batch durably: once this returns, the batch survives a power failure.
-    pub fn write(&self, batch: Batch) -> Result<(), StoreError> {
-        call_sled(|| {
-            self.sled.apply_batch(batch)?;
-            self.sled.flush()
-        })?;
-        self.data.sync_data().map_err(|e| StoreError::Io(format!("cannot sync its file: {e}")))
-    }
+    fn write(&self, batch: Batch) -> Result<(), StoreError>;
 
-    /// The size of all files of the database, in bytes.
-    pub fn bytes_on_disk(&self) -> Result<u64, StoreError> {
-        call_sled(|| self.sled.size_on_disk())
-    }
+    /// The size of all files of the store, in bytes.
+    fn bytes_on_disk(&self) -> Result<u64, StoreError>;
 
-    /// Closes sled. A store that is dropped without this call leaves sled open.
-    pub fn close(self) -> Result<(), StoreError> {
-        let sled = ManuallyDrop::into_inner(self.sled);
-        call_sled(move || {
-            drop(sled);
-            Ok(())
-        })
-    }
+    /// Closes the store. One that is dropped without this call may stay open.
+    fn close(self: Box<Self>) -> Result<(), StoreError>;
 }
 
-/// Syncs sled's files and their directory entries.
-fn sync_files(folder: &Path) -> io::Result<File> {
-    File::open(folder.join("conf"))?.sync_all()?;
-    let data = File::options().read(true).write(true).open(folder.join("db"))?;
-    data.sync_all()?;
-    fsync_dir(folder)?;
-    folder.parent().map_or(Ok(()), fsync_dir)?;
-    Ok(data)
-}
+/// Changes that are written together: the new value of each key, or `None` to remove it.
+#[derive(Debug, Default)]
+pub struct Batch(pub BTreeMap<Vec<u8>, Option<Vec<u8>>>);
 
-/// Calls sled, and turns panics and errors into [`StoreError`].
-fn call_sled<T>(enter: impl FnOnce() -> sled::Result<T>) -> Result<T, StoreError> {
-    match catch_unwind(AssertUnwindSafe(enter)) {
-        Ok(Ok(value)) => Ok(value),
-        Ok(Err(sled::Error::Io(e))) if e.to_string().contains("could not acquire lock") => {
-            Err(StoreError::Busy(e.to_string()))
-        }
-        Ok(Err(sled::Error::Io(e))) if e.kind() != io::ErrorKind::UnexpectedEof => {
-            Err(StoreError::Io(e.to_string()))
-        }
-        Ok(Err(e)) => Err(StoreError::Damaged(e.to_string())),
-        Err(panic) => Err(StoreError::Panicked(panic_message(&*panic))),
+impl Batch {
+    pub(super) fn insert(&mut self, key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) {
+        self.0.insert(key.into(), Some(value.into()));
     }
-}
 
-fn panic_message(panic: &(dyn Any + Send)) -> String {
-    panic
-        .downcast_ref::<String>()
-        .cloned()
-        .or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()))
-        .unwrap_or_else(|| "no message".to_owned())
+    pub(super) fn remove(&mut self, key: impl Into<Vec<u8>>) {
+        self.0.insert(key.into(), None);
+    }
 }

@@ -11,6 +11,7 @@ use proptest::prelude::*;
 use roster_registry::command::{Command, EncodedCommand, OpenSession, Proposal, Stamp};
 use roster_storage::disk::{DiskError, LogOptions, LogStore, Repair};
 use roster_storage::raft_types::{Entry, EntryPayload, LogId, TypeConfig, Vote};
+use roster_storage::volume::FileSystem;
 use tempfile::TempDir;
 
 /// Options with small chunks (the files of the log), so that a test's log has several.
@@ -34,7 +35,7 @@ fn entry(index: u64, text_bytes: usize) -> Entry {
 }
 
 fn open(folder: &Path, options: LogOptions) -> Result<(LogStore, Vec<Repair>), DiskError> {
-    LogStore::open(folder, options)
+    LogStore::open(&FileSystem, folder, options)
 }
 
 async fn append(

@@ -27,6 +27,7 @@ use roster_storage::disk::{
 };
 use roster_storage::raft_types::{Entry, EntryPayload, LogId, PeerNode, TypeConfig};
 use roster_storage::version::{AppliedState, Observer, Published};
+use roster_storage::volume::FileSystem;
 use twox_hash::XxHash64;
 
 fn entry(index: u64, payload: EntryPayload) -> Entry {
@@ -673,5 +674,5 @@ async fn the_state_before_an_unreadable_entry_is_saved_only_on_request() {
 }
 
 fn open(folder: &Path) -> Result<Disk, DiskError> {
-    Disk::open(folder, LogOptions::default(), Arc::new(()), None)
+    Disk::open(&FileSystem, folder, LogOptions::default(), Arc::new(()), None)
 }

@@ -11,6 +11,7 @@ use proptest::prelude::*;
 use roster_registry::events::{Change, Event, EventFilter, Reason};
 use roster_registry::names::{LockKey, Revision};
 use roster_storage::history::{Gap, GapReason, History, HistoryError, HistoryLimits, Sizes};
+use roster_storage::volume::FileSystem;
 
 use crate::model::{SMALL, UNLIMITED, assert_right, at, changes, covered, interest, open, wall_ms};
 
@@ -354,7 +355,8 @@ fn a_folder_in_use_is_not_mistaken_for_a_damaged_one() {
     let history = open(&folder, UNLIMITED, SMALL);
     append(&history, 0, 10);
     history.sync(0).expect("it works");
-    let second = History::open_with(&folder, UNLIMITED, SMALL).expect_err("it is in use");
+    let second =
+        History::open_with(&FileSystem, &folder, UNLIMITED, SMALL).expect_err("it is in use");
     assert!(matches!(second, HistoryError::Busy { .. }), "{second}");
     drop(history);
     assert_eq!(covered(&open(&folder, UNLIMITED, SMALL)), [(0, 10)]);

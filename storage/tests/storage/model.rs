@@ -16,6 +16,7 @@ use roster_registry::names::{
     AppName, Incarnation, InstanceId, InstanceKey, LockKey, LockKind, LockName, Revision, SessionId,
 };
 use roster_storage::history::{Gap, GapReason, History, HistoryError, HistoryLimits, Sizes};
+use roster_storage::volume::FileSystem;
 
 pub const UNLIMITED: HistoryLimits = HistoryLimits { bytes_max: u64::MAX, age_max_ms: u64::MAX };
 
@@ -178,7 +179,7 @@ pub fn visible(from: u64, upto: u64, interest: &EventFilter) -> Vec<Arc<Change>>
 /// Opens a history. Waits until the previous user of the folder has closed it.
 pub fn open(folder: &Path, limits: HistoryLimits, sizes: Sizes) -> History {
     loop {
-        match History::open_with(folder, limits, sizes) {
+        match History::open_with(&FileSystem, folder, limits, sizes) {
             Ok(history) => return history,
             Err(HistoryError::Busy { .. }) => std::thread::yield_now(),
             Err(e @ HistoryError::Failed { .. }) => panic!("{e}"),

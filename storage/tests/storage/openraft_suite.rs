@@ -6,6 +6,7 @@ use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite};
 use roster_storage::disk::{LogOptions, LogStore, StateMachine};
 use roster_storage::raft_types::TypeConfig;
+use roster_storage::volume::FileSystem;
 use tempfile::TempDir;
 
 struct Stores;
@@ -14,7 +15,8 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for Stores {
     async fn build(&self) -> Result<(TempDir, LogStore, StateMachine), StorageError<TypeConfig>> {
         let folder = tempfile::tempdir().expect("a folder");
         let (log, repairs) =
-            LogStore::open(&folder.path().join("log"), LogOptions::default()).expect("a log");
+            LogStore::open(&FileSystem, &folder.path().join("log"), LogOptions::default())
+                .expect("a log");
         assert!(repairs.is_empty());
         let snapshots = folder.path().join("snapshots");
         let machine = StateMachine::open(&snapshots, Arc::new(())).expect("a state machine");

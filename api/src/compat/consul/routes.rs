@@ -21,6 +21,7 @@ use roster_registry::events::{Event, EventFilter, Kind};
 use roster_registry::names::{AppName, Revision};
 use roster_registry::version::Version;
 use roster_wire::scalar::{Millis, parse_millis};
+use roster_world::wall_ms;
 use serde::Serialize;
 use tokio::time::{Instant, sleep_until};
 use utoipa_axum::routes;
@@ -34,7 +35,6 @@ use crate::compat::discovery::{
 };
 use crate::compat::foreign_paths::is_consul_path;
 use crate::compat::sentinel::messages::is_machine;
-use crate::convert::scalar::unix_ms;
 use crate::error::{ApiError, Invalid};
 use crate::http::access::Subject;
 use crate::http::answer::{Answer, HandlerResult};
@@ -265,7 +265,7 @@ fn indexed(version: &Version, changed: Revision, body: Body) -> Answer {
 fn dated(api: &Api, answer: Answer) -> Answer {
     let has_leader = api.registry.leader().is_some();
     let known_leader = HeaderValue::from_static(if has_leader { "true" } else { "false" });
-    let age_ms = || unix_ms().saturating_sub(api.registry.newest().catalog.clock().wall_ms).max(1);
+    let age_ms = || wall_ms().saturating_sub(api.registry.newest().catalog.clock().wall_ms).max(1);
     let last_contact_ms = if has_leader { 0 } else { age_ms() };
     answer.header(KNOWN_LEADER, known_leader).header(LAST_CONTACT, last_contact_ms.into())
 }

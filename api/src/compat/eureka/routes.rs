@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use axum::extract::FromRequestParts;
 use bytes::Bytes;
@@ -23,11 +23,13 @@ use roster_registry::names::{AppName, InstanceId, InstanceKey, Revision};
 use roster_registry::version::Version;
 use roster_registry::vips::{FIELDS, is_shown};
 use roster_wire::query::ReadParams;
+use roster_world::wall_ms;
 use serde::Serialize;
 use serde_json::value::{RawValue, to_raw_value};
 use serde_json::{Value, json};
 use smol_str::SmolStr;
 use tokio::sync::Mutex;
+use tokio::time::Instant;
 use utoipa_axum::routes;
 
 use crate::compat::discovery::{Member, apps, cached_lists, instance_count, joined, push_item};
@@ -39,7 +41,6 @@ use crate::compat::eureka::query::{
     DirtyParams, EndOverrideParams, IgnoredParams, OverrideParams, RegionsParams,
 };
 use crate::compat::sentinel::messages::is_machine;
-use crate::convert::scalar::unix_ms;
 use crate::error::{ApiError, Invalid, decided};
 use crate::http::access::Subject;
 use crate::http::answer::Answer;
@@ -731,7 +732,7 @@ async fn register(
             Some(live) if given.is_older_than(live) => {
                 (live.profile.clone(), catalog.session(live.session).map(|known| known.ttl_ms()))
             }
-            live => (given.profile(live, unix_ms())?.into(), Some(given.ttl_ms)),
+            live => (given.profile(live, wall_ms())?.into(), Some(given.ttl_ms)),
         };
         Ok(Some(Command::Register(Register {
             key: given.key.clone(),

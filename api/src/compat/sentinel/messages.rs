@@ -5,11 +5,11 @@ use std::fmt::Display;
 use roster_registry::catalog::{App, Instance};
 use roster_registry::instance_profile::PackedProfile;
 use roster_wire::scalar::Moment;
+use roster_world::wall_ms;
 use serde::Serialize;
 use smol_str::{SmolStr, format_smolstr};
 use utoipa::ToSchema;
 
-use crate::convert::scalar::unix_ms;
 use crate::options::SentinelSettings;
 use crate::registry::LastHeartbeat;
 
@@ -89,7 +89,7 @@ pub(crate) struct BadRequest<'a> {
 
 impl<'a> BadRequest<'a> {
     pub fn at(path: &'a str, status: u16) -> Self {
-        Self { timestamp: Moment(unix_ms()), status, error: "Bad Request", path }
+        Self { timestamp: Moment(wall_ms()), status, error: "Bad Request", path }
     }
 }
 

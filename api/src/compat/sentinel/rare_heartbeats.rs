@@ -4,11 +4,12 @@
 //! that is long enough. Only registrations are tracked, so ordinary heartbeats cost nothing extra.
 
 use std::collections::HashMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use roster_registry::limits::HEARTBEATS_PER_TTL;
 use roster_registry::names::InstanceKey;
+use tokio::time::Instant;
 
 /// Upper limit of the longer TTL given to a Sentinel machine (a client process) whose heartbeats
 /// are too far apart for the normal TTL.

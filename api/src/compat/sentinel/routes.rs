@@ -14,7 +14,7 @@
 
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use axum::response::{IntoResponse, Response};
 use axum::routing::any;
@@ -27,7 +27,9 @@ use roster_registry::events::{Event, Kind, Reason};
 use roster_registry::limits::TEXT_BYTES_MAX;
 use roster_registry::names::{AppName, InstanceId, InstanceKey, Revision, SessionId};
 use roster_registry::version::Version;
+use roster_world::wall_ms;
 use smol_str::{SmolStr, format_smolstr};
+use tokio::time::Instant;
 use utoipa_axum::router::UtoipaMethodRouterExt;
 use utoipa_axum::routes;
 
@@ -37,7 +39,7 @@ use crate::compat::sentinel::messages::{
     APP_TYPE, AppInfo, BadRequest, Envelope, MachineInfo, PROCESS_KEYS, is_machine,
     machine_process, process,
 };
-use crate::convert::scalar::{is_wildcard, unix_ms};
+use crate::convert::scalar::is_wildcard;
 use crate::error::{ApiError, ProblemDocument, decided};
 use crate::http::access::Subject;
 use crate::http::answer::Answer;
@@ -184,7 +186,7 @@ fn checked(fields: &MachineForm, Origin(origin): &Origin) -> Result<MachineHeart
             start_time.map(|start_time| format_smolstr!("{start_time}")),
         ],
         heartbeat_version: heartbeat_version
-            .unwrap_or_else(|| i64::try_from(unix_ms()).unwrap_or(i64::MAX)),
+            .unwrap_or_else(|| i64::try_from(wall_ms()).unwrap_or(i64::MAX)),
         origin: origin.clone(),
     })
 }

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use axum::body::Body;
+use bytes::Bytes;
 use document::Document;
 use futures::future::BoxFuture;
 use http::{HeaderMap, Request, StatusCode};
@@ -30,6 +31,7 @@ use roster_registry::names::{NodeId, Revision, SessionId, ShardSetName};
 use roster_registry::version::Version;
 use serde_json::Value;
 use tokio::sync::Notify;
+use tokio::sync::mpsc;
 use tower::ServiceExt;
 
 tokio::task_local! {
@@ -297,9 +299,9 @@ impl Store for SingleNode {
         self.version()
     }
 
-    fn write_backup(&self, out: &mut dyn io::Write, version: &Version) -> io::Result<()> {
-        write!(out, "the state at revision {}", version.revision())?;
-        out.flush()
+    async fn send_backup(&self, out: mpsc::Sender<Bytes>, version: &Version) -> io::Result<()> {
+        let text = format!("the state at revision {}", version.revision());
+        out.send(text.into()).await.map_err(io::Error::other)
     }
 
     fn access(&self) -> Option<Arc<Access>> {

@@ -99,6 +99,7 @@ fn start_tls_node(CertifiedKey { cert, signing_key }: &CertifiedKey<KeyPair>) ->
         .expect("the key of the certificate");
     let (config, listener) = (Arc::new(config), TcpListener::bind("127.0.0.1:0").expect("a port"));
     let address = listener.local_addr().expect("its address");
+    #[expect(clippy::disallowed_methods, reason = "a real server, outside any simulation")]
     thread::spawn(move || {
         for connection in listener.incoming() {
             let tls = ServerConnection::new(config.clone()).expect("TLS");

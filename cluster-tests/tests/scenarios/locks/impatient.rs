@@ -1,26 +1,23 @@
 //! Lock holders that give up on slow nodes and ask others, under mixed faults. No hold may be lost
 //! (invariant S16).
-//!
-//! `ROSTER_SOAK_LASTS=30m` makes the faults last that long, and `ROSTER_SOAK_BINARY` names another
-//! program for the nodes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use cluster_tests::client::Client;
-use cluster_tests::cluster::{Cluster, Plan, READY_WITHIN};
+use cluster_tests::cluster::{Cluster, READY_WITHIN};
 use cluster_tests::history::check_leaders;
 use cluster_tests::locks::{acquire, session};
-use cluster_tests::network::{CLIENTS, HeldRequest};
 use cluster_tests::seed::Seed;
+use cluster_tests::simulation::{CLIENTS, HeldRequest};
 use cluster_tests::wait::until;
+use cluster_tests::{apply, simulated};
 use serde_json::json;
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
-use crate::operate;
-use crate::soak::{Span, given};
+use crate::{operate, three_nodes};
 
 const LOCKS: usize = 12;
 const CONTENDERS_PER_LOCK: usize = 2;
@@ -31,25 +28,24 @@ const PATIENCE: Duration = Duration::from_millis(800);
 /// The longest hold, which is longer than a node takes to withdraw a request.
 const HOLD_MS_MAX: usize = 3_000;
 
+const FAULTS_LAST: Duration = Duration::from_secs(20);
+
 /// The longest fault.
 const FAULT_MS_MAX: usize = 3_000;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated)]
 async fn holders_that_give_up_on_nodes_lose_no_hold_under_mixed_faults() {
     let mut seed = Seed::from_env("holders_that_give_up");
-    let binary = given("ROSTER_SOAK_BINARY", env!("CARGO_BIN_EXE_roster-under-test").to_owned());
-    // With snapshots, a node restarts as fast at the end of a long run as at its beginning.
-    let plan = Plan::new(binary).snapshot_every(1_000);
-    let mut cluster = plan.apart(Duration::ZERO).start().await;
-    let end = Instant::now() + given("ROSTER_SOAK_LASTS", Span(Duration::from_secs(20))).0;
-    let (direct, client) = (cluster.client(), cluster.client_through_network());
+    let mut cluster = three_nodes().start().await;
+    let end = Instant::now() + FAULTS_LAST;
+    let client = cluster.client();
     let mut contenders = JoinSet::new();
     for lock in 0..LOCKS {
         let is_held = Arc::new(AtomicBool::new(false));
         for number in 0..CONTENDERS_PER_LOCK {
             let contender = Contender {
                 client: client.with_timeout(PATIENCE),
-                session: session(&direct.at(1), &format!("{lock}-{number}"), "24h").await,
+                session: session(&client.at(1), &format!("{lock}-{number}"), "24h").await,
                 lock: format!("lock-{lock}"),
                 is_held: is_held.clone(),
                 seed: seed.split(),

@@ -11,6 +11,7 @@ use cluster_tests::locks::{
 };
 use cluster_tests::seed::Seed;
 use cluster_tests::wait::until;
+use cluster_tests::{apply, simulated};
 use roster_client::{AcquiredLock, Client as Waiting, Error, LockMode};
 use tokio::task::JoinSet;
 
@@ -23,7 +24,7 @@ const WAITERS: usize = 300;
 /// A timeout that is longer than any test.
 const LONG: Duration = Duration::from_secs(300);
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_lock_survives_a_leader_crash_and_a_restart_of_all_nodes() {
     let mut cluster = three_nodes().start().await;
     let client = cluster.client();
@@ -61,7 +62,7 @@ async fn a_lock_survives_a_leader_crash_and_a_restart_of_all_nodes() {
     all_nodes_agree(&cluster, &client, "lock=db").await;
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_waiter_keeps_its_place_when_it_reconnects_to_another_node() {
     let mut cluster = three_nodes().start().await;
     let client = cluster.client();
@@ -109,7 +110,7 @@ async fn a_waiter_keeps_its_place_when_it_reconnects_to_another_node() {
 
 /// The waiter sends its request to a paused node, gives up on that node, and queues through another
 /// one. When the paused node resumes, it notices that the connection is closed, and drops the request.
-#[tokio::test]
+#[apply(simulated)]
 async fn a_waiter_that_has_left_a_hanging_node_waits_on_when_that_node_resumes() {
     let mut cluster = three_nodes().start().await;
     let client = cluster.client();
@@ -134,7 +135,7 @@ async fn a_waiter_that_has_left_a_hanging_node_waits_on_when_that_node_resumes()
 /// After a long wait for a lock, the client closes the connection and repeats its request. It keeps
 /// its place in the queue only if the repetition arrives within 2 s. So it must ask the same node
 /// again, not the next one, which hangs in this test.
-#[tokio::test]
+#[apply(simulated)]
 async fn a_waiter_keeps_its_place_while_the_next_node_of_its_list_hangs() {
     let cluster = three_nodes().start().await;
     let client = cluster.client();
@@ -165,7 +166,7 @@ async fn a_waiter_keeps_its_place_while_the_next_node_of_its_list_hangs() {
 
 /// A waiter disconnects while the cluster has no leader. Its node has to remove it from the queue
 /// as soon as there is a leader again, so that it does not block other waiters.
-#[tokio::test]
+#[apply(simulated)]
 async fn a_waiter_that_disconnects_without_a_leader_leaves_the_queue_once_there_is_one() {
     let cluster = three_nodes().start().await;
     let client = cluster.client();
@@ -195,7 +196,7 @@ async fn a_waiter_that_disconnects_without_a_leader_leaves_the_queue_once_there_
     all_nodes_agree(&cluster, &client, "lock=db").await;
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn when_a_session_expires_the_next_waiter_gets_the_lock_in_the_same_revision() {
     let cluster = three_nodes().start().await;
     let client = cluster.client();
@@ -226,7 +227,7 @@ async fn when_a_session_expires_the_next_waiter_gets_the_lock_in_the_same_revisi
     all_nodes_agree(&cluster, &client, "lock=db").await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated)]
 async fn many_waiters_get_the_lock_once_each_in_the_order_of_their_requests() {
     let mut seed = Seed::from_env("many_waiters_get_the_lock");
     let cluster = three_nodes().start().await;

@@ -1,7 +1,4 @@
 //! Membership changes while nodes are killed, cut off from the others, or lose their disks.
-//!
-//! Each run picks its failures at random. `ROSTER_TEST_SEED` repeats the failures of an earlier
-//! run, and `ROSTER_TEST_RUNS=50` makes 50 runs of about half a minute each.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,6 +9,7 @@ use cluster_tests::history::{History, check_leaders, logged_removals};
 use cluster_tests::load::{Load, Shape};
 use cluster_tests::seed::Seed;
 use cluster_tests::wait::until;
+use cluster_tests::{apply, simulated};
 use reqwest::Method;
 use serde::Deserialize;
 use serde_json::json;
@@ -30,7 +28,7 @@ const STABLE_WITHIN: Duration = Duration::from_secs(60);
 /// Time limit for one node's answer to a request for a membership change.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(5);
 
-/// An election timeout long enough that a busy machine causes no elections.
+/// An election timeout that suits [`ROUND_TRIP`].
 const ELECTION_TIMEOUT: &str = "1s";
 
 /// Time for which a node is cut off, long enough to elect another leader.
@@ -56,15 +54,9 @@ enum Failure {
     CutOff,
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated)]
 async fn a_cluster_grows_from_one_node_to_five_and_shrinks_to_three_despite_failures() {
-    let runs = std::env::var("ROSTER_TEST_RUNS");
-    for _ in 0..runs.map_or(1, |runs| runs.parse().expect("a number of runs")) {
-        grow_and_shrink(Seed::from_env("a_cluster_grows")).await;
-    }
-}
-
-async fn grow_and_shrink(mut seed: Seed) {
+    let mut seed = Seed::from_env("a_cluster_grows");
     let plan = three_nodes().nodes(1).apart(ROUND_TRIP);
     let mut cluster = plan.set("--election-timeout", ELECTION_TIMEOUT).start().await;
     for _ in 2..=5 {

@@ -11,6 +11,7 @@ use cluster_tests::rings::{RingHistory, RingReaders, epoch_of};
 use cluster_tests::seed::Seed;
 use cluster_tests::wait::until;
 use cluster_tests::watch::{EventRun, Form, Interest, Listener, Stream, WatchHistory};
+use cluster_tests::{apply, simulated};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -44,7 +45,7 @@ const HOPS_WITHOUT_A_LINE_FOR: Duration = Duration::from_millis(100);
 /// Pause after a node refused a watch.
 const PAUSE: Duration = Duration::from_millis(5);
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated)]
 async fn every_ring_epoch_has_one_assignment_on_all_nodes_despite_failures() {
     let mut seed = Seed::from_env("every_ring_epoch_has_one_assignment");
     let plan = three_nodes().snapshot_every(SNAPSHOT_EVERY);

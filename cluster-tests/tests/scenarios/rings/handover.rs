@@ -6,6 +6,7 @@ use cluster_tests::client::{CallError, Client, instance};
 use cluster_tests::cluster::{Cluster, READY_WITHIN};
 use cluster_tests::rings::{epoch_of, keys, owners, ring};
 use cluster_tests::wait::until;
+use cluster_tests::{apply, simulated};
 use serde_json::{Value, json};
 
 use super::enable_ring;
@@ -120,7 +121,7 @@ async fn a_stable_pair(cluster: &Cluster, client: &Client) -> (Member, Member) {
     (a, b)
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_new_owner_may_begin_when_the_old_one_has_stopped() {
     let cluster = three_nodes().start().await;
     let client = cluster.client();
@@ -148,7 +149,7 @@ async fn a_new_owner_may_begin_when_the_old_one_has_stopped() {
     b.expect_stable(&client, &nodes, second).await;
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_draining_or_leaving_member_delays_others_only_while_it_works() {
     let cluster = three_nodes().start().await;
     let client = cluster.client();
@@ -171,7 +172,7 @@ async fn a_draining_or_leaving_member_delays_others_only_while_it_works() {
     c.expect_stable(&client, &cluster.ids(), left).await;
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn replacing_a_member_starts_a_new_epoch_although_no_key_moves() {
     let cluster = three_nodes().start().await;
     let client = cluster.client();
@@ -195,7 +196,7 @@ async fn replacing_a_member_starts_a_new_epoch_although_no_key_moves() {
     successor.expect_stable(&client, &cluster.ids(), taken.revision).await;
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_new_leader_reports_no_epoch_as_stable_until_all_members_have_acked_it() {
     let mut cluster = three_nodes().start().await;
     let client = cluster.client();

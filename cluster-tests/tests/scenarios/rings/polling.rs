@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use cluster_tests::client::{Client, instance};
@@ -11,10 +11,11 @@ use cluster_tests::cluster::{Cluster, READY_WITHIN};
 use cluster_tests::rings::keys;
 use cluster_tests::seed::Seed;
 use cluster_tests::wait::until;
+use cluster_tests::{apply, simulated};
 use roster_client::{Client as Member, Registration, RingMember, RingView, RingWork};
 use serde_json::json;
 use tokio::task::JoinHandle;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::enable_ring;
 use crate::three_nodes;
@@ -141,7 +142,7 @@ fn start_allowed_work(member: &RingMember, number: usize, keys: &[String], track
     }
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn of_two_members_with_one_id_only_the_newer_one_has_a_fencing_token_and_it_is_larger() {
     let cluster = three_nodes().start().await;
     let client = cluster.client();
@@ -166,7 +167,7 @@ async fn of_two_members_with_one_id_only_the_newer_one_has_a_fencing_token_and_i
     until("the new member has one", READY_WITHIN, async || new.fencing_token().ok_or("none")).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated)]
 async fn every_key_has_one_owner_from_the_first_round_after_a_crash() {
     let mut seed = Seed::from_env("every_key_has_one_owner");
     let mut cluster = three_nodes().start().await;

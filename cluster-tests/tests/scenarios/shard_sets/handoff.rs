@@ -4,6 +4,7 @@ use cluster_tests::client::{Client, NodeClient, instance};
 use cluster_tests::cluster::Cluster;
 use cluster_tests::sets::{put_set, release, shards, view};
 use cluster_tests::wait::{holds_throughout, until};
+use cluster_tests::{apply, simulated};
 use roster_client::Revision;
 use roster_wire::assignment::HeldShard;
 use std::time::Duration;
@@ -36,7 +37,7 @@ async fn wait_for_revocation(at: &NodeClient<'_>, worker: &str, count: usize) ->
     .await
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_new_worker_gets_shards_only_after_their_release() {
     let cluster = three_nodes().start().await;
     let client = cluster.client();
@@ -88,7 +89,7 @@ async fn a_new_worker_gets_shards_only_after_their_release() {
     assert_eq!(again[0].holder, Some(Some("new".into())), "{again:?}");
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_deleted_shard_is_kept_until_its_worker_releases_it() {
     let cluster = three_nodes().start().await;
     let client = cluster.client();
@@ -108,7 +109,7 @@ async fn a_deleted_shard_is_kept_until_its_worker_releases_it() {
     wait_until_assigned(&client.at(leader), SET, SHARDS - 1, 1).await;
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn the_app_of_a_sets_workers_cannot_be_deleted_while_the_set_is_there() {
     let cluster = three_nodes().start().await;
     let client = cluster.client();

@@ -1,11 +1,11 @@
 //! A shard set with 2,000 shards and 20 workers.
 
-use std::time::Instant;
-
 use cluster_tests::client::{NodeClient, instance};
 use cluster_tests::sets::{put_set, shards};
 use cluster_tests::wait::until;
+use cluster_tests::{apply, simulated};
 use serde_json::{Value, json};
+use tokio::time::Instant;
 
 use super::{PLANNED_WITHIN, are_balanced, by_id, loads, wait_until_assigned};
 use crate::three_nodes;
@@ -17,11 +17,10 @@ const TRANSPORTS: usize = 2_000;
 /// Number of registrations in one call.
 const BATCH: usize = 500;
 
-#[tokio::test]
+#[apply(simulated)]
 async fn only_the_shards_of_a_leaving_worker_move() {
     let cluster = three_nodes().start().await;
-    // Nodes write long lists at low priority, which is very slow on a busy machine.
-    let client = cluster.client().with_timeout(PLANNED_WITHIN);
+    let client = cluster.client();
     let (leader, followers) = cluster.leader_and_followers().await;
     let at = client.at(followers[0]);
     for worker in 0..WORKERS {

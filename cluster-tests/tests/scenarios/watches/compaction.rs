@@ -4,6 +4,7 @@
 use cluster_tests::cluster::{Plan, READY_WITHIN};
 use cluster_tests::wait::until;
 use cluster_tests::watch::{Form, Interest, Line, Listener, Stream, WatchHistory};
+use cluster_tests::{apply, simulated};
 
 use super::{listen_up_to, next, put_many, reference, register};
 use crate::three_nodes;
@@ -27,7 +28,7 @@ fn few_changes_kept() -> Plan {
         .set("--history-mib", 0)
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_watch_from_a_compacted_revision_is_refused_or_gets_the_initial_state() {
     let cluster = few_changes_kept().start().await;
     let client = cluster.client();
@@ -60,7 +61,7 @@ async fn a_watch_from_a_compacted_revision_is_refused_or_gets_the_initial_state(
     }
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_stalled_watch_ends_with_an_announcement_when_its_events_are_compacted() {
     let cluster = few_changes_kept().start().await;
     let client = cluster.client();
@@ -104,7 +105,7 @@ async fn a_stalled_watch_ends_with_an_announcement_when_its_events_are_compacted
 }
 
 /// The history is truncated while a watch reads it.
-#[tokio::test]
+#[apply(simulated)]
 async fn truncating_the_history_never_hides_events_from_a_running_watch() {
     let cluster = three_nodes()
         .set("--watch-cache-size", KEPT)

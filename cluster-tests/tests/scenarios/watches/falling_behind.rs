@@ -6,6 +6,7 @@ use std::time::Duration;
 use cluster_tests::cluster::{Cluster, READY_WITHIN};
 use cluster_tests::wait::until;
 use cluster_tests::watch::{Form, Interest, Listener, Stream, WatchHistory};
+use cluster_tests::{apply, simulated};
 
 use super::{listen_up_to, reference, register, resume_from_each_revision, watch_from_snapshot};
 use crate::{newest_snapshot, three_nodes};
@@ -21,7 +22,7 @@ const WRITES_AT_ONCE: usize = 20;
 /// if it has missed more entries than the leader's log keeps.
 const SLEEPS_MAX: usize = 5;
 
-#[tokio::test]
+#[apply(simulated)]
 async fn watchers_of_a_node_that_skipped_to_a_snapshot_learn_that_they_missed_events() {
     let cluster = three_nodes().snapshot_every(40).start().await;
     let (client, watch_history) = (cluster.client(), WatchHistory::new());
@@ -107,7 +108,7 @@ async fn write_until_there_is_another_snapshot(cluster: &Cluster, writer: u64) -
     .await
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn watchers_of_a_briefly_paused_node_get_every_event() {
     let cluster = three_nodes().start().await;
     let (client, watch_history) = (cluster.client(), WatchHistory::new());

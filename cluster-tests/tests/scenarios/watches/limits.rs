@@ -6,6 +6,7 @@ use cluster_tests::client::Client;
 use cluster_tests::metrics::Metrics;
 use cluster_tests::wait::until;
 use cluster_tests::watch::{Form, Interest, Listener, Stream, WatchHistory};
+use cluster_tests::{apply, simulated};
 use reqwest::Method;
 use serde_json::json;
 use tokio::task::JoinSet;
@@ -24,7 +25,7 @@ const BYTES: usize = 1_700;
 /// instances.
 const CONCURRENT_WRITES: usize = 100;
 
-#[tokio::test]
+#[apply(simulated)]
 async fn watches_above_the_limit_are_refused_until_others_end() {
     let cluster = three_nodes().set("--max-watchers", 2).start().await;
     let client = cluster.client();
@@ -45,7 +46,7 @@ async fn watches_above_the_limit_are_refused_until_others_end() {
     })
     .await;
 
-    let refused = at.request(Method::GET, "/v1/watch").send().await.expect("an answer");
+    let refused = at.response(at.request(Method::GET, "/v1/watch")).await.expect("an answer");
     assert_eq!(refused.status(), 503);
     let retry_after = refused.headers().get("retry-after").expect("Retry-After");
     let seconds: u64 = retry_after.to_str().expect("text").parse().expect("seconds");
@@ -77,13 +78,10 @@ async fn has_room(client: &Client) {
     .await;
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_mass_removal_reaches_watchers_with_tiny_queues_in_full() {
-    // The election timeout is long because the removal takes seconds in a debug build on a busy
-    // machine, and must not cause an election.
-    let plan = three_nodes().set("--election-timeout", "2500ms");
     // A watcher's queue holds a sixteenth of the cache, which is less than the removal.
-    let cluster = plan.set("--watch-cache-mib", 16).start().await;
+    let cluster = three_nodes().set("--watch-cache-mib", 16).start().await;
     let client = cluster.client();
     let (writer, _) = cluster.leader_and_followers().await;
     let at = client.at(writer);

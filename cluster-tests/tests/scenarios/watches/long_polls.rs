@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use cluster_tests::client::{CallResult, Client, instance};
 use cluster_tests::wait::holds_throughout;
+use cluster_tests::{apply, simulated};
 use serde_json::json;
 use tokio::task::JoinHandle;
 
@@ -36,7 +37,7 @@ async fn sleeps_through(poll: &JoinHandle<CallResult>, change: impl AsyncFn(usiz
     .await;
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_long_poll_returns_only_when_its_own_result_changes() {
     let cluster = three_nodes().start().await;
     let client = cluster.client();
@@ -78,7 +79,7 @@ async fn a_long_poll_returns_only_when_its_own_result_changes() {
     }
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_long_poll_returns_when_its_object_is_deleted() {
     let cluster = three_nodes().start().await;
     let client = cluster.client();
@@ -102,7 +103,7 @@ async fn a_long_poll_returns_when_its_object_is_deleted() {
     assert_eq!((gone.status(), gone.code()), (Some(404), "unknown-app"));
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_long_poll_that_times_out_returns_the_current_result() {
     let cluster = three_nodes().start().await;
     let client = cluster.client();

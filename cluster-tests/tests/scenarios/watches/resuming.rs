@@ -10,6 +10,7 @@ use cluster_tests::cluster::Cluster;
 use cluster_tests::seed::Seed;
 use cluster_tests::wait::until;
 use cluster_tests::watch::{Form, Interest, Listener, Stream, WatchHistory};
+use cluster_tests::{apply, simulated};
 use roster_client::{Client as Resuming, Item, Watch, WatchRequest};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -27,7 +28,7 @@ const WRITES_BETWEEN: usize = 40;
 /// the cache, and one that resumes from an older revision needs the history on disk.
 const KEPT: usize = 400;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated)]
 async fn resumed_watches_deliver_one_history_despite_failures() {
     let mut seed = Seed::from_env("resumed_watches");
     let mut cluster =

@@ -3,6 +3,7 @@
 
 use cluster_tests::cluster::Plan;
 use cluster_tests::watch::{Interest, Listener, Stream, WatchHistory};
+use cluster_tests::{apply, simulated};
 use futures::future::join_all;
 
 use super::{listen_up_to, put_many, reference, register, written_to_history};
@@ -84,12 +85,12 @@ async fn stalled_watchers_cost_little_memory_and_learn_that_they_missed_events()
     assert!(watch_history.check().covered.1 >= end);
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_watcher_that_resumes_reading_in_time_gets_everything_from_the_cache() {
     resume_reading_in_time(small_queues().set("--history-mib", 0), false).await;
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_watcher_that_resumes_reading_in_time_gets_everything_from_the_history() {
     resume_reading_in_time(small_queues().set("--watch-cache-size", 64), true).await;
 }

@@ -6,6 +6,7 @@ use cluster_tests::client::Client;
 use cluster_tests::cluster::READY_WITHIN;
 use cluster_tests::wait::until;
 use cluster_tests::watch::{Form, Interest, Line, Listener, Stream, WatchHistory};
+use cluster_tests::{apply, simulated};
 
 use super::{
     LINE_TIMEOUT, is_put_of, listen_up_to, next, register, watch_after, watch_from_snapshot,
@@ -19,7 +20,7 @@ const SNAPSHOT_EVERY: u64 = 10;
 /// A client can only know revisions that its cluster has reached, so a higher revision must come
 /// from another cluster that ran at the same addresses. The node answers `compacted` instead of
 /// waiting for that revision, which makes the client start over.
-#[tokio::test]
+#[apply(simulated)]
 async fn a_revision_that_the_cluster_has_not_reached_is_compacted_at_once() {
     let mut cluster = three_nodes().start().await;
     let client = cluster.client();
@@ -47,7 +48,7 @@ async fn a_revision_that_the_cluster_has_not_reached_is_compacted_at_once() {
     assert!(is_current(refused.problem().body["revision"].as_u64()), "{refused:?}");
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_watch_at_a_node_that_lags_behind_waits_for_its_revision() {
     let cluster = three_nodes().start().await;
     let client = cluster.client();
@@ -74,7 +75,7 @@ async fn open(client: Client, node: u64, query: String) -> Stream {
 
 /// If the snapshot contains all log entries, the node has none to apply after the restart. So a
 /// watch must not wait for one.
-#[tokio::test]
+#[apply(simulated)]
 async fn a_node_restarted_from_a_complete_snapshot_serves_watches_at_once() {
     let mut cluster = three_nodes().set("--snapshot-every", SNAPSHOT_EVERY).start().await;
     let client = cluster.client();
@@ -104,7 +105,7 @@ async fn a_node_restarted_from_a_complete_snapshot_serves_watches_at_once() {
     drop(Stream::open(&client.at(node), &query, Form::Lines).await.expect("it follows"));
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn invalid_watch_parameters_are_refused_at_once() {
     let cluster = three_nodes().nodes(1).start().await;
     let client = cluster.client();
@@ -122,7 +123,7 @@ async fn invalid_watch_parameters_are_refused_at_once() {
     }
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_stopping_node_ends_its_watches_and_another_node_resumes_them() {
     let mut cluster = three_nodes().start().await;
     let client = cluster.client();
@@ -157,7 +158,7 @@ async fn a_stopping_node_ends_its_watches_and_another_node_resumes_them() {
 }
 
 /// The test acts like a browser's `EventSource`, which sends `Last-Event-ID` when it reconnects.
-#[tokio::test]
+#[apply(simulated)]
 async fn after_a_crash_of_the_watched_node_last_event_id_resumes_at_another() {
     let mut cluster = three_nodes().start().await;
     let client = cluster.client();

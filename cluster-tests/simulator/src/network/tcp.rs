@@ -1,0 +1,491 @@
+//! A model of TCP: ordered streams with a handshake, a window, retransmissions, keep-alive probes
+//! and resets. Acknowledgements are left out: a sender knows at once what has arrived.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io::{self, ErrorKind};
+use std::net::{IpAddr, SocketAddr};
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use tokio::io::ReadBuf;
+
+use super::{Impairment, Trap, address};
+use crate::{Host, Process, STEP, Trace};
+
+/// The number of bytes that a socket may have written which its peer has not read.
+const WINDOW_BYTES: usize = 256 * 1024;
+
+/// The first wait before a lost packet is sent again, as in Linux. It doubles with each loss.
+const RETRANSMIT_MIN: Duration = Duration::from_millis(200);
+
+/// The longest such wait. Linux goes up to two minutes, which would only make runs longer.
+const RETRANSMIT_MAX: Duration = Duration::from_millis(1_600);
+
+/// The time after which a socket gives up on a packet, unless its owner has set another.
+const STALL_LIMIT: Duration = Duration::from_secs(120);
+
+/// The interval at which idle sockets are searched for those that send a probe.
+const PROBES_EVERY_MS: u128 = 250;
+
+/// The ports of outgoing connections begin here.
+const EPHEMERAL_PORTS: u16 = 32_768;
+
+/// One end of a connection. The caller has an even number, and its peer the next one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct SocketId(u64);
+
+impl SocketId {
+    fn peer(self) -> Self {
+        Self(self.0 ^ 1)
+    }
+
+    fn is_caller(self) -> bool {
+        self.0.is_multiple_of(2)
+    }
+}
+
+enum Payload {
+    Syn,
+    SynAck,
+    Data(Vec<u8>),
+    Probe,
+    Fin,
+    Reset,
+}
+
+struct Packet {
+    payload: Payload,
+    sent: Duration,
+    /// The time of the next attempt to deliver it.
+    due: Duration,
+    /// The wait after the next loss.
+    backoff: Duration,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum State {
+    Connecting,
+    Open,
+    Failed(ErrorKind),
+    Closed,
+}
+
+struct Socket {
+    host: Host,
+    address: SocketAddr,
+    /// `None` until a port has accepted the connection.
+    owner: Option<Process>,
+    state: State,
+    sending: VecDeque<Packet>,
+    /// Bytes that this socket has written and its peer has not read.
+    unread_bytes: usize,
+    is_shut_down: bool,
+    received: Vec<u8>,
+    has_received_fin: bool,
+    last_heard: Duration,
+    /// The idle time before a probe, and the time limit of the probe.
+    keep_alive: Option<(Duration, Duration)>,
+    stall_limit: Duration,
+    reader: Option<Waker>,
+    writer: Option<Waker>,
+}
+
+impl Socket {
+    fn new(address: SocketAddr, owner: Option<Process>) -> Self {
+        let IpAddr::V4(ip) = address.ip() else { panic!("{address} is no simulated host") };
+        Self {
+            host: ip.octets()[3].into(),
+            address,
+            owner,
+            state: State::Connecting,
+            sending: VecDeque::new(),
+            unread_bytes: 0,
+            is_shut_down: false,
+            received: Vec::new(),
+            has_received_fin: false,
+            last_heard: Duration::ZERO,
+            keep_alive: None,
+            stall_limit: STALL_LIMIT,
+            reader: None,
+            writer: None,
+        }
+    }
+
+    fn fail(&mut self, error: ErrorKind) {
+        self.sending.clear();
+        if matches!(self.state, State::Connecting | State::Open) {
+            self.state = State::Failed(error);
+        }
+        wake(&mut self.reader);
+        wake(&mut self.writer);
+    }
+
+    fn check(&self) -> io::Result<()> {
+        match self.state {
+            State::Connecting | State::Open => Ok(()),
+            State::Failed(error) => Err(error.into()),
+            State::Closed => Err(ErrorKind::NotConnected.into()),
+        }
+    }
+
+    fn is_finished(&self) -> bool {
+        self.sending.is_empty() && (self.state == State::Closed || self.owner.is_none())
+    }
+}
+
+fn wake(waker: &mut Option<Waker>) {
+    if let Some(waker) = waker.take() {
+        waker.wake();
+    }
+}
+
+fn wait<T>(waker: &mut Option<Waker>, cx: &Context<'_>) -> Poll<T> {
+    *waker = Some(cx.waker().clone());
+    Poll::Pending
+}
+
+struct Port {
+    owner: Process,
+    backlog: VecDeque<SocketId>,
+    acceptor: Option<Waker>,
+}
+
+type Routes = Box<dyn Fn(Host, Host) -> bool>;
+
+#[derive(Default)]
+pub(crate) struct Network {
+    now: Duration,
+    last_id: u64,
+    sockets: BTreeMap<SocketId, Socket>,
+    /// The sockets that may have packets on their way.
+    busy: BTreeSet<SocketId>,
+    ports: BTreeMap<SocketAddr, Port>,
+    powerless: BTreeSet<Host>,
+    pub(super) impairments: BTreeMap<u64, (Impairment, Routes)>,
+    pub(super) traps: BTreeMap<u64, Trap>,
+}
+
+/// The calls of processes.
+impl Network {
+    pub fn listen(&mut self, owner: Process, address: SocketAddr) -> io::Result<()> {
+        if self.ports.contains_key(&address) {
+            return Err(ErrorKind::AddrInUse.into());
+        }
+        self.ports.insert(address, Port { owner, backlog: VecDeque::new(), acceptor: None });
+        Ok(())
+    }
+
+    pub fn stop_listening(&mut self, owner: Process, address: SocketAddr) {
+        let own = self.ports.extract_if(address..=address, |_, port| port.owner == owner);
+        for id in own.flat_map(|(_, port)| port.backlog).collect::<Vec<_>>() {
+            self.close(id);
+        }
+    }
+
+    pub fn poll_accept(
+        &mut self,
+        at: SocketAddr,
+        cx: &Context<'_>,
+    ) -> Poll<(SocketId, SocketAddr)> {
+        let Some(port) = self.ports.get_mut(&at) else { return Poll::Pending };
+        match port.backlog.pop_front() {
+            Some(id) => Poll::Ready((id, self.socket(id.peer()).address)),
+            None => wait(&mut port.acceptor, cx),
+        }
+    }
+
+    pub fn connect(&mut self, host: Host, owner: Process, to: SocketAddr) -> SocketId {
+        let number = self.next_id();
+        let (id, from) = (SocketId(number * 2), address(host, EPHEMERAL_PORTS | number as u16));
+        self.sockets.insert(id, Socket::new(from, Some(owner)));
+        self.sockets.insert(id.peer(), Socket::new(to, None));
+        self.send(id, Payload::Syn);
+        id
+    }
+
+    pub fn poll_connected(&mut self, id: SocketId, cx: &Context<'_>) -> Poll<io::Result<()>> {
+        let socket = self.own_socket(id)?;
+        match socket.state {
+            State::Connecting => wait(&mut socket.reader, cx),
+            _ => Poll::Ready(socket.check()),
+        }
+    }
+
+    pub fn poll_peek(
+        &mut self,
+        id: SocketId,
+        cx: &Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<usize>> {
+        let socket = self.own_socket(id)?;
+        if socket.received.is_empty() && !socket.has_received_fin {
+            socket.check()?;
+            return wait(&mut socket.reader, cx);
+        }
+        let count = socket.received.len().min(buffer.remaining());
+        buffer.put_slice(&socket.received[..count]);
+        Poll::Ready(Ok(count))
+    }
+
+    /// Removes bytes that [`Self::poll_peek`] has returned.
+    pub fn consume(&mut self, id: SocketId, count: usize) {
+        self.socket(id).received.drain(..count);
+        let sender = self.socket(id.peer());
+        sender.unread_bytes -= count;
+        wake(&mut sender.writer);
+    }
+
+    pub fn poll_write(
+        &mut self,
+        id: SocketId,
+        cx: &Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        let now = self.now;
+        let socket = self.own_socket(id)?;
+        socket.check()?;
+        if socket.is_shut_down {
+            return Poll::Ready(Err(ErrorKind::BrokenPipe.into()));
+        }
+        if socket.unread_bytes == WINDOW_BYTES {
+            return wait(&mut socket.writer, cx);
+        }
+        let bytes = &bytes[..bytes.len().min(WINDOW_BYTES - socket.unread_bytes)];
+        socket.unread_bytes += bytes.len();
+        match socket.sending.back_mut() {
+            Some(Packet { payload: Payload::Data(data), sent, .. }) if *sent == now => {
+                data.extend_from_slice(bytes);
+            }
+            _ => self.send(id, Payload::Data(bytes.to_vec())),
+        }
+        Poll::Ready(Ok(bytes.len()))
+    }
+
+    pub fn shut_down(&mut self, id: SocketId) {
+        let Ok(socket) = self.own_socket(id) else { return };
+        if socket.state == State::Open && !std::mem::replace(&mut socket.is_shut_down, true) {
+            self.send(id, Payload::Fin);
+        }
+    }
+
+    pub fn close(&mut self, id: SocketId) {
+        let Ok(socket) = self.own_socket(id) else { return };
+        match socket.state {
+            State::Connecting => socket.sending.clear(),
+            State::Open if socket.received.is_empty() => self.shut_down(id),
+            State::Open => self.send(id, Payload::Reset),
+            State::Failed(_) | State::Closed => {}
+        }
+        self.socket(id).state = State::Closed;
+        // The next step removes the connection if nothing is left of it.
+        self.busy.insert(id);
+    }
+
+    pub fn is_closed_by_peer(&mut self, id: SocketId) -> bool {
+        !self.own_socket(id).is_ok_and(|it| it.state == State::Open && !it.has_received_fin)
+    }
+
+    pub fn keep_alive(&mut self, id: SocketId, every: Duration, timeout: Duration) {
+        if let Ok(socket) = self.own_socket(id) {
+            socket.keep_alive = Some((every, timeout));
+        }
+    }
+
+    pub fn limit_stalls(&mut self, id: SocketId, limit: Duration) {
+        if let Ok(socket) = self.own_socket(id) {
+            socket.stall_limit = limit;
+        }
+    }
+
+    /// Fails for the sockets of a process that has ended, which its last tasks may still use.
+    fn own_socket(&mut self, id: SocketId) -> io::Result<&mut Socket> {
+        let socket = self.sockets.get_mut(&id).filter(|socket| socket.state != State::Closed);
+        socket.ok_or_else(|| ErrorKind::NotConnected.into())
+    }
+}
+
+/// The calls of the simulator.
+impl Network {
+    pub fn next_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
+    }
+
+    pub fn close_all_of(&mut self, process: Process) {
+        self.ports.retain(|_, port| port.owner != process);
+        for id in self.find(|socket| socket.owner == Some(process)) {
+            self.close(id);
+        }
+    }
+
+    pub fn power_on(&mut self, host: Host) {
+        self.powerless.remove(&host);
+    }
+
+    pub fn power_off(&mut self, host: Host) {
+        self.powerless.insert(host);
+        for id in self.find(|socket| socket.host == host && socket.owner.is_some()) {
+            self.socket(id).fail(ErrorKind::NotConnected);
+        }
+    }
+
+    pub fn reset(&mut self, a: Host, b: Host) {
+        for id in self.find(|socket| socket.host == a) {
+            if self.socket(id.peer()).host == b {
+                self.socket(id).fail(ErrorKind::ConnectionReset);
+                self.socket(id.peer()).fail(ErrorKind::ConnectionReset);
+            }
+        }
+    }
+
+    /// Delivers the packets that are due at `now`.
+    pub fn step(&mut self, now: Duration, trace: &mut Trace) {
+        self.now = now;
+        if now.as_millis().is_multiple_of(PROBES_EVERY_MS) {
+            let is_due =
+                |it: &Socket| it.keep_alive.is_some_and(|(every, _)| it.last_heard + every <= now);
+            for id in self.find(|it| it.state == State::Open && it.sending.is_empty() && is_due(it))
+            {
+                self.send(id, Payload::Probe);
+            }
+        }
+        for id in std::mem::take(&mut self.busy) {
+            if !self.sockets.contains_key(&id) {
+                continue;
+            }
+            while let Some(payload) = self.next_arrival(id) {
+                // Sizes are left out: a node's status has its real memory and CPU time.
+                trace.record_packet((now, id, std::mem::discriminant(&payload)));
+                self.receive(id.peer(), payload);
+            }
+            if !self.socket(id).sending.is_empty() {
+                self.busy.insert(id);
+            } else if self.socket(id).is_finished() && self.socket(id.peer()).is_finished() {
+                self.sockets.remove(&id);
+                self.sockets.remove(&id.peer());
+            }
+        }
+    }
+
+    fn socket(&mut self, id: SocketId) -> &mut Socket {
+        self.sockets.get_mut(&id).expect("both ends of a connection are removed together")
+    }
+
+    fn find(&self, is_wanted: impl Fn(&Socket) -> bool) -> Vec<SocketId> {
+        self.sockets.iter().filter(|(_, socket)| is_wanted(socket)).map(|(id, _)| *id).collect()
+    }
+
+    /// Returns the hosts of a socket and of its peer.
+    fn route(&self, id: SocketId) -> (Host, Host) {
+        (self.sockets[&id].host, self.sockets[&id.peer()].host)
+    }
+
+    fn impairments_of(&self, id: SocketId) -> impl Iterator<Item = Impairment> {
+        let affecting = self.impairments.values().filter(move |(_, is_affected)| {
+            let (from, to) = self.route(id);
+            is_affected(from, to)
+        });
+        affecting.map(|(impairment, _)| *impairment)
+    }
+
+    fn send(&mut self, id: SocketId, payload: Payload) {
+        let delays = self.impairments_of(id).map(|impairment| match impairment {
+            Impairment::Delay(delay) => delay,
+            Impairment::Jitter(delay) => delay.mul_f64(fastrand::f64()),
+            Impairment::Cut | Impairment::Loss(_) | Impairment::Refusal => Duration::ZERO,
+        });
+        let (sent, due) = (self.now, self.now + STEP + delays.sum());
+        self.socket(id).sending.push_back(Packet { payload, sent, due, backoff: RETRANSMIT_MIN });
+        self.busy.insert(id);
+    }
+
+    /// Takes a socket's oldest packet if it arrives now.
+    fn next_arrival(&mut self, id: SocketId) -> Option<Payload> {
+        let now = self.now;
+        self.socket(id).sending.front().filter(|packet| packet.due <= now)?;
+        if !self.is_lost(id) {
+            let passes = !self.is_held(id);
+            return self.socket(id).sending.pop_front_if(|_| passes).map(|packet| packet.payload);
+        }
+        let socket = self.socket(id);
+        let packet = socket.sending.front_mut()?;
+        packet.due = now + packet.backoff;
+        packet.backoff = RETRANSMIT_MAX.min(packet.backoff * 2);
+        let limit = match (&packet.payload, socket.keep_alive) {
+            (Payload::Probe, Some((_, timeout))) => timeout.min(socket.stall_limit),
+            _ => socket.stall_limit,
+        };
+        if packet.sent + limit <= now {
+            socket.fail(ErrorKind::TimedOut);
+        }
+        None
+    }
+
+    fn is_lost(&self, id: SocketId) -> bool {
+        self.powerless.contains(&self.route(id).1)
+            || self.impairments_of(id).any(|impairment| match impairment {
+                Impairment::Cut => true,
+                Impairment::Loss(share) => fastrand::f64() < share,
+                Impairment::Delay(_) | Impairment::Jitter(_) | Impairment::Refusal => false,
+            })
+    }
+
+    /// Returns whether a trap holds up a socket's oldest packet.
+    fn is_held(&mut self, id: SocketId) -> bool {
+        if self.traps.is_empty() || !id.is_caller() {
+            return false;
+        }
+        let route = self.route(id);
+        let data = match self.sockets[&id].sending.front() {
+            Some(Packet { payload: Payload::Data(data), .. }) => &data[..],
+            _ => &[],
+        };
+        let catches = |trap: &Trap| {
+            let text = trap.text.as_bytes();
+            trap.caught.is_none()
+                && trap.route == route
+                && data.windows(text.len()).any(|it| it == text)
+        };
+        let is_caught = self.traps.values().any(|trap| trap.caught == Some(id));
+        let holds =
+            |trap: &&mut Trap| if is_caught { trap.caught == Some(id) } else { catches(trap) };
+        let Some(trap) = self.traps.values_mut().find(holds) else { return false };
+        trap.caught = Some(id);
+        let is_held = trap.passes == 0;
+        trap.passes = trap.passes.saturating_sub(1);
+        is_held
+    }
+
+    fn receive(&mut self, id: SocketId, payload: Payload) {
+        let now = self.now;
+        self.socket(id.peer()).last_heard = now;
+        let socket = self.socket(id);
+        socket.last_heard = now;
+        wake(&mut socket.reader);
+        match (payload, socket.state) {
+            (Payload::Syn, _) => self.admit(id),
+            (Payload::Reset, State::Connecting) => socket.fail(ErrorKind::ConnectionRefused),
+            (Payload::Reset, _) => socket.fail(ErrorKind::ConnectionReset),
+            (Payload::Fin, _) => socket.has_received_fin = socket.state == State::Open,
+            (_, State::Failed(_) | State::Closed) => self.send(id, Payload::Reset),
+            (Payload::SynAck, _) => socket.state = State::Open,
+            (Payload::Data(data), _) => socket.received.extend_from_slice(&data),
+            (Payload::Probe, _) => {}
+        }
+    }
+
+    /// Answers a request for a connection.
+    fn admit(&mut self, id: SocketId) {
+        let is_refused = self.impairments_of(id.peer()).any(|it| it == Impairment::Refusal);
+        let address = self.socket(id).address;
+        let Some(port) = self.ports.get_mut(&address).filter(|_| !is_refused) else {
+            return self.send(id, Payload::Reset);
+        };
+        port.backlog.push_back(id);
+        wake(&mut port.acceptor);
+        let owner = Some(port.owner);
+        let socket = self.socket(id);
+        (socket.owner, socket.state) = (owner, State::Open);
+        self.send(id, Payload::SynAck);
+    }
+}

@@ -1,0 +1,232 @@
+//! The faults of the network, the nodes and the clients.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use serde_json::json;
+use simulator::network::{HeldRequest, Impaired, Impairment, hold_request, impair, reset};
+use simulator::{Host, clocks, log, now};
+use tokio::time::sleep;
+
+use super::{Fuzzer, any, any_ms, any_short_time, clients, one_in};
+use crate::client::instance;
+
+/// What has to be undone when the faults of a round end, apart from disks and clocks.
+#[derive(Default)]
+pub struct Faults {
+    impaired: Vec<Impaired>,
+    held: Vec<HeldRequest>,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Fault {
+    /// Impairs the routes between a node and all other nodes. Its clients still reach it.
+    Isolate(Impairment),
+    /// Impairs the routes between a node and one other.
+    Link(Impairment),
+    /// Impairs the routes between a random half of all nodes and clients, and the rest.
+    Split(Impairment),
+    Reset,
+    /// Holds up requests of the clients to a node, which gets them when the clients have given up.
+    HoldRequests,
+    Kill,
+    Stop,
+    Pause,
+    PowerFailure,
+    PowerFailureOfAll,
+    /// Kills the leader, and cuts the power of another node right after that one has voted.
+    PowerFailureDuringElection,
+    SlowDisk(Duration),
+    FullDisk,
+    FailingDisk,
+    ClockJump {
+        ms: i64,
+    },
+    KillClient,
+    PauseClient,
+}
+
+impl Fault {
+    fn draw() -> Self {
+        let impairment = any([
+            Impairment::Cut,
+            Impairment::Cut,
+            Impairment::Cut,
+            Impairment::Refusal,
+            Impairment::Refusal,
+            Impairment::Loss(any([0.01, 0.1, 0.4])),
+            Impairment::Delay(any_ms(5..=400)),
+            Impairment::Jitter(any_ms(5..=1_000)),
+        ]);
+        any([
+            Self::Isolate(impairment),
+            Self::Isolate(impairment),
+            Self::Isolate(impairment),
+            Self::Link(impairment),
+            Self::Link(impairment),
+            Self::Split(impairment),
+            Self::Split(impairment),
+            Self::Reset,
+            Self::HoldRequests,
+            Self::Kill,
+            Self::Stop,
+            Self::Pause,
+            Self::Pause,
+            Self::PowerFailure,
+            Self::PowerFailureOfAll,
+            Self::PowerFailureDuringElection,
+            Self::SlowDisk(any_ms(5..=any([50, 1_000]))),
+            Self::FullDisk,
+            Self::FailingDisk,
+            Self::ClockJump { ms: any([-1, 1]) * any([3_000, 3_600_000, 86_400_000]) },
+            Self::KillClient,
+            Self::PauseClient,
+        ])
+    }
+}
+
+impl Fuzzer {
+    fn faults(&mut self) -> &mut Faults {
+        self.faults.as_mut().expect("a round has begun")
+    }
+
+    /// Begins a fault at any node. Often that is the leader, or the node that is `operated` on.
+    pub(super) async fn begin_fault(&mut self, operated: Option<u64>) {
+        self.survey().await;
+        self.supervise();
+        let fault = Fault::draw();
+        let node = operated.filter(|_| fastrand::bool()).unwrap_or_else(|| self.favourite_member());
+        if operated == Some(node) {
+            self.wait_for_step(node).await;
+        }
+        log(format!("fault at node {node}: {fault:?}"));
+        let nodes: BTreeSet<Host> = self.members.keys().copied().collect();
+        let others = &nodes - &[node].into();
+        let other = *fastrand::choice(&others).expect("a second node");
+        let all = &nodes | &clients::HOSTS.into();
+        match fault {
+            Fault::Isolate(impairment) => self.impair(impairment, [node].into(), others),
+            Fault::Link(impairment) => self.impair(impairment, [node].into(), [other].into()),
+            Fault::Split(impairment) => {
+                let (these, those) = all.iter().partition(|_| fastrand::bool());
+                self.impair(impairment, these, those);
+            }
+            Fault::Reset => {
+                all.iter().filter(|_| fastrand::bool()).for_each(|host| reset(node, *host));
+            }
+            Fault::HoldRequests => {
+                let texts = ["/acquire", "/acquire", "/release", "/heartbeat", "PUT", "DELETE"];
+                for host in clients::HOSTS {
+                    self.faults().held.extend(texts.map(|text| hold_request(host, node, text)));
+                }
+            }
+            Fault::SlowDisk(by) => self.cluster.disk(node).slow_down(by),
+            Fault::FullDisk => self.cluster.disk(node).set_full(true),
+            Fault::FailingDisk => self.cluster.disk(node).set_failing(true),
+            Fault::ClockJump { ms } => clocks::set_offset(node, ms),
+            Fault::KillClient => self.clients.kill_any(),
+            Fault::PauseClient => self.clients.pause_any(),
+            Fault::PowerFailureOfAll => nodes.into_iter().for_each(|id| self.cut_power(id)),
+            Fault::PowerFailure => self.cut_power(node),
+            _ if !self.cluster.runs(node) => {}
+            Fault::Kill => self.cluster.kill(node),
+            Fault::Stop => self.cluster.terminate(node),
+            Fault::Pause => {
+                self.cluster.pause(node);
+                self.abandon_write(node).await;
+            }
+            Fault::PowerFailureDuringElection => self.cut_power_during_election().await,
+        }
+    }
+
+    /// Waits a moment for a node to log a step, so that a fault hits it before the next one.
+    async fn wait_for_step(&self, node: u64) {
+        let step = any(["members changed", "leader elected", "snapshot received", "Raft started"]);
+        let count = || self.cluster.last_log(node).matches(step).count();
+        let (before, end) = (count(), now() + Duration::from_millis(500));
+        while count() == before && now() < end {
+            sleep(Duration::from_millis(1)).await;
+        }
+    }
+
+    /// Impairs the routes between two groups of hosts, mostly in both directions.
+    fn impair(
+        &mut self,
+        impairment: Impairment,
+        mut these: BTreeSet<Host>,
+        mut those: BTreeSet<Host>,
+    ) {
+        let is_one_way = one_in(4);
+        if fastrand::bool() {
+            std::mem::swap(&mut these, &mut those);
+        }
+        log(format!("{these:?} {} {those:?}", if is_one_way { "->" } else { "<->" }));
+        if impairment == Impairment::Refusal {
+            these.iter().for_each(|a| those.iter().for_each(|b| reset(*a, *b)));
+        }
+        let leads = move |from, to| these.contains(&from) && those.contains(&to);
+        let is_affected = move |from, to| leads(from, to) || (!is_one_way && leads(to, from));
+        self.faults().impaired.push(impair(impairment, is_affected));
+    }
+
+    pub(super) fn cut_power(&mut self, id: u64) {
+        if self.cluster.runs(id) {
+            self.cluster.cut_power(id);
+        }
+    }
+
+    async fn cut_power_during_election(&mut self) {
+        if self.cluster.runs(self.leader) {
+            self.cluster.kill(self.leader);
+        }
+        let voter = self.any_member();
+        let disk = self.cluster.disk(voter);
+        let (votes, end) = (disk.votes(), now() + Duration::from_secs(1));
+        while disk.votes() == votes && now() < end {
+            sleep(Duration::from_millis(1)).await;
+        }
+        sleep(any_ms(0..=10)).await;
+        log(format!("node {voter} loses its power"));
+        self.cut_power(voter);
+    }
+
+    /// Sends a write to a paused node and gives up on it. The node must drop it (S19).
+    async fn abandon_write(&self, node: u64) {
+        let mark = format!("abandoned at {:?}", now());
+        let body = json!({"ip": "192.0.2.1", "ttl": "1s", "metadata": {"write": mark}});
+        let client = self.client().with_timeout(Duration::from_millis(5));
+        client
+            .at(node)
+            .put(&instance("brief", "abandoned"), &body)
+            .await
+            .expect_err("it is paused");
+        self.checker.must_not_be_applied(mark, "S19: its client had gone");
+        // The end of the connection is still on its way.
+        sleep(Duration::from_millis(2)).await;
+    }
+
+    pub(super) async fn end_faults(&mut self) {
+        if !self.faults().held.is_empty() {
+            self.faults().held.iter().for_each(HeldRequest::deliver);
+            self.pass(any_short_time()).await;
+        }
+        log("all faults end");
+        for id in self.cluster.ids() {
+            let disk = self.cluster.disk(id);
+            disk.slow_down(Duration::ZERO);
+            disk.set_full(false);
+            disk.set_failing(false);
+            clocks::set_offset(id, 0);
+            if self.cluster.runs(id) {
+                self.cluster.resume_node(id);
+            }
+        }
+        self.faults = None;
+        self.clients.start_missing(self.members.keys());
+        self.until("S7: a node has to stop after a failed sync", async |it: &Self| {
+            let has_failed = |id: &&u64| it.cluster.disk(**id).has_failed();
+            it.members.keys().find(has_failed).map_or(Ok(()), |id| Err(format!("node {id} runs")))
+        })
+        .await;
+    }
+}

@@ -1,0 +1,123 @@
+//! What has to work once the faults have ended: the invariants L1 to L5.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use reqwest::Method;
+use roster_wire::cluster::ClusterView;
+use serde_json::json;
+use simulator::{log, now};
+
+use super::Fuzzer;
+use crate::client::instance;
+use crate::watch::{Form, Stream};
+
+/// The TTL of the instances that send no heartbeats, and the time after it in which they must go.
+const TTL: Duration = Duration::from_secs(1);
+const EVICTED_WITHIN: Duration = Duration::from_secs(1);
+
+/// The time after a fault in which TCP sends again what was lost.
+const RETRANSMITTED_WITHIN: Duration = Duration::from_secs(2);
+
+/// The number of instances that fall silent together.
+const MASS: usize = 30;
+
+/// The number of searches, and of watches that nobody reads, beside which a heartbeat must pass.
+const FLOOD: usize = 20;
+
+impl Fuzzer {
+    /// Checks that the others elect a leader without the last one, in whatever state the faults have
+    /// left them (L5).
+    pub(super) async fn check_election(&mut self) {
+        let lost = self.leader;
+        log(format!("node {lost} stays away until the others have a leader"));
+        let arguments = self.members.remove(&lost);
+        if fastrand::bool() && self.cluster.runs(lost) {
+            self.cluster.kill(lost);
+        }
+        self.cut_power(lost);
+        self.put("/v1/apps/pay/documents/election", json!(now().as_millis() as u64)).await;
+        self.members.extend(arguments.map(|arguments| (lost, arguments)));
+    }
+
+    pub(super) async fn check_liveness(&mut self) {
+        log("the liveness phase begins");
+        let began = now();
+        self.pass(RETRANSMITTED_WITHIN).await;
+        self.settle().await;
+        for id in Vec::from_iter(self.members.keys().copied()) {
+            self.until("L5: a node has to be ready", async |it: &Self| {
+                let (client, path) = (it.client(), format!("/v1/cluster/nodes/{id}/resume"));
+                let at = client.at(id);
+                at.send(at.request(Method::POST, &path)).await?;
+                at.ready().await
+            })
+            .await;
+        }
+        self.check_evictions().await;
+        self.check_priority().await;
+        self.check_full_disk().await;
+        self.until("L5: all clients have to work again", async |it: &Self| {
+            it.checker.idle_since(began).map_or(Ok(()), |idle| Err(format!("{idle} does not")))
+        })
+        .await;
+        self.survey().await;
+    }
+
+    /// L1 and L2: of many silent instances most stay, with an alarm, but not those whose app has
+    /// self-preservation switched off.
+    async fn check_evictions(&mut self) {
+        let record = |app, number| json!({"op": "register", "app": app, "id": format!("silent-{number}"), "ip": "192.0.2.1", "ttl": "1s"});
+        let items: Vec<_> =
+            (0..MASS).map(|n| record("mass", n)).chain([record("brief", 0)]).collect();
+        let (client, body) = (self.client(), json!({"items": items}));
+        let at = client.at(self.any_member());
+        at.post_once("/v1/instances:batch", "mass", &body).await.expect("L5: a write succeeds");
+        self.pass(TTL + EVICTED_WITHIN).await;
+        let single = at.get(&instance("brief", "silent-0")).await.map_err(|e| e.status());
+        assert_eq!(single.err(), Some(Some(404)), "L1: a silent instance is not evicted");
+        let (_, left) = at.list("mass").await.expect("L5: a read succeeds");
+        assert!(
+            left.len() > MASS / 2,
+            "L2: only {} of {MASS} silent instances are left",
+            left.len()
+        );
+        let view: ClusterView = at.get("/v1/cluster").await.expect("an answer").parse();
+        let has_alarm = view.alarms.iter().any(|alarm| alarm.code == "self-preservation");
+        assert!(has_alarm, "L2: there is no alarm: {:?}", view.alarms);
+    }
+
+    /// L3: a heartbeat waits in no queue with searches and watches. Whether it gets a thread before
+    /// them, only real processes show.
+    async fn check_priority(&self) {
+        let client = self.client();
+        let at = client.at(self.any_member());
+        let alive = at.register("brief", "alive", "5s").await.expect("L5: a write succeeds");
+        let watches = join_all((0..FLOOD).map(|_| Stream::open(&at, "", Form::Lines)));
+        let searches = join_all((0..FLOOD).map(|_| at.get("/v1/instances?q=silent")));
+        let (_, _, heartbeat) =
+            tokio::join!(watches, searches, at.heartbeat("brief", "alive", alive.incarnation));
+        heartbeat.expect("L3: a heartbeat succeeds beside searches and watches");
+    }
+
+    /// L4: a node with a full disk refuses writes while the others take them, and then recovers.
+    async fn check_full_disk(&mut self) {
+        let full = self.any_member();
+        let write =
+            async |it: &Self, node| it.client().at(node).register("brief", "disk", "1s").await;
+        self.cluster.disk(full).set_full(true);
+        self.until("L4: a full node has to be read-only", async |it: &Self| {
+            match write(it, full).await {
+                Err(refused) if refused.code() == "read-only" => Ok(()),
+                other => Err(format!("{other:?}")),
+            }
+        })
+        .await;
+        self.put("/v1/apps/pay/documents/disk", json!(full)).await;
+        self.cluster.disk(full).set_full(false);
+        self.until("L4: a node with space has to accept writes", async |it: &Self| {
+            write(it, full).await
+        })
+        .await;
+    }
+}

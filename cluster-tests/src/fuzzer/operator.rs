@@ -1,0 +1,189 @@
+//! What an operator does to the cluster, in the middle of faults.
+
+use std::fs;
+use std::path::PathBuf;
+
+use reqwest::Method;
+use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
+use simulator::log;
+
+use super::{Fuzzer, any, one_in};
+
+/// Nodes join only while the cluster has fewer than these.
+const MEMBERS_MAX: usize = 6;
+
+const TOKEN_PATH: &str = "/v1/tokens/clients";
+
+#[derive(Debug)]
+pub enum Operation {
+    Join,
+    Remove(u64),
+    Voters(u64),
+    ReplaceDisk(u64),
+    /// Restarts a node whose log has lost its last entries.
+    DamageLog(u64),
+    Drain(u64),
+    Resume(u64),
+    Lead(u64),
+    /// Takes a backup before the faults, and replaces the cluster with it after them.
+    Restore(PathBuf),
+    RotateToken(String),
+}
+
+impl Operation {
+    /// Returns whether the operation has to be completed after the faults, with all nodes.
+    pub fn needs_all_nodes(&self) -> bool {
+        !matches!(self, Self::Drain(_) | Self::Resume(_) | Self::Lead(_))
+    }
+}
+
+impl Fuzzer {
+    /// Starts the first nodes, and lets the others join.
+    pub(super) async fn grow(&mut self) {
+        self.settle().await;
+        for _ in self.setup.first_nodes..self.setup.voters + self.setup.standbys {
+            self.members.insert(self.cluster.add_node(1), Vec::new());
+        }
+        self.settle().await;
+        self.put("/v1/cluster/voters", json!({"count": self.setup.voters})).await;
+        self.settle().await;
+    }
+
+    /// Chooses the operation of a round, if it has one.
+    pub(super) async fn prepare_operation(&mut self) -> Option<Operation> {
+        let node = self.favourite_member();
+        let operation = match fastrand::u8(..16) {
+            0 if self.members.len() < MEMBERS_MAX => Operation::Join,
+            1 => Operation::Remove(node),
+            2 => Operation::Voters(any([3, 5])),
+            3 | 4 => Operation::ReplaceDisk(node),
+            5 => Operation::DamageLog(node),
+            6..=8 => Operation::Drain(node),
+            9 => Operation::Resume(node),
+            10 | 11 => Operation::Lead(node),
+            12 if one_in(2) => Operation::Restore(self.back_up().await),
+            13 if self.setup.is_secured => Operation::RotateToken(new_token()),
+            _ => return None,
+        };
+        // No cluster survives the loss of a second disk before the first is replaced.
+        if operation.needs_all_nodes() {
+            self.settle().await;
+        }
+        Some(operation)
+    }
+
+    /// Returns the node that the operation concerns most.
+    pub(super) fn begin_operation(&mut self, operation: &Operation) -> Option<u64> {
+        log(format!("operation: {operation:?}"));
+        let of_node = |id: u64, action: &str| format!("/v1/cluster/nodes/{id}{action}");
+        match *operation {
+            Operation::Join => {
+                let id = self.cluster.join(self.any_member());
+                self.members.insert(id, Vec::new());
+            }
+            Operation::Remove(id) => {
+                self.leaving.insert(id);
+                self.ask(Method::DELETE, of_node(id, ""), None);
+            }
+            Operation::Voters(count) => {
+                self.ask(Method::PUT, "/v1/cluster/voters".into(), Some(json!({"count": count})));
+            }
+            Operation::ReplaceDisk(id) => {
+                self.cut_power(id);
+                let others = self.members.keys().filter(|other| **other != id);
+                let through = fastrand::choice(Vec::from_iter(others)).expect("a second node");
+                self.cluster.replace_disk(id, *through);
+                self.members.insert(id, vec!["--replace-disk".into()]);
+            }
+            Operation::DamageLog(id) => {
+                self.cut_power(id);
+                self.cluster.disk(id).damage_log(fastrand::u64(..10));
+                self.cluster.start(id, &[]);
+            }
+            Operation::Drain(id) => self.ask(Method::POST, of_node(id, "/drain"), None),
+            Operation::Resume(id) => self.ask(Method::POST, of_node(id, "/resume"), None),
+            Operation::Lead(id) => self.ask(Method::POST, of_node(id, "/lead"), None),
+            Operation::RotateToken(ref token) => {
+                self.ask(Method::PUT, TOKEN_PATH.into(), Some(token_body(token)));
+            }
+            Operation::Restore(_) => {}
+        }
+        match *operation {
+            Operation::ReplaceDisk(id) | Operation::DamageLog(id) | Operation::Lead(id) => Some(id),
+            Operation::Join | Operation::Remove(_) | Operation::Voters(_) => Some(self.leader),
+            _ => None,
+        }
+        .filter(|id| self.members.contains_key(id))
+    }
+
+    /// Sends a request once, and does not wait for the answer. The cluster may refuse it.
+    fn ask(&self, method: Method, path: String, body: Option<Value>) {
+        let (client, node) = (self.cluster.client(), self.any_member());
+        tokio::spawn(async move {
+            let at = client.at(node);
+            let request = body.iter().fold(at.request(method, &path), |it, body| it.json(body));
+            log(format!(
+                "{path}: {:?}",
+                at.send(request).await.map(drop).map_err(|e| e.to_string())
+            ));
+        });
+    }
+
+    pub(super) async fn end_operation(&mut self, operation: Operation) {
+        match operation {
+            Operation::Restore(backup) => self.restore(backup).await,
+            Operation::RotateToken(token) => self.end_rotation(&token).await,
+            _ => {}
+        }
+        self.settle().await;
+    }
+
+    async fn back_up(&mut self) -> PathBuf {
+        let download = async |it: &Self| {
+            let client = it.client();
+            let at = client.at(it.any_member());
+            let response = at.begin(at.request(Method::GET, "/v1/backup")).await;
+            response.map_err(|e| e.to_string())?.bytes().await.map_err(|e| e.to_string())
+        };
+        let bytes = self.until("L5: a node has to send a backup", download).await;
+        let file = simulator::folder().join("backup");
+        fs::write(&file, bytes).expect("it is written");
+        file
+    }
+
+    async fn restore(&mut self, backup: PathBuf) {
+        log("all nodes are lost, and the cluster is restored");
+        self.cluster.kill_all();
+        self.checker.check_logs(&self.cluster, self.setup.election_timeout);
+        self.checker.restored();
+        self.cluster = self.setup.plan(self.setup.voters).prepare();
+        self.members = self.cluster.ids().into_iter().map(|id| (id, Vec::new())).collect();
+        self.members.insert(1, vec!["--restore".into(), backup.display().to_string()]);
+        self.leaving.clear();
+        self.leader = 1;
+        self.install_token().await;
+        self.clients.start_auditor();
+    }
+
+    /// Gives the clients' token a new secret, if they have one.
+    pub(super) async fn install_token(&mut self) {
+        if self.setup.is_secured {
+            self.end_rotation(&new_token()).await;
+        }
+    }
+
+    async fn end_rotation(&mut self, token: &str) {
+        self.put(TOKEN_PATH, token_body(token)).await;
+        fs::write(self.setup.token_file().expect("it is secured"), token).expect("it is written");
+    }
+}
+
+fn new_token() -> String {
+    let secret: String = std::iter::repeat_with(fastrand::alphanumeric).take(43).collect();
+    format!("rst_clients_{secret}")
+}
+
+fn token_body(token: &str) -> Value {
+    json!({"grants": ["operate *"], "sha256": format!("{:x}", Sha256::digest(token)), "overlap": "3s"})
+}

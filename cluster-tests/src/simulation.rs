@@ -1,0 +1,170 @@
+//! Runs tests in the [`simulator`], with the same code for nodes and clients as in production.
+//!
+//! Node `n` runs on host `n`, and the test on the host [`CLIENTS`]. A node's Raft log and history
+//! are in memory, on its [`Disk`]. Its identity and snapshots are real files.
+
+mod connections;
+mod disk;
+
+use std::fmt;
+use std::io::{self, Write};
+use std::net::SocketAddr;
+use std::sync::{Arc, Once};
+use std::time::Duration;
+
+use clap::Parser;
+use parking_lot::Mutex;
+use roster_server::config::Settings;
+use roster_server::node::runtimes::{RuntimeHandles, ThreadCounts};
+use roster_server::node::start::{self, Ended};
+use simulator::network::{self, Impaired, Impairment};
+use simulator::{Exit, Run};
+use tokio::runtime::Handle;
+use tokio_util::sync::CancellationToken;
+use tracing::level_filters::LevelFilter;
+use tracing_subscriber::fmt::format;
+use tracing_subscriber::layer::SubscriberExt;
+use tracing_subscriber::util::SubscriberInitExt;
+
+pub(crate) use connections::Connections;
+pub use disk::Disk;
+pub use simulator::network::HeldRequest;
+
+use crate::cluster::LOG_FILTER;
+
+/// Stands for the test's own clients where the id of a node is expected.
+pub const CLIENTS: u64 = simulator::MAIN_HOST;
+
+/// The seed of all scenarios, unless `ROSTER_TEST_SEED` names another.
+const SEED: u64 = 1;
+
+/// Number of lines of the trace that a failure shows.
+const LINES_SHOWN: usize = 60;
+
+/// Makes an `async fn` a test that runs in a simulation: `#[apply(simulated)]`.
+#[macro_export]
+macro_rules! simulated {
+    ($(#[$attribute:meta])* async fn $name:ident() $body:block) => {
+        $(#[$attribute])*
+        #[test]
+        fn $name() {
+            $crate::simulation::run_scenario(stringify!($name), || async $body);
+        }
+    };
+}
+
+/// Runs the body of a [`simulated`] test; panics if it fails.
+pub fn run_scenario<F: Future<Output = ()> + 'static>(name: &str, test: impl FnOnce() -> F + Send) {
+    let seed = crate::seed::given().unwrap_or(SEED);
+    let replay = format!("ROSTER_TEST_SEED={seed} cargo test -p cluster-tests {name}");
+    if let Some(report) = report(&run(seed, test), &replay) {
+        panic!("{report}");
+    }
+}
+
+/// Like [`simulator::run`], with the log lines of the nodes in the trace.
+pub fn run<F: Future<Output = ()> + 'static>(seed: u64, main: impl FnOnce() -> F + Send) -> Run {
+    static LOGGING: Once = Once::new();
+    LOGGING.call_once(start_logging);
+    simulator::run(seed, main)
+}
+
+/// Describes the failure of a run, if it has failed. `replay` is the command that repeats it.
+pub fn report(run: &Run, replay: &str) -> Option<String> {
+    let (failure, events) = (run.failure.as_ref()?, run.trace.tail(LINES_SHOWN));
+    Some(format!("{events}\n\nFailed after {:?}: {failure}\nReplay: {replay}", run.lasted))
+}
+
+/// Logs as `--log-format json` does, but with the true time, whatever a node's clock shows.
+fn start_logging() {
+    let time: fn(&mut format::Writer<'_>) -> fmt::Result = |line| {
+        let now = simulator::is_running().then(simulator::clocks::true_time);
+        now.map_or(Ok(()), |now| write!(line, "{}", humantime::format_rfc3339_millis(now)))
+    };
+    let lines = tracing_subscriber::fmt().with_max_level(LevelFilter::TRACE).with_target(false);
+    let lines = lines.json().flatten_event(true).with_span_list(false).with_timer(time);
+    // To look into a failure, replay it with more lines: logging changes nothing that happens.
+    let filter = std::env::var("ROSTER_LOG").unwrap_or_default();
+    let filter = roster_server::logging::filter(format!("{LOG_FILTER},{filter}").trim_matches(','));
+    lines.with_writer(|| ProcessOutput).finish().with(filter.expect("a filter")).init();
+}
+
+/// Passes whole log lines to the simulated process that writes them.
+struct ProcessOutput;
+
+impl Write for ProcessOutput {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        if simulator::is_running() {
+            simulator::log(String::from_utf8_lossy(line).trim_end());
+        }
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Returns the addresses of a node's API and of its peer port.
+pub(crate) fn addresses(id: u64) -> [SocketAddr; 2] {
+    [7400, 7500].map(|port| network::address(id, port))
+}
+
+/// The main function of a node: `roster serve`, on one runtime instead of three.
+pub(crate) async fn serve(arguments: Vec<String>, disk: Disk, stop: CancellationToken) -> Exit {
+    #[derive(Parser)]
+    #[command(no_binary_name = true)]
+    struct Serve {
+        #[command(flatten)]
+        settings: Settings,
+    }
+    let mut serve = Serve::try_parse_from(arguments).expect("valid arguments");
+    let mut config = serve.settings.resolve().expect("valid settings");
+    // Nothing may depend on the machine that runs the test.
+    config.threads = ThreadCounts { core: 1, clients: 1, background: 1 };
+    config.connections_max = 50_000;
+    // A Unix socket cannot be simulated. The node goes without one if it cannot create it.
+    config.admin_socket = config.data_dir.join("identity.json/admin.sock");
+    let runtimes = RuntimeHandles { clients: Handle::current(), background: Handle::current() };
+    match start::run(config, Arc::new(disk), runtimes, stop).await {
+        Ok(Ended::Stopped) => Exit::Code(0),
+        Ok(Ended::ToReturnAsNewDisk) => Exit::Restart,
+        Err(e) => {
+            simulator::log(format!("error: {e}"));
+            Exit::Code(if e.outlasts_restart() { 2 } else { 1 })
+        }
+    }
+}
+
+/// The network of a simulated cluster. Dropping it ends its faults.
+pub struct Network {
+    _distance: Impaired,
+    partition: Mutex<Option<Impaired>>,
+}
+
+impl Network {
+    /// Adds `round_trip` to the time from each request between nodes to its answer.
+    pub(crate) fn new(round_trip: Duration) -> Self {
+        let is_between_nodes = |from, to| from != CLIENTS && to != CLIENTS;
+        let distance = network::impair(Impairment::Delay(round_trip / 2), is_between_nodes);
+        Self { _distance: distance, partition: Mutex::default() }
+    }
+
+    /// Cuts these pairs of nodes off from each other, and connects all others. Data that is sent
+    /// over a cut connection arrives after the connection is restored.
+    pub fn cut(&self, pairs: impl IntoIterator<Item = (u64, u64)>) {
+        let pairs: Vec<_> = pairs.into_iter().collect();
+        let is_cut = move |a, b| pairs.contains(&(a, b)) || pairs.contains(&(b, a));
+        *self.partition.lock() = Some(network::impair(Impairment::Cut, is_cut));
+    }
+
+    /// Resets the connections between two nodes (TCP RST), and drops the data that is on its way.
+    pub fn reset(&self, a: u64, b: u64) {
+        network::reset(a, b);
+    }
+
+    /// Holds up the next request from `caller` to `node` that contains `text`.
+    pub fn hold_request(&self, caller: u64, node: u64, text: &str) -> HeldRequest {
+        network::hold_request(caller, node, text)
+    }
+}

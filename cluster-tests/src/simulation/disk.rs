@@ -1,0 +1,368 @@
+//! A disk in memory, with the Raft log and the history of a simulated node.
+//!
+//! The real folder of a log or a history has only a file with its number on this disk. So the data
+//! goes along when the folder is moved or removed.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::{RangeBounds, RangeInclusive};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fs, io};
+
+use parking_lot::Mutex;
+use roster_storage::disk::{Ack, DiskError, Log, LogMarks, LogOptions, Repair};
+use roster_storage::history::{Batch, Pairs, Store, StoreError};
+use roster_storage::raft_types::{Entry, EntryPayload, LogId, Vote};
+use roster_storage::volume::Volume;
+use tokio::sync::mpsc;
+use tokio::time::sleep;
+
+/// The free space of a disk that is not full.
+const FREE_BYTES: u64 = 1 << 40;
+
+/// The free space of a full disk: half of the default reserve.
+const FULL_FREE_BYTES: u64 = 128 << 20;
+
+/// The size of an entry without its command.
+const FRAME_BYTES: u64 = 50;
+
+/// A sync takes a random time up to this, unless the disk is slow.
+const SYNC_MS_MAX: u64 = 2;
+
+/// A handle to the disk. It outlives the processes that use it.
+#[derive(Clone, Debug, Default)]
+pub struct Disk(Arc<Mutex<State>>);
+
+#[derive(Debug, Default)]
+struct State {
+    logs: Vec<Arc<Mutex<LogState>>>,
+    stores: Vec<MemoryStore>,
+    slowness: Duration,
+    is_full: bool,
+    is_failing: bool,
+    /// True if a sync has failed since the log was opened.
+    has_failed: bool,
+    votes: u64,
+}
+
+impl Disk {
+    /// Makes each sync of the log take this much longer.
+    pub fn slow_down(&self, by: Duration) {
+        self.0.lock().slowness = by;
+    }
+
+    /// Makes the disk report less free space than a node's reserve. Writes still succeed.
+    pub fn set_full(&self, is_full: bool) {
+        self.0.lock().is_full = is_full;
+    }
+
+    /// Makes the syncs of the log fail.
+    pub fn set_failing(&self, is_failing: bool) {
+        self.0.lock().is_failing = is_failing;
+    }
+
+    /// Returns whether a sync has failed since the log was last opened.
+    pub fn has_failed(&self) -> bool {
+        self.0.lock().has_failed
+    }
+
+    /// Returns how often a vote was saved.
+    pub fn votes(&self) -> u64 {
+        self.0.lock().votes
+    }
+
+    /// Destroys the last entries of a stopped node's log, although they were synced. The node cannot
+    /// tell that from a write that a power failure has torn.
+    pub fn damage_log(&self, entries: u64) {
+        let state = self.0.lock();
+        let mut log = state.logs.last().expect("the node has a log").lock();
+        log.unsynced.clear();
+        let end = log.durable.last().map_or(0, |last| last.index + 1);
+        log.durable.remove(end.saturating_sub(entries)..);
+        log.durable.committed = log.durable.committed.min(log.durable.last());
+        log.is_in_doubt = true;
+    }
+}
+
+/// Returns the item whose number is in `folder`. Adds one if there is none.
+fn item_of<T: Clone + Default>(folder: &Path, items: &mut Vec<T>) -> T {
+    let file = folder.join("simulated");
+    if !file.exists() {
+        fs::create_dir_all(folder).expect("a folder");
+        fs::write(&file, items.len().to_string()).expect("a file");
+        items.push(T::default());
+    }
+    let number: usize = fs::read_to_string(file).expect("a file").parse().expect("a number");
+    items[number].clone()
+}
+
+impl Volume for Disk {
+    fn open_log(
+        &self,
+        folder: &Path,
+        _: LogOptions,
+    ) -> Result<(Box<dyn Log>, Vec<Repair>), DiskError> {
+        let mut disk = self.0.lock();
+        disk.has_failed = false;
+        let state = item_of(folder, &mut disk.logs);
+        state.lock().recover();
+        let (syncs, requested) = mpsc::unbounded_channel();
+        tokio::spawn(write(self.clone(), state.clone(), requested));
+        Ok((Box::new(MemoryLog { disk: self.clone(), state, syncs }), Vec::new()))
+    }
+
+    fn open_store(&self, folder: &Path, _: usize) -> Result<Box<dyn Store>, StoreError> {
+        Ok(Box::new(item_of(folder, &mut self.0.lock().stores)))
+    }
+
+    fn free_bytes(&self, _: &Path) -> io::Result<u64> {
+        Ok(if self.0.lock().is_full { FULL_FREE_BYTES } else { FREE_BYTES })
+    }
+}
+
+#[derive(Clone, Debug)]
+enum Change {
+    Append(Entry),
+    Vote(Vote),
+    Commit(LogId),
+    Truncate(u64),
+    Purge(LogId),
+}
+
+#[derive(Clone, Debug, Default)]
+struct Contents {
+    entries: BTreeMap<u64, Entry>,
+    vote: Option<Vote>,
+    committed: Option<LogId>,
+    purged: Option<LogId>,
+    /// The size of the entries.
+    bytes: u64,
+}
+
+fn size_of(entry: &Entry) -> u64 {
+    match &entry.payload {
+        EntryPayload::Normal(proposal) => FRAME_BYTES + proposal.command.len() as u64,
+        EntryPayload::Blank | EntryPayload::Membership(_) => FRAME_BYTES,
+    }
+}
+
+impl Contents {
+    fn last(&self) -> Option<LogId> {
+        self.entries.values().next_back().map(|entry| entry.log_id).or(self.purged)
+    }
+
+    fn remove(&mut self, indexes: impl RangeBounds<u64>) {
+        let removed = self.entries.extract_if(indexes, |_, _| true);
+        self.bytes -= removed.map(|(_, entry)| size_of(&entry)).sum::<u64>();
+    }
+
+    fn apply(&mut self, change: Change) {
+        match change {
+            Change::Append(entry) => {
+                let is_next = self.last().is_none_or(|last| last.index + 1 == entry.log_id.index);
+                assert!(is_next, "S8: {} is appended after {:?}", entry.log_id, self.last());
+                self.bytes += size_of(&entry);
+                self.entries.insert(entry.log_id.index, entry);
+            }
+            Change::Vote(vote) => self.vote = Some(vote),
+            Change::Commit(id) => self.committed = Some(id),
+            Change::Truncate(from) => self.remove(from..),
+            Change::Purge(upto) => {
+                self.remove(..=upto.index);
+                self.purged = self.purged.max(Some(upto));
+            }
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+struct LogState {
+    /// What reads see.
+    current: Contents,
+    /// What survives a power failure.
+    durable: Contents,
+    /// The changes that lead from `durable` to `current`.
+    unsynced: VecDeque<Change>,
+    /// The number of changes that have become durable.
+    synced: usize,
+    is_in_doubt: bool,
+}
+
+impl LogState {
+    fn change_count(&self) -> usize {
+        self.synced + self.unsynced.len()
+    }
+
+    /// Makes the first `count` of all changes durable.
+    fn sync(&mut self, count: usize) {
+        for change in self.unsynced.drain(..count.saturating_sub(self.synced)) {
+            self.durable.apply(change);
+            self.synced += 1;
+        }
+    }
+
+    /// Keeps a random number of the changes that the last process has not synced.
+    fn recover(&mut self) {
+        let kept = if fastrand::bool() { 0 } else { fastrand::usize(..=self.unsynced.len()) };
+        self.sync(self.synced + kept);
+        self.unsynced.clear();
+        self.current = self.durable.clone();
+    }
+}
+
+/// A request to make the first so many changes durable.
+type SyncRequest = (usize, Option<Ack>);
+
+/// The log's writer. One sync serves all requests that wait for it.
+async fn write(
+    disk: Disk,
+    log: Arc<Mutex<LogState>>,
+    mut requested: mpsc::UnboundedReceiver<SyncRequest>,
+) {
+    let mut requests = Vec::new();
+    while requested.recv_many(&mut requests, usize::MAX).await > 0 {
+        let slowness = disk.0.lock().slowness;
+        sleep(slowness + Duration::from_millis(fastrand::u64(1..=SYNC_MS_MAX))).await;
+        let has_failed = {
+            let mut disk = disk.0.lock();
+            disk.has_failed |= disk.is_failing;
+            disk.has_failed
+        };
+        for (count, ack) in requests.drain(..) {
+            let result = if has_failed { Err(io::Error::other("the sync failed")) } else { Ok(()) };
+            let result = result.map(|()| log.lock().sync(count));
+            if let Some(ack) = ack {
+                ack.answer(result);
+            }
+        }
+    }
+}
+
+struct MemoryLog {
+    disk: Disk,
+    state: Arc<Mutex<LogState>>,
+    syncs: mpsc::UnboundedSender<SyncRequest>,
+}
+
+impl MemoryLog {
+    fn change(&self, change: Change) -> io::Result<()> {
+        if self.disk.has_failed() {
+            return Err(io::Error::other("an earlier sync failed"));
+        }
+        let mut state = self.state.lock();
+        state.current.apply(change.clone());
+        state.unsynced.push_back(change);
+        Ok(())
+    }
+
+    fn begin_sync(&self, ack: Option<Ack>) -> io::Result<()> {
+        let count = self.state.lock().change_count();
+        self.syncs.send((count, ack)).map_err(|_| io::Error::other("the writer has ended"))
+    }
+}
+
+impl Log for MemoryLog {
+    fn marks(&self) -> LogMarks {
+        let log = &self.state.lock().current;
+        LogMarks { vote: log.vote, purged: log.purged, committed: log.committed, last: log.last() }
+    }
+
+    fn read(&self, from: u64, to: u64, take: &mut dyn FnMut(Entry) -> bool) -> io::Result<()> {
+        self.state.lock().current.entries.range(from..to).all(|(_, entry)| take(entry.clone()));
+        Ok(())
+    }
+
+    fn append(&self, entries: Vec<Entry>) -> io::Result<()> {
+        entries.into_iter().try_for_each(|entry| self.change(Change::Append(entry)))
+    }
+
+    fn save_vote(&self, vote: Vote) -> io::Result<()> {
+        self.disk.0.lock().votes += 1;
+        self.change(Change::Vote(vote))
+    }
+
+    fn commit(&self, committed: LogId) -> io::Result<()> {
+        self.change(Change::Commit(committed))
+    }
+
+    fn truncate(&self, from: u64) -> io::Result<()> {
+        self.change(Change::Truncate(from))
+    }
+
+    fn purge(&self, upto: LogId) -> io::Result<()> {
+        self.change(Change::Purge(upto))?;
+        self.begin_sync(None)
+    }
+
+    fn sync(&self, ack: Ack) -> io::Result<()> {
+        self.begin_sync(Some(ack))
+    }
+
+    fn write(&self) -> io::Result<()> {
+        Ok(())
+    }
+
+    /// Nothing may block in a simulation, so the writes are done at once.
+    fn wait_until_written(&self) -> io::Result<()> {
+        if self.disk.has_failed() {
+            return Err(io::Error::other("an earlier sync failed"));
+        }
+        let mut state = self.state.lock();
+        let count = state.change_count();
+        state.sync(count);
+        Ok(())
+    }
+
+    fn bytes(&self) -> u64 {
+        self.state.lock().current.bytes
+    }
+
+    fn is_in_doubt(&self) -> bool {
+        self.state.lock().is_in_doubt
+    }
+
+    fn end_doubt(&self) -> io::Result<()> {
+        self.state.lock().is_in_doubt = false;
+        Ok(())
+    }
+}
+
+/// A store whose batches are durable at once.
+#[derive(Clone, Debug, Default)]
+struct MemoryStore(Arc<Mutex<BTreeMap<Vec<u8>, Vec<u8>>>>);
+
+impl Store for MemoryStore {
+    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
+        Ok(self.0.lock().get(key).cloned())
+    }
+
+    fn all(&self, prefix: &[u8]) -> Result<Pairs, StoreError> {
+        let pairs = self.0.lock();
+        let found = pairs.range(prefix.to_vec()..).take_while(|(key, _)| key.starts_with(prefix));
+        Ok(found.map(|(key, value)| (key.clone(), value.clone())).collect())
+    }
+
+    fn keys(&self, range: RangeInclusive<Vec<u8>>) -> Result<Vec<Vec<u8>>, StoreError> {
+        Ok(self.0.lock().keys().filter(|key| range.contains(*key)).cloned().collect())
+    }
+
+    fn write(&self, batch: Batch) -> Result<(), StoreError> {
+        let mut pairs = self.0.lock();
+        for (key, value) in batch.0 {
+            match value {
+                Some(value) => pairs.insert(key, value),
+                None => pairs.remove(&key),
+            };
+        }
+        Ok(())
+    }
+
+    fn bytes_on_disk(&self) -> Result<u64, StoreError> {
+        Ok(self.0.lock().iter().map(|(key, value)| (key.len() + value.len()) as u64).sum())
+    }
+
+    fn close(self: Box<Self>) -> Result<(), StoreError> {
+        Ok(())
+    }
+}

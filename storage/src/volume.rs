@@ -1,0 +1,56 @@
+//! The volume of a node's data folder. It provides the two stores that have threads and files of
+//! their own, so that a simulation can keep them in memory.
+
+use std::fmt::Debug;
+use std::io;
+use std::path::Path;
+
+use crate::disk::{DiskError, Log, LogFiles, LogOptions, Repair};
+use crate::history::{Sled, Store, StoreError};
+
+/// The place where a node keeps its Raft log and its event history.
+pub trait Volume: Debug + Send + Sync {
+    /// Opens the log in `folder`, or creates both. Also returns the repairs made: writes that a
+    /// crash left incomplete are removed from the end of the log.
+    fn open_log(
+        &self,
+        folder: &Path,
+        options: LogOptions,
+    ) -> Result<(Box<dyn Log>, Vec<Repair>), DiskError>;
+
+    /// Opens the store of a history in `folder`, or creates both. For `segment_bytes`, see
+    /// [`crate::history::Sizes`].
+    fn open_store(&self, folder: &Path, segment_bytes: usize)
+    -> Result<Box<dyn Store>, StoreError>;
+
+    /// Returns the free bytes for `folder`, without those that are reserved for root.
+    fn free_bytes(&self, folder: &Path) -> io::Result<u64>;
+}
+
+/// The machine's file system, with raft-log for the log and sled for the history.
+#[derive(Clone, Copy, Debug)]
+pub struct FileSystem;
+
+impl Volume for FileSystem {
+    fn open_log(
+        &self,
+        folder: &Path,
+        options: LogOptions,
+    ) -> Result<(Box<dyn Log>, Vec<Repair>), DiskError> {
+        let (log, repairs) = LogFiles::open(folder, options)?;
+        Ok((Box::new(log), repairs))
+    }
+
+    fn open_store(
+        &self,
+        folder: &Path,
+        segment_bytes: usize,
+    ) -> Result<Box<dyn Store>, StoreError> {
+        Ok(Box::new(Sled::open(folder, segment_bytes)?))
+    }
+
+    fn free_bytes(&self, folder: &Path) -> io::Result<u64> {
+        let file_system = rustix::fs::statvfs(folder)?;
+        Ok(file_system.f_bavail.saturating_mul(file_system.f_frsize))
+    }
+}
