@@ -199,7 +199,10 @@ impl LeaderStatus {
         loop {
             let now = {
                 let metrics = metrics.borrow_and_update();
-                metrics.current_leader.map(|leader| (leader, metrics.vote.leader_id.term))
+                // The vote is the one on disk, and lags behind `current_leader` if its write fails.
+                let stored = metrics.vote.leader_id;
+                let leader = metrics.current_leader.filter(|leader| *leader == stored.voted_for);
+                leader.map(|leader| (leader, stored.term))
             };
             if now != known {
                 let applied = self.own.applied();
