@@ -188,6 +188,11 @@ impl MemberChanges {
         change: ChangeMembers<NodeId, PeerNode>,
         retain: bool,
     ) -> Result<(), String> {
+        // Raft would complete the earlier change along with this one, and without `retain` remove
+        // the voters that were to become standbys.
+        if !retain && self.see_members().is_joint {
+            return Err("another change of the members came first".into());
+        }
         let raft = self.replica.raft.clone();
         let unchanged = Precondition::LastMembershipLogId { last_membership_log_id: entry };
         let changing = tokio::spawn(async move {
