@@ -12,6 +12,7 @@ use cluster_tests::wait::until;
 use cluster_tests::{apply, simulated};
 use reqwest::Method;
 use serde_json::json;
+use tokio::time::sleep;
 
 use crate::{operate, role, three_nodes};
 
@@ -425,6 +426,26 @@ async fn a_node_that_was_just_added_is_not_taken_for_a_removed_one() {
         role(&client, added, outdated).await.ok_or("no answer")
     })
     .await;
+    cluster.network().cut([]);
+    cluster.ready().await;
+}
+
+/// The entry that admits the node is only in the log of a leader that is replaced.
+#[apply(simulated)]
+async fn a_node_whose_admission_is_lost_with_the_leader_is_admitted_by_the_next_one() {
+    let mut cluster = three_nodes().set("--election-timeout", "2s").start().await;
+    let (leader, followers) = cluster.leader_and_followers().await;
+    cluster.network().cut(followers.iter().map(|follower| (leader, *follower)));
+    let added = cluster.join(leader);
+    until("the leader admits the node", READY_WITHIN, async || {
+        cluster.last_log(leader).contains("admitting node").then_some(()).ok_or("not yet")
+    })
+    .await;
+    sleep(Duration::from_millis(100)).await;
+    cluster.kill(leader);
+    cluster.start(leader, &[]);
+
+    cluster.leader_except(&[leader, added]).await;
     cluster.network().cut([]);
     cluster.ready().await;
 }

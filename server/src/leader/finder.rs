@@ -96,6 +96,7 @@ mod tests {
         ProbeAnswer {
             voters: vec![1, 2, 3],
             members_at: 0,
+            are_members_committed: true,
             node,
             member: member("d"),
             list: ClusterList(BTreeMap::new()),

@@ -348,6 +348,7 @@ impl Node {
             members: membership.nodes().map(|(id, member)| (*id, member.clone())).collect(),
             voters: membership.voter_ids().collect(),
             members_at: membership.log_id().map_or(0, |id| id.index),
+            are_members_committed: replica.is_some_and(|it| it.is_committed(&membership)),
             leader: replica.and_then(|replica| known_leader(&replica.raft)),
             wall_ms: wall_ms(),
             level: LEVEL,

@@ -56,6 +56,11 @@ impl Replica {
         self.raft.server_metrics().borrow_watched().membership_config.clone()
     }
 
+    /// Returns whether `membership` is the newest one that this node knows to be committed.
+    pub fn is_committed(&self, membership: &StoredMembership) -> bool {
+        *self.raft.metrics().borrow_watched().committed_membership_config == *membership
+    }
+
     /// Returns the members known to this node, both voters and standbys.
     pub fn members(&self) -> BTreeMap<NodeId, PeerNode> {
         self.membership().nodes().map(|(id, member)| (*id, member.clone())).collect()

@@ -184,14 +184,15 @@ pub async fn probe_member(node: &Arc<Node>, id: NodeId, member: &PeerNode) -> Op
 }
 
 /// Returns the cluster id and the answer of a node that belongs to a cluster, if there is one.
-/// Prefers the answer with the newest membership, then answers that name a leader.
+/// Prefers the answer with the newest membership, then one that knows it to be committed, then one
+/// that names a leader.
 fn existing_cluster<'a>(node: &Node, answers: &'a Answers) -> Option<(&'a str, &'a ProbeAnswer)> {
     let former = node.identity().returns_to;
     answers
         .values()
         .filter_map(|answer| Some((answer.cluster_id.as_deref()?, answer)))
         .filter(|(id, _)| former.as_ref().is_none_or(|former| former.id == *id))
-        .max_by_key(|(_, answer)| (answer.members_at, answer.leader.is_some()))
+        .max_by_key(|(_, it)| (it.members_at, it.are_members_committed, it.leader.is_some()))
 }
 
 /// Probes all other nodes on the `--cluster` list, and returns the answers of those that respond.
@@ -391,6 +392,10 @@ async fn join(
     let disk_id = node.identity().disk_id;
     let lost = lost_majority(config.node_id, answer, answers);
     match answer.members.get(&config.node_id) {
+        // The next leader may drop that entry, and this node would never ask to be added again.
+        Some(member) if member.disk_id == disk_id && !answer.are_members_committed => {
+            node.report_waiting(format!("waiting for cluster {cluster_id} to confirm this node"));
+        }
         Some(member) if member.disk_id == disk_id => {
             node.store_joined_cluster(cluster_id.into(), member, answer.members_at)?;
         }

@@ -92,6 +92,8 @@ pub struct ProbeAnswer {
     pub voters: Vec<NodeId>,
     /// Index of the log entry that contains the membership in `members`.
     pub members_at: u64,
+    /// True if the answering node knows that this entry is committed.
+    pub are_members_committed: bool,
     pub leader: Option<NodeId>,
     /// Wall clock of the answering node, in milliseconds since 1970.
     pub wall_ms: u64,
