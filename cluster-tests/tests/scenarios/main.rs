@@ -11,6 +11,7 @@ mod documents;
 mod evictions;
 mod first_start;
 mod full_disks;
+mod fuzzer;
 mod heartbeats;
 mod late_requests;
 mod leader_death;
