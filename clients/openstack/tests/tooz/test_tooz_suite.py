@@ -5,12 +5,11 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-import urllib.request
 import xml.etree.ElementTree as ElementTree
 from pathlib import Path
 from typing import Dict, Sequence
 
-from ..cluster import ENDPOINT, TIMEOUT_SECONDS, needs_cluster
+from ..cluster import ENDPOINT, needs_cluster
 
 SUITE = (
     "tooz.tests.test_coordination",
@@ -21,37 +20,26 @@ SUITE = (
 SKIPPED = {"test_watch_join_group_disappear": "only for three other drivers"}
 
 # tooz's `test_timeout` sleeps for 6 seconds and then expects that a member with a timeout of 5 has
-# expired. Roster extends all deadlines by the time for which its leader was stalled, and a new
-# leader starts them again. So that test is repeated if it fails while either of these happens.
-EXPIRY_TEST = "tooz.tests.test_coordination::TestAPI::test_timeout"
-REPEATS_MAX = 5
-STALL_METRICS = ("roster_lease_clock_paused_seconds_total", "roster_raft_term")
+# expired. That does not hold on a busy machine, since Roster extends all deadlines by the time for
+# which its leader was stalled. test_failures.py waits for the expiry instead.
+LEFT_OUT = "test_timeout"
 
 
 @needs_cluster
 def test_the_test_suite_of_tooz_passes(tmp_path: Path) -> None:
-    before = stalls()
     outcomes, output = run_tests(SUITE, tmp_path)
-    for _ in range(REPEATS_MAX):
-        after = stalls()
-        if failed(outcomes) != ["test_timeout"] or after == before:
-            break
-        before = after
-        repeated, output = run_tests([EXPIRY_TEST], tmp_path)
-        outcomes.update(repeated)
     assert not failed(outcomes), output
     assert {n.rpartition(".")[2] for n, o in outcomes.items() if o == "skipped"} == set(SKIPPED)
     # Fails if pytest no longer finds some of the tests.
-    assert len(outcomes) == 106, sorted(outcomes)
+    assert len(outcomes) == 105, sorted(outcomes)
 
 
 def run_tests(tests: Sequence[str], folder: Path) -> tuple[Dict[str, str], str]:
     """Runs tests of tooz. Returns their outcomes by name, and pytest's output."""
     report = folder / "report.xml"
-    report.unlink(missing_ok=True)
     run = subprocess.run(
         [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "--pyargs"]
-        + [*targets(tests), f"--junit-xml={report}"],
+        + [*targets(tests), "-k", f"not {LEFT_OUT}", f"--junit-xml={report}"],
         cwd=folder,
         env={**os.environ, "TOOZ_TEST_URL": f"roster://{ENDPOINT}"},
         capture_output=True,
@@ -64,15 +52,6 @@ def run_tests(tests: Sequence[str], folder: Path) -> tuple[Dict[str, str], str]:
 
 def failed(outcomes: Dict[str, str]) -> list[str]:
     return [name.rpartition(".")[2] for name, outcome in outcomes.items() if outcome == "failed"]
-
-
-def stalls() -> list[str]:
-    """Returns the lines of all nodes' metrics that change when the leader stalls or is replaced."""
-    lines = []
-    for address in ENDPOINT.split(","):
-        with urllib.request.urlopen(f"http://{address}/metrics", timeout=TIMEOUT_SECONDS) as answer:
-            lines += answer.read().decode().splitlines()
-    return [line for line in lines if line.startswith(STALL_METRICS)]
 
 
 def targets(tests: Sequence[str]) -> list[str]:
