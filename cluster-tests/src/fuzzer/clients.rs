@@ -388,7 +388,7 @@ impl Program {
                     continue;
                 }
             };
-            for _ in 0..fastrand::u32(1..=120) {
+            for _ in 0..fastrand::u32(1..=160) {
                 self.checker.work("S16", &lock, token, &who);
                 sleep(WORK_EVERY).await;
             }

@@ -7,6 +7,7 @@ use serde_json::json;
 use simulator::network::{HeldRequest, Impaired, Impairment, hold_request, impair, reset};
 use simulator::{Host, clocks, log, now};
 use tokio::time::sleep;
+use tokio_util::task::AbortOnDropHandle;
 
 use super::{Fuzzer, any, any_ms, any_short_time, clients, one_in};
 use crate::client::instance;
@@ -15,7 +16,7 @@ use crate::client::instance;
 #[derive(Default)]
 pub struct Faults {
     impaired: Vec<Impaired>,
-    held: Vec<HeldRequest>,
+    holding: Vec<AbortOnDropHandle<()>>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -68,6 +69,7 @@ impl Fault {
             Self::Split(impairment),
             Self::Reset,
             Self::HoldRequests,
+            Self::HoldRequests,
             Self::Kill,
             Self::Stop,
             Self::Pause,
@@ -115,10 +117,8 @@ impl Fuzzer {
                 all.iter().filter(|_| fastrand::bool()).for_each(|host| reset(node, *host));
             }
             Fault::HoldRequests => {
-                let texts = ["/acquire", "/acquire", "/release", "/heartbeat", "PUT", "DELETE"];
-                for host in clients::HOSTS {
-                    self.faults().held.extend(texts.map(|text| hold_request(host, node, text)));
-                }
+                let holding = AbortOnDropHandle::new(tokio::spawn(hold_requests(node)));
+                self.faults().holding.push(holding);
             }
             Fault::SlowDisk(by) => self.cluster.disk(node).slow_down(by),
             Fault::FullDisk => self.cluster.disk(node).set_full(true),
@@ -206,10 +206,6 @@ impl Fuzzer {
     }
 
     pub(super) async fn end_faults(&mut self) {
-        if !self.faults().held.is_empty() {
-            self.faults().held.iter().for_each(HeldRequest::deliver);
-            self.pass(any_short_time()).await;
-        }
         log("all faults end");
         for id in self.cluster.ids() {
             let disk = self.cluster.disk(id);
@@ -228,5 +224,17 @@ impl Fuzzer {
             it.members.keys().find(has_failed).map_or(Ok(()), |id| Err(format!("node {id} runs")))
         })
         .await;
+    }
+}
+
+/// Again and again, holds up requests to a node until many of their clients have given up. The node
+/// gets them a moment before it learns that.
+async fn hold_requests(node: Host) {
+    let texts = ["/acquire", "/acquire", "/release", "/heartbeat", "PUT", "DELETE"];
+    loop {
+        let held = clients::HOSTS.map(|host| texts.map(|text| hold_request(host, node, text)));
+        sleep(any_ms(500..=2_000)).await;
+        held.iter().flatten().for_each(HeldRequest::deliver);
+        sleep(any_short_time()).await;
     }
 }

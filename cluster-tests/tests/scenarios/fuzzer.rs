@@ -1,4 +1,5 @@
-//! Fixed seeds of the fuzzer: those that have found bugs. `.ci/run` adds more.
+//! Fixed seeds of the fuzzer. `.ci/run` adds more. A change to the fuzzer gives a seed another course,
+//! so a bug that it has found is best kept as a scenario.
 
 use cluster_tests::fuzzer::{report, run};
 use simulator::Trace;
@@ -18,15 +19,5 @@ fn a_seed_gives_the_same_trace_each_time() {
 
 #[test]
 fn a_node_that_fails_to_store_its_vote_names_no_second_leader_for_its_term() {
-    passes(50);
-}
-
-#[test]
-fn a_disk_that_is_replaced_while_the_voters_change_removes_no_other_node() {
-    passes(187);
-}
-
-#[test]
-fn a_joining_node_asks_again_if_the_leader_fails_before_it_has_committed_the_admission() {
-    passes(1019);
+    passes(16);
 }

@@ -449,3 +449,25 @@ async fn a_node_whose_admission_is_lost_with_the_leader_is_admitted_by_the_next_
     cluster.network().cut([]);
     cluster.ready().await;
 }
+
+/// The leader dies after the first of the two steps in which nodes 4 and 5 become standbys.
+#[apply(simulated)]
+async fn a_disk_that_is_replaced_while_the_voters_change_removes_no_other_node() {
+    let mut cluster = three_nodes().nodes(5).set("--election-timeout", "1s").start().await;
+    let client = cluster.client();
+    operate(&client, 1, "lead").await;
+    cluster.ids().iter().for_each(|id| cluster.disk(*id).slow_down(Duration::from_millis(300)));
+    client.at(1).put("/v1/cluster/voters", &json!({"count": 3})).await.expect("it is set");
+    until("the change has begun", READY_WITHIN, async || {
+        cluster.last_log(2).contains("1,2,3,4,5 -> 1,2,3").then_some(()).ok_or("not yet")
+    })
+    .await;
+    cluster.kill(1);
+    cluster.kill(5);
+    cluster.ids().iter().for_each(|id| cluster.disk(*id).slow_down(Duration::ZERO));
+
+    cluster.replace_disk(5, 2);
+    cluster.ready().await;
+    let view = client.at(2).get("/v1/cluster").await.expect("an answer").json();
+    assert_eq!(view["nodes"].as_array().map(Vec::len), Some(5), "{view}");
+}
