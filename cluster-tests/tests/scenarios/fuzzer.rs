@@ -21,3 +21,8 @@ fn a_seed_gives_the_same_trace_each_time() {
 fn a_node_that_fails_to_store_its_vote_names_no_second_leader_for_its_term() {
     passes(16);
 }
+
+#[test]
+fn a_node_that_a_late_request_removes_while_it_joins_ends() {
+    passes(1258);
+}

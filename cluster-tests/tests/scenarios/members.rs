@@ -471,3 +471,30 @@ async fn a_disk_that_is_replaced_while_the_voters_change_removes_no_other_node()
     let view = client.at(2).get("/v1/cluster").await.expect("an answer").json();
     assert_eq!(view["nodes"].as_array().map(Vec::len), Some(5), "{view}");
 }
+
+#[apply(simulated)]
+async fn a_node_that_is_removed_before_it_gets_the_state_ends() {
+    let mut cluster = three_nodes().start().await;
+    let leader = cluster.leader().await;
+    let added = cluster.join(leader);
+    until("the leader has added the node", READY_WITHIN, async || {
+        cluster.last_log(added).contains("has added this node").then_some(()).ok_or("not yet")
+    })
+    .await;
+    cluster.network().cut([(leader, added)]);
+    until("the node has joined", READY_WITHIN, async || {
+        cluster.last_log(added).contains("Raft started").then_some(()).ok_or("not yet")
+    })
+    .await;
+
+    let removal = format!("/v1/cluster/nodes/{added}");
+    change(&cluster.client(), leader, Method::DELETE, &removal).await.expect("it is removed");
+    cluster.network().reset(leader, added);
+    cluster.network().cut([]);
+    let (status, log) = cluster.ends(added, ENDS_WITHIN).await;
+    assert_eq!(status.code(), USAGE, "{log}");
+    assert!(
+        log.contains("was removed from the cluster") && !log.contains("snapshot received"),
+        "{log}"
+    );
+}

@@ -168,8 +168,9 @@ pub async fn resolve_doubt(
 }
 
 /// Ends the doubt about this node's log once the log has caught up. And while the node has no
-/// leader, probes the other members: that shows whether its disk was replaced meanwhile, and keeps
-/// members with emptied disks from creating a new cluster. Runs until the node stops.
+/// leader, probes the other members: that shows whether it was removed or its disk was replaced
+/// meanwhile, and keeps members with emptied disks from creating a new cluster. Runs until the node
+/// stops.
 pub async fn watch_disk(
     node: Arc<Node>,
     replica: Arc<Replica>,
@@ -187,13 +188,28 @@ pub async fn watch_disk(
             is_in_doubt = !matches!(ended, Ok(Ok(())));
         }
         if replica.leader_status.leader().is_none() {
-            let answers = probe_all(&node, &replica.members()).await;
+            let has_state = !replica.members().is_empty();
+            let members = if has_state { replica.members() } else { listed_members(&node) };
+            let answers = probe_all(&node, &members).await;
+            // Other nodes learn of their removal when a member refuses their calls. One without
+            // the state knows no member to call.
+            if !has_state && is_removed(&node, &answers) {
+                let why = format!("node {} was removed from the cluster", node.config.node_id);
+                node.removal.report(Dismissal::Removed(why));
+            }
             if let Some(problem) = replacement(&node, &answers) {
                 node.removal.report(Dismissal::Outdated(problem));
             }
         }
         sleep(PROBE_EVERY).await;
     }
+}
+
+/// Returns whether a membership without this node was committed after it joined.
+fn is_removed(node: &Node, answers: &Answers) -> bool {
+    let joined_at = node.identity().cluster.map_or(u64::MAX, |cluster| cluster.joined_at);
+    let mut committed = answers.all.values().filter(|answer| answer.are_members_committed);
+    committed.any(|it| it.members_at > joined_at && !it.members.contains_key(&node.config.node_id))
 }
 
 /// Returns a description if the leader knows a later disk at this node's address.
