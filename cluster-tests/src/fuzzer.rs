@@ -27,7 +27,6 @@ use tokio::time::sleep;
 use crate::client::{CallResult, Client};
 use crate::cluster::Cluster;
 use crate::history::History;
-use crate::simulation;
 use checker::Checker;
 use clients::Clients;
 use faults::Faults;
@@ -47,12 +46,12 @@ const ASKS_FOR: Duration = Duration::from_secs(1);
 
 /// Runs one seed.
 pub fn run(seed: u64) -> Run {
-    simulation::run(seed, || async { Fuzzer::start().await.run().await })
+    simulator::run(seed, || async { Fuzzer::start().await.run().await })
 }
 
 /// Describes the failure of a run, if it has failed.
 pub fn report(seed: u64, run: &Run) -> Option<String> {
-    simulation::report(run, &format!("cargo run --release -p cluster-tests --bin fuzz -- {seed}"))
+    run.report(&format!("cargo run --release -p cluster-tests --bin fuzz -- {seed}"))
 }
 
 struct Fuzzer {

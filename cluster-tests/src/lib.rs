@@ -10,9 +10,7 @@
 //!   continuous traffic; [`locks`] and [`sets`] cover locks, elections and shard sets.
 //! - [`history`] checks that acknowledged registrations are kept, [`watch`] that all watch streams
 //!   tell one history, [`rings`] that each version (epoch) of a ring has one assignment.
-//! - [`workers`] starts the processes `bin/shard-worker.rs` and `bin/lock-holder.rs`;
-//!   [`exclusive_work`] and [`work_log`] detect if two of these processes work on one shard at the
-//!   same time.
+//! - [`workers`] work on shards or under a lock, and check that no two do so on the same one.
 //! - [`metrics`] reads `/metrics`, [`wait`] waits for conditions, [`seed`] makes random choices
 //!   reproducible.
 //!
@@ -23,7 +21,6 @@ pub mod balancer;
 pub mod churn;
 pub mod client;
 pub mod cluster;
-pub mod exclusive_work;
 pub mod faults;
 pub mod fleet;
 pub mod fuzzer;
@@ -39,7 +36,6 @@ pub mod sets;
 pub mod simulation;
 pub mod wait;
 pub mod watch;
-pub mod work_log;
 pub mod workers;
 
-pub use macro_rules_attribute::apply;
+pub use simulator::{apply, simulated};

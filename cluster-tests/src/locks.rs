@@ -12,7 +12,7 @@ use crate::client::{CallError, CallResult, Client, NodeClient, millis};
 use crate::cluster::Cluster;
 use crate::wait::until;
 
-/// Time limit for a waiter or an event to become visible, on a busy machine.
+/// Time limit for a waiter or an event to become visible.
 const SEEN_WITHIN: Duration = Duration::from_secs(20);
 
 /// Opens a session and returns its id. Sends no heartbeats, so the session expires after `ttl`.

@@ -1,11 +1,5 @@
 //! Reproducible random choices: the seed is printed, and `ROSTER_TEST_SEED` sets it.
 
-/// Returns the value of `ROSTER_TEST_SEED`.
-pub(crate) fn given() -> Option<u64> {
-    let text = std::env::var("ROSTER_TEST_SEED").ok()?;
-    Some(text.parse().unwrap_or_else(|e| panic!("ROSTER_TEST_SEED is not a number: {e}")))
-}
-
 /// A small random number generator (splitmix64), good enough for the random choices of tests.
 #[derive(Clone, Debug)]
 pub struct Seed(u64);
@@ -17,7 +11,7 @@ impl Seed {
         if simulator::is_running() {
             return Self(fastrand::u64(..));
         }
-        let seed = given().unwrap_or_else(|| fastrand::u64(..));
+        let seed = simulator::given_seed().unwrap_or_else(|| fastrand::u64(..));
         println!("{test}: ROSTER_TEST_SEED={seed}");
         Self(seed)
     }

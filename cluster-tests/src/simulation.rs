@@ -17,8 +17,8 @@ use parking_lot::Mutex;
 use roster_server::config::Settings;
 use roster_server::node::runtimes::{RuntimeHandles, ThreadCounts};
 use roster_server::node::start::{self, Ended};
+use simulator::Exit;
 use simulator::network::{self, Impaired, Impairment};
-use simulator::{Exit, Run};
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 use tracing::level_filters::LevelFilter;
@@ -34,46 +34,6 @@ use crate::cluster::LOG_FILTER;
 
 /// Stands for the test's own clients where the id of a node is expected.
 pub const CLIENTS: u64 = simulator::MAIN_HOST;
-
-/// The seed of all scenarios, unless `ROSTER_TEST_SEED` names another.
-const SEED: u64 = 1;
-
-/// Number of lines of the trace that a failure shows.
-const LINES_SHOWN: usize = 60;
-
-/// Makes an `async fn` a test that runs in a simulation: `#[apply(simulated)]`.
-#[macro_export]
-macro_rules! simulated {
-    ($(#[$attribute:meta])* async fn $name:ident() $body:block) => {
-        $(#[$attribute])*
-        #[test]
-        fn $name() {
-            $crate::simulation::run_scenario(stringify!($name), || async $body);
-        }
-    };
-}
-
-/// Runs the body of a [`simulated`] test; panics if it fails.
-pub fn run_scenario<F: Future<Output = ()> + 'static>(name: &str, test: impl FnOnce() -> F + Send) {
-    let seed = crate::seed::given().unwrap_or(SEED);
-    let replay = format!("ROSTER_TEST_SEED={seed} cargo test -p cluster-tests {name}");
-    if let Some(report) = report(&run(seed, test), &replay) {
-        panic!("{report}");
-    }
-}
-
-/// Like [`simulator::run`], with the log lines of the nodes in the trace.
-pub fn run<F: Future<Output = ()> + 'static>(seed: u64, main: impl FnOnce() -> F + Send) -> Run {
-    static LOGGING: Once = Once::new();
-    LOGGING.call_once(start_logging);
-    simulator::run(seed, main)
-}
-
-/// Describes the failure of a run, if it has failed. `replay` is the command that repeats it.
-pub fn report(run: &Run, replay: &str) -> Option<String> {
-    let (failure, events) = (run.failure.as_ref()?, run.trace.tail(LINES_SHOWN));
-    Some(format!("{events}\n\nFailed after {:?}: {failure}\nReplay: {replay}", run.lasted))
-}
 
 /// Logs as `--log-format json` does, but with the true time, whatever a node's clock shows.
 fn start_logging() {
@@ -118,6 +78,8 @@ pub(crate) async fn serve(arguments: Vec<String>, disk: Disk, stop: Cancellation
         #[command(flatten)]
         settings: Settings,
     }
+    static LOGGING: Once = Once::new();
+    LOGGING.call_once(start_logging);
     let mut serve = Serve::try_parse_from(arguments).expect("valid arguments");
     let mut config = serve.settings.resolve().expect("valid settings");
     // Nothing may depend on the machine that runs the test.

@@ -1,155 +1,251 @@
-//! Worker processes of a shard set: starts, stops, kills, freezes and resumes them.
+//! Simulated processes that work on shards or under a lock, through the Rust client. The test fails
+//! as soon as two of them work on the same one (invariants S11 and S16 in ARCHITECTURE.md).
 
-use std::fs::{self, File};
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
+use async_trait::async_trait;
+use parking_lot::Mutex;
+use roster_client::{
+    Client, LockSettings, Registration, SessionSettings, ShardToken, ShardWork, ShardWorkerSettings,
+};
+use simulator::{Exit, Host, Process};
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
 
-use crate::exclusive_work::now_us;
-use crate::work_log::{Entry, ProcessLog};
+use crate::cluster::{Cluster, READY_WITHIN};
+use crate::wait::until;
 
-/// TTL of a worker's registration and session.
+/// TTL of a worker's registration or session.
 pub const TTL: Duration = Duration::from_secs(2);
 
-/// Settings shared by the workers of one shard set.
-#[derive(Clone, Debug)]
-pub struct WorkerSettings {
-    pub binary: PathBuf,
-    /// Addresses of the nodes, separated by commas.
-    pub nodes: String,
-    pub set: String,
-    /// App that the workers register under.
-    pub app: String,
-    /// Folder of the lock files that detect two workers on one shard.
-    pub locks: PathBuf,
-    /// Folder of the workers' logs.
-    pub logs: PathBuf,
+/// Interval between two pieces of work.
+const WORK_EVERY: Duration = Duration::from_millis(20);
+
+/// Number of pieces of work after which a holder releases its lock.
+const PIECES_PER_HOLD: usize = 4;
+
+/// Each process has a host of its own, from this one on.
+const FIRST_HOST: Host = 100;
+
+/// The time from a process's start of work on a shard or lock until its stop.
+#[derive(Debug, Default)]
+struct Hold {
+    object: String,
+    fencing_token: u64,
+    host: Host,
+    has_ended: bool,
+    /// The process is dead or frozen, so another one may start.
+    is_excused: bool,
+    /// The process may also go on working after that.
+    may_overlap: bool,
+    pieces: usize,
 }
 
-/// A worker process. Dropping it kills the process.
-pub struct Worker {
-    pub id: String,
-    process: Child,
-    log: PathBuf,
-    ended: Option<ExitStatus>,
-    killed_us: Option<u64>,
-    frozen_us: Option<u64>,
-    frozen: Vec<(u64, u64)>,
+/// All holds of a test, in the order of their starts.
+type Holds = Arc<Mutex<Vec<Hold>>>;
+
+/// Starts workers, and knows what they have done.
+#[derive(Clone)]
+pub struct Workers {
+    /// The addresses of the nodes, in several orders.
+    endpoints: Vec<String>,
+    started: u64,
+    holds: Holds,
 }
 
-impl WorkerSettings {
-    /// Starts a worker. `incarnation` is part of the names of its log files, and keeps apart the
-    /// logs of processes with the same id.
-    pub fn start(&self, id: &str, zone: &str, incarnation: usize) -> Worker {
-        let log = self.logs.join(format!("{id}-life-{incarnation}.log"));
-        let output = File::create(self.logs.join(format!("{id}-life-{incarnation}.output")))
-            .expect("a file");
-        let process = Command::new(&self.binary)
-            .args([&self.nodes, &self.set, &self.app, id, zone])
-            .args([&self.locks, &log])
-            .stdin(Stdio::null())
-            .stdout(output.try_clone().expect("the file again"))
-            .stderr(output)
-            .spawn()
-            .expect("the worker starts");
-        Worker {
-            id: id.into(),
-            process,
-            log,
-            ended: None,
-            killed_us: None,
-            frozen_us: None,
-            frozen: Vec::new(),
-        }
+impl Workers {
+    pub fn of(cluster: &Cluster) -> Self {
+        let endpoints = (0..cluster.ids().len()).map(|first| cluster.endpoints(first)).collect();
+        Self { endpoints, started: 0, holds: Holds::default() }
     }
+
+    /// Starts a worker of a shard set, which registers as the instance `app/id`.
+    pub fn start_on_shards(&mut self, set: &str, app: &str, id: &str, zone: &str) -> Worker {
+        let (ip, zone) = ("192.0.2.1".into(), zone.into());
+        let registration = Registration { ip, port: 1, zone, ttl: Some(TTL), ..Default::default() };
+        let settings =
+            ShardWorkerSettings { set: set.into(), app: app.into(), id: id.into(), registration };
+        self.start(move |client, work, stop| work_on_shards(client, work, stop, settings.clone()))
+    }
+
+    /// Starts a process that acquires and releases a lock again and again.
+    pub fn start_on_lock(&mut self, lock: &'static str) -> Worker {
+        self.start(move |client, work, _| work_under_lock(client, work, lock))
+    }
+
+    fn start<F: Future<Output = Exit> + 'static>(
+        &mut self,
+        main: impl Fn(Client, Work, CancellationToken) -> F + 'static,
+    ) -> Worker {
+        let endpoints = self.endpoints[self.started as usize % self.endpoints.len()].clone();
+        let work = Work { host: FIRST_HOST + self.started, holds: self.holds.clone() };
+        self.started += 1;
+        let stop = CancellationToken::new();
+        let main = {
+            let (work, stop) = (work.clone(), stop.clone());
+            move || main(Client::new(&endpoints).expect("a client"), work.clone(), stop.clone())
+        };
+        let process = simulator::spawn(work.host, &format!("worker {}", work.host), main);
+        Worker { process, work, stop }
+    }
+
+    /// Returns the fencing tokens of all holds of a shard or lock so far, the oldest first.
+    pub fn fencing_tokens(&self, object: &str) -> Vec<u64> {
+        let holds = self.holds.lock();
+        holds.iter().filter(|hold| hold.object == object).map(|hold| hold.fencing_token).collect()
+    }
+
+    /// Returns the number of pieces of work that were done.
+    pub fn pieces(&self) -> usize {
+        self.holds.lock().iter().map(|hold| hold.pieces).sum()
+    }
+}
+
+/// One process.
+pub struct Worker {
+    process: Process,
+    work: Work,
+    stop: CancellationToken,
 }
 
 impl Worker {
-    pub fn pid(&self) -> u32 {
-        self.process.id()
+    /// Returns the shards or the lock that it has started on and not stopped, with their fencing
+    /// tokens.
+    pub fn held(&self) -> BTreeMap<String, u64> {
+        self.work.held()
     }
 
-    fn signal(&self, signal: Signal) {
-        let pid = Pid::from_child(&self.process);
-        kill_process(pid, signal).unwrap_or_else(|e| panic!("cannot signal {}: {e}", self.id));
+    /// Allows it to go on with what it holds now, after others have started on that.
+    pub fn allow_overlap(&self) {
+        self.work.for_each_hold(|hold| (hold.is_excused, hold.may_overlap) = (true, true));
     }
 
-    /// Kills the process (SIGKILL).
-    pub fn kill(&mut self) {
-        self.process.kill().expect("it can be killed");
-        self.ended = Some(self.process.wait().expect("it is gone"));
-        self.killed_us = Some(now_us());
+    pub fn kill(&self) {
+        self.work.for_each_hold(|hold| hold.is_excused = true);
+        self.process.kill();
     }
 
-    /// Sends SIGTERM: the worker stops its work, deregisters and exits.
-    pub fn terminate(&self) {
-        self.signal(Signal::TERM);
+    pub fn freeze(&self) {
+        self.work.for_each_hold(|hold| hold.is_excused = true);
+        self.process.pause();
     }
 
-    /// Sends SIGSTOP and waits until the process has stopped.
-    pub fn freeze(&mut self) {
-        self.signal(Signal::STOP);
-        let pid = Pid::from_child(&self.process);
-        let waited = waitpid(Some(pid), WaitOptions::UNTRACED).expect("the state of a child");
-        assert!(
-            waited.is_some_and(|(_, status)| status.stopped()),
-            "{} ended: {waited:?}",
-            self.id
-        );
-        self.frozen_us = Some(now_us());
+    /// Lets it go on, and waits until it has stopped on all that it held.
+    pub async fn resume_after_its_lease(&self) {
+        let former = self.held();
+        self.process.resume();
+        until("the resumed worker has stopped its former work", TTL, async || {
+            let mut left = self.held();
+            left.retain(|object, token| former.get(object) == Some(token));
+            if left.is_empty() { Ok(()) } else { Err(format!("{left:?}")) }
+        })
+        .await;
     }
 
-    /// Resumes the process (SIGCONT).
-    pub fn resume(&mut self) {
-        let since = self.frozen_us.take().expect("it is frozen");
-        self.frozen.push((since, now_us()));
-        self.signal(Signal::CONT);
-    }
-
-    /// Returns the exit status if the process has ended.
-    pub fn ended(&mut self) -> Option<ExitStatus> {
-        if self.ended.is_none() {
-            self.ended = self.process.try_wait().expect("the state of a child");
-        }
-        self.ended
-    }
-
-    /// Returns the entries of the worker's log.
-    pub fn entries(&self) -> Vec<Entry> {
-        let text = fs::read_to_string(&self.log).unwrap_or_default();
-        text.split_inclusive('\n').filter_map(Entry::parse).collect()
-    }
-
-    /// Returns the worker's log together with the times at which it was killed or frozen.
-    pub fn process_log(&self) -> ProcessLog {
-        let name = self.log.file_stem().and_then(|name| name.to_str()).unwrap_or_default();
-        ProcessLog {
-            who: name.to_owned(),
-            entries: self.entries(),
-            killed_us: self.killed_us,
-            frozen: self.frozen.clone(),
-        }
-    }
-
-    /// Returns the output of the process.
-    pub fn output(&self) -> String {
-        fs::read_to_string(output_file(&self.log)).unwrap_or_default()
+    /// Asks a worker of a shard set to stop and deregister, and waits until it has.
+    pub async fn leave(self) {
+        self.stop.cancel();
+        until("it exits", READY_WITHIN, async || self.process.exit_code().ok_or("it runs")).await;
+        assert_eq!(self.held(), BTreeMap::new(), "it has left without stopping");
     }
 }
 
-fn output_file(log: &Path) -> PathBuf {
-    log.with_extension("output")
+/// Records and checks the work of one process.
+#[derive(Clone)]
+struct Work {
+    host: Host,
+    holds: Holds,
 }
 
-impl Drop for Worker {
-    fn drop(&mut self) {
-        // The process may have ended already. SIGKILL also ends a frozen one.
-        drop(self.process.kill());
-        drop(self.process.wait());
-        if std::thread::panicking() {
-            println!("--- {}:\n{}", self.id, self.output());
+impl Work {
+    fn begin(&self, object: &str, fencing_token: u64) {
+        let (host, mut holds) = (self.host, self.holds.lock());
+        for earlier in holds.iter().filter(|hold| hold.object == object) {
+            let is_over = earlier.has_ended || earlier.is_excused;
+            let is_older = earlier.fencing_token < fencing_token
+                || (earlier.fencing_token, earlier.host) == (fencing_token, host);
+            assert!(is_over && is_older, "{host} begins with {fencing_token} despite {earlier:?}");
         }
+        let object = object.into();
+        holds.push(Hold { object, fencing_token, host, ..Hold::default() });
+    }
+
+    /// Does a piece of work on all that the process holds, as at a store that checks fencing tokens.
+    fn do_piece(&self) {
+        let mut holds = self.holds.lock();
+        for at in 0..holds.len() {
+            let [hold, later @ ..] = &mut holds[at..] else { break };
+            if hold.host == self.host && !hold.has_ended {
+                let newer = later.iter().find(|it| it.object == hold.object);
+                assert!(newer.is_none() || hold.may_overlap, "{hold:?} goes on after {newer:?}");
+                hold.pieces += 1;
+            }
+        }
+    }
+
+    fn end(&self, object: &str) {
+        self.for_each_hold(|hold| hold.has_ended = hold.object == object);
+    }
+
+    /// Changes the holds of the process that have not ended.
+    fn for_each_hold(&self, change: impl FnMut(&mut Hold)) {
+        let mut holds = self.holds.lock();
+        holds.iter_mut().filter(|hold| hold.host == self.host && !hold.has_ended).for_each(change);
+    }
+
+    fn held(&self) -> BTreeMap<String, u64> {
+        let holds = self.holds.lock();
+        let own = holds.iter().filter(|hold| hold.host == self.host && !hold.has_ended);
+        own.map(|hold| (hold.object.clone(), hold.fencing_token)).collect()
+    }
+}
+
+#[async_trait]
+impl ShardWork for Work {
+    fn start(&self, shard: &ShardToken) {
+        self.begin(&shard.shard, shard.fencing_token.0);
+    }
+
+    async fn stop(&self, shard: &ShardToken) {
+        self.end(&shard.shard);
+    }
+}
+
+async fn work_on_shards(
+    client: Client,
+    work: Work,
+    stop: CancellationToken,
+    settings: ShardWorkerSettings,
+) -> Exit {
+    let worker = client.work_on_shards(settings, Arc::new(work.clone())).await.expect("registered");
+    while !stop.is_cancelled() {
+        if worker.is_safe() {
+            work.do_piece();
+        }
+        sleep(WORK_EVERY).await;
+    }
+    worker.leave().await.expect("it leaves");
+    Exit::Code(0)
+}
+
+async fn work_under_lock(client: Client, work: Work, lock: &str) -> Exit {
+    let session = SessionSettings { name: work.host.to_string(), ttl: Some(TTL) };
+    let settings = LockSettings { session, wait: READY_WITHIN, ..LockSettings::default() };
+    loop {
+        // Any call may fail during faults.
+        let Ok(mut held) = client.lock(lock, &settings).await else { continue };
+        work.begin(lock, held.fencing_token().0);
+        for _ in 0..PIECES_PER_HOLD {
+            if held.lease().is_safe() {
+                work.do_piece();
+            }
+            if timeout(WORK_EVERY, held.lost()).await.is_ok() {
+                break;
+            }
+        }
+        work.end(lock);
+        drop(held.release().await);
     }
 }

@@ -8,7 +8,9 @@ use crate::run::{Cluster, Running, ended, out};
 async fn watched_lists_show_new_changed_and_deleted_objects() {
     let cluster = Cluster::start(1).await;
     let endpoints = cluster.endpoints();
-    out(&["app", "put", "pay"], &endpoints).await;
+    out(&["app", "put", "pay", "--self-preservation", "false"], &endpoints).await;
+    let app = out(&["app", "show", "pay", "-o", "json"], &endpoints).await;
+    assert!(app.replace(' ', "").contains(r#""self_preservation":false"#), "{app}");
     let mut instances = Running::start(&["instance", "list", "pay", "-w"], &endpoints);
     let mut apps = Running::start(&["app", "list", "--watch"], &endpoints);
     instances.line_with("ADDRESS").await;

@@ -7,6 +7,7 @@ use axum::response::Response;
 use roster_client::{LockMode, LockSettings, Loss, SessionSettings};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
+use simulator::{apply, simulated};
 use tokio::sync::Notify;
 
 use crate::answers;
@@ -334,7 +335,7 @@ fn long_pause() -> Action {
     Action::Raw(refusal.body(body.into()).expect("a response"))
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_session_survives_an_outage_shorter_than_its_lease() {
     let node = Scripted::on([
         ("/heartbeat", vec![long_pause(), long_pause(), heartbeats()]),
@@ -447,7 +448,7 @@ async fn the_history_of_a_lock_has_a_row_per_request() {
     assert_eq!(node.lines(), ["GET /v1/events?limit=1&lock=db&order=desc"]);
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn an_acquisition_continues_at_the_next_node_with_the_remaining_wait() {
     let first = Scripted::start([Action::Broken]).await;
     let second = Scripted::start([acquired()]).await;
@@ -461,7 +462,7 @@ async fn an_acquisition_continues_at_the_next_node_with_the_remaining_wait() {
     assert_eq!(after["owner"], "me");
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn an_acquisition_fails_over_from_a_node_that_hangs_during_the_wait() {
     let hung = HungServer::start().await;
     let node = Scripted::start([acquired()]).await;
@@ -473,7 +474,7 @@ async fn an_acquisition_fails_over_from_a_node_that_hangs_during_the_wait() {
     assert_eq!(acquired.expect("acquired").fencing_token.0, 5);
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_holder_is_notified_of_its_own_loss_only() {
     let node = free_lock(&[OTHER_HOLDER_EVENT, BROKEN]).await;
     let session = SessionSettings { name: "me".into(), ttl: None };

@@ -16,6 +16,8 @@ use roster_registry::command::{AppPolicy, Command, Condition, PutApp};
 use roster_world::wall_time;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
+use simulator::{apply, simulated};
+use tokio::time::{sleep, timeout};
 
 /// Operations that anybody may call.
 const PUBLIC: [&str; 7] =
@@ -72,7 +74,7 @@ impl Server {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn every_operation_refuses_callers_without_a_valid_token() {
     let server = secured();
     server.token("ci", "right", &["admin *"]).await;
@@ -107,7 +109,7 @@ async fn every_operation_refuses_callers_without_a_valid_token() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn no_other_method_or_spelling_of_a_path_gets_around_the_token() {
     let server = secured();
     for operation in Document::of(&server).await.operations() {
@@ -143,7 +145,7 @@ async fn no_other_method_or_spelling_of_a_path_gets_around_the_token() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_client_of_consul_with_a_token_learns_that_a_path_is_not_served() {
     let server = secured();
     let token = server.token("ci", "right", &[]).await;
@@ -153,7 +155,7 @@ async fn a_client_of_consul_with_a_token_learns_that_a_path_is_not_served() {
 }
 
 /// Clients of Consul, Eureka and Sentinel cannot send a bearer token in the usual header.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn clients_of_other_registries_send_their_token_in_their_own_way() {
     let options = ApiOptions { authentication: Authentication::Required, ..ApiOptions::default() };
     let server = Server::with(ApiOptions { eureka: true, ..options });
@@ -175,7 +177,7 @@ async fn clients_of_other_registries_send_their_token_in_their_own_way() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_client_of_eureka_sets_its_own_status_and_finds_by_vip_only_what_it_may_read() {
     let options = ApiOptions { authentication: Authentication::Required, ..ApiOptions::default() };
     let server = Server::with(ApiOptions { eureka: true, ..options });
@@ -198,7 +200,7 @@ async fn a_client_of_eureka_sets_its_own_status_and_finds_by_vip_only_what_it_ma
     assert!(found.contains("PAY") && !found.contains("CART"), "{found}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn every_name_by_which_eurekas_clients_find_an_instance_needs_its_grant() {
     let options = ApiOptions { authentication: Authentication::Required, ..ApiOptions::default() };
     let server = Server::with(ApiOptions { eureka: true, ..options });
@@ -242,7 +244,7 @@ async fn every_name_by_which_eurekas_clients_find_an_instance_needs_its_grant() 
     assert_eq!(reply["results"][1]["code"], "forbidden", "{reply}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_grant_for_another_spelling_takes_no_traffic_of_a_service_of_consul() {
     let server = secured();
     let reader = server.token("reader", "1", &["read *"]).await;
@@ -265,7 +267,7 @@ async fn a_grant_for_another_spelling_takes_no_traffic_of_a_service_of_consul() 
     assert_eq!(apps().await, ["PAY", "pay"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_unknown_name_and_a_wrong_secret_get_the_same_answer() {
     let server = secured();
     server.token("ci", "right", &["read *"]).await;
@@ -275,7 +277,7 @@ async fn an_unknown_name_and_a_wrong_secret_get_the_same_answer() {
     assert_eq!(detail("rst_ci_wrong").await, detail("rst_nobody_right").await);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_foreign_web_page_cannot_use_a_browser_to_reach_an_open_node() {
     let server = Server::with(ApiOptions {
         host_names: Some(vec!["roster".into()]),
@@ -302,7 +304,7 @@ async fn a_foreign_web_page_cannot_use_a_browser_to_reach_an_open_node() {
     assert_eq!(reply.status, 200, "{}", reply.text());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_image_on_a_web_page_neither_registers_nor_removes_a_machine() {
     let server = Server::with(ApiOptions { host_names: Some(Vec::new()), ..ApiOptions::default() });
     let register = "GET /registry/machine?app=a&ip=10.0.0.1&port=8719";
@@ -332,7 +334,7 @@ async fn an_image_on_a_web_page_neither_registers_nor_removes_a_machine() {
     assert_eq!(server.call_with(remove, &own_page, "").await.status, 200);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_holder_of_a_session_alone_can_use_it() {
     let server = secured();
     server.registry.sign_session_ids();
@@ -357,7 +359,7 @@ async fn the_holder_of_a_session_alone_can_use_it() {
     assert_eq!(renewed.status, 200);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_watch_ends_when_its_token_is_revoked() {
     let server = secured();
     let token = server.token("ci", "1", &["read pay"]).await;
@@ -377,7 +379,7 @@ async fn a_watch_ends_when_its_token_is_revoked() {
     assert_eq!(server.call_as(&token, "GET /v1/apps/pay", "").await.status, 401);
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_watch_ends_when_its_secret_expires_by_the_wall_clock() {
     let server = secured();
     server.set_leaders_clock(wall_time());
@@ -387,18 +389,14 @@ async fn a_watch_ends_when_its_secret_expires_by_the_wall_clock() {
     let authorization = format!("Bearer {token}");
     let headers = [("authorization", authorization.as_str()), ("accept", "application/x-ndjson")];
     let mut watch = server.stream("/v1/watch?app=pay", &headers).await;
-    let expiry = async {
-        while server.call_as(&token, "GET /v1/whoami", "").await.status != 401 {
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(60), expiry).await.expect("the secret expires");
+    sleep(Duration::from_secs(4)).await;
+    assert_eq!(server.call_as(&token, "GET /v1/whoami", "").await.status, 401);
     server.as_admin("PUT /v1/apps/pay", json!({})).await;
     let line = watch.line().await.expect("a line");
     assert!(line.starts_with(r#"{"event":"forbidden","#), "{line}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn only_the_heartbeats_of_a_batch_that_the_token_may_send_go_to_the_leader() {
     let server = secured();
     let token = server.token("ci", "1", &["join pay"]).await;
@@ -422,7 +420,7 @@ async fn only_the_heartbeats_of_a_batch_that_the_token_may_send_go_to_the_leader
     assert_eq!(server.registry.heartbeats.lock().concat().len(), 2);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_batch_of_heartbeats_is_refused_if_its_secret_is_replaced_while_it_arrives() {
     let server = secured();
     let token = server.token("ci", "1", &["join pay"]).await;
@@ -437,7 +435,7 @@ async fn a_batch_of_heartbeats_is_refused_if_its_secret_is_replaced_while_it_arr
     assert_eq!(reply.await.status, 401);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn both_secrets_of_a_token_are_valid_while_they_are_exchanged() {
     let server = secured();
     server.set_leaders_clock(wall_time());
@@ -457,7 +455,7 @@ async fn both_secrets_of_a_token_are_valid_while_they_are_exchanged() {
 /// Cluster time, the replicated clock, advances only while there is a leader. It stands still
 /// during an outage, and between a backup and its restore. So secrets must also expire by the wall
 /// clock.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_secret_expires_even_if_cluster_time_stands_still() {
     let server = secured();
     server.set_leaders_clock(wall_time() - Duration::from_secs(2 * 3_600));
@@ -475,7 +473,7 @@ async fn a_secret_expires_even_if_cluster_time_stands_still() {
     assert_eq!(server.call_as(&text_of("ci", "1"), "GET /v1/apps", "").await.status, 401);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_alarm_warns_of_a_token_near_its_end_and_names_it_only_to_administrators() {
     let server = secured();
     server.set_leaders_clock(wall_time() - Duration::from_secs(95 * 3_600));
@@ -505,7 +503,7 @@ async fn an_alarm_warns_of_a_token_near_its_end_and_names_it_only_to_administrat
     assert_eq!(alarm(&admin).await, None);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn only_who_shows_the_right_secret_learns_that_it_has_expired() {
     let server = secured();
     server.set_leaders_clock(wall_time() - Duration::from_secs(3_600));
@@ -530,7 +528,7 @@ async fn only_who_shows_the_right_secret_learns_that_it_has_expired() {
     assert_eq!(detail("rst_ci_wrong").await, detail("rst_nobody_right").await);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_long_poll_of_a_session_is_refused_once_the_grants_have_shrunk() {
     let server = secured();
     let token = server.token("ci", "1", &["read *"]).await;
@@ -546,14 +544,14 @@ async fn a_long_poll_of_a_session_is_refused_once_the_grants_have_shrunk() {
     assert_eq!(polled.problem(), (404, "unknown-session".into()));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_answer_to_a_stranger_is_short_whatever_the_request() {
     let reply = secured().get(&format!("/readyz?{}", "x".repeat(4_000))).await;
     assert_eq!(reply.status, 400);
     assert!(reply.body.len() < 1_000, "{}", reply.text());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_grants_of_anonymous_are_those_of_callers_without_a_token() {
     let server = secured();
     assert_eq!(server.get("/v1/apps/legacy").await.problem(), (401, "unauthenticated".into()));
@@ -568,7 +566,7 @@ async fn the_grants_of_anonymous_are_those_of_callers_without_a_token() {
     assert_eq!(reply.problem(), (403, "forbidden".into()));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_page_whose_name_resolves_to_the_node_does_not_get_the_grants_of_anonymous() {
     let (authentication, host_names) = (Authentication::Required, Some(vec!["roster".into()]));
     let server = Server::with(ApiOptions { authentication, host_names, ..ApiOptions::default() });
@@ -579,7 +577,7 @@ async fn a_page_whose_name_resolves_to_the_node_does_not_get_the_grants_of_anony
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_token_that_loses_a_grant_loses_what_it_had_by_that_grant_and_nothing_else() {
     let server = secured();
     server.registry.sign_session_ids();
@@ -606,7 +604,7 @@ async fn a_token_that_loses_a_grant_loses_what_it_had_by_that_grant_and_nothing_
     assert_eq!(catalog.verify(), Ok(()));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn nothing_outlives_its_token_on_the_session_of_another() {
     let server = secured();
     server.registry.sign_session_ids();
@@ -637,7 +635,7 @@ async fn nothing_outlives_its_token_on_the_session_of_another() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn administrative_events_are_not_read_from_the_history_that_anybody_can_flood() {
     let server = secured();
     let admin = server.token("ops", "1", &["admin *"]).await;
@@ -647,7 +645,7 @@ async fn administrative_events_are_not_read_from_the_history_that_anybody_can_fl
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn settings_and_log_lines_are_for_administrators() {
     let server = secured();
     let reader = server.token("reader", "1", &["operate *"]).await;
@@ -658,7 +656,7 @@ async fn settings_and_log_lines_are_for_administrators() {
     assert_eq!((&answer["settings"], &answer["log"]), (&json!({}), &json!([])));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn each_token_has_its_own_idempotency_keys() {
     let server = secured();
     let (one, two) =
@@ -680,7 +678,7 @@ async fn each_token_has_its_own_idempotency_keys() {
     assert_eq!(open(&one).await.json()["session"], first.json()["session"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn health_checks_need_no_token_and_give_no_reasons_without_one() {
     let server = secured();
     let token = server.token("ci", "1", &[]).await;
@@ -695,7 +693,7 @@ async fn health_checks_need_no_token_and_give_no_reasons_without_one() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn who_may_change_an_instance_does_not_get_its_shared_session() {
     let server = secured();
     server.registry.sign_session_ids();
@@ -721,7 +719,7 @@ async fn who_may_change_an_instance_does_not_get_its_shared_session() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_observer_without_the_right_learns_nothing() {
     let server = secured();
     let address = json!({"ip": "10.0.0.1", "port": 80, "ttl": "1h"});
@@ -740,7 +738,7 @@ async fn an_observer_without_the_right_learns_nothing() {
 
 /// A node may not yet know that a token was revoked, so the token is checked again when the write
 /// is applied.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_write_that_was_judged_before_a_revocation_does_nothing_after_it() {
     let server = secured();
     let author = |known_at| Author { name: "ci".parse().expect("a name"), known_at };
@@ -763,7 +761,7 @@ async fn a_write_that_was_judged_before_a_revocation_does_nothing_after_it() {
     assert!(!propose(server.registry.version().revision()).await);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn each_item_of_a_batch_is_judged() {
     let server = secured();
     let token = server.token("a", "1", &["join a-*"]).await;
@@ -776,7 +774,7 @@ async fn each_item_of_a_batch_is_judged() {
     assert_eq!(reply["results"][1]["code"], "forbidden", "{reply}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_wrong_token_is_counted_on_a_node_that_is_not_ready() {
     let options = ApiOptions { authentication: Authentication::Required, ..ApiOptions::default() };
     let traffic = options.traffic.clone();
@@ -878,14 +876,13 @@ async fn seen_by(server: &Server, token: &str, line: &str, body: &Value) -> (u16
     let body = if body.is_null() { Body::empty() } else { body.to_string().into() };
     let mut stream = server.open(request.body(body).expect("a request")).await;
     let mut text = String::new();
-    while let Ok(Some(line)) = tokio::time::timeout(Duration::from_millis(20), stream.next()).await
-    {
+    while let Ok(Some(line)) = timeout(Duration::from_millis(20), stream.next()).await {
         text += &line;
     }
     (stream.status.as_u16(), text)
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_token_for_some_names_shows_and_changes_nothing_of_others() {
     let server = secured();
     plant(&server).await;
@@ -924,7 +921,7 @@ async fn a_token_for_some_names_shows_and_changes_nothing_of_others() {
     assert!(answered > 100, "the token is good for something");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_cluster_in_transition_counts_the_requests_without_tls() {
     let options = ApiOptions { authentication: Authentication::Optional, ..ApiOptions::default() };
     let traffic = options.traffic.clone();

@@ -22,7 +22,7 @@ fn background_jobs(server: &Server) -> Vec<IfBusy> {
     take(&mut *server.registry.background_calls.lock())
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn only_long_requests_run_in_the_background() {
     let server = Server::new();
     register(&server, "few", 100).await;
@@ -60,7 +60,7 @@ async fn only_long_requests_run_in_the_background() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn waiting_for_a_leader_blocks_no_stale_search() {
     let server = Server::new();
     register(&server, "many", MANY).await;
@@ -82,7 +82,7 @@ async fn waiting_for_a_leader_blocks_no_stale_search() {
     assert_eq!(background_jobs(&server), [IfBusy::Refuse]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_long_list_is_cached_until_it_changes() {
     let server = Server::new();
     register(&server, "many", MANY).await;
@@ -97,7 +97,7 @@ async fn a_long_list_is_cached_until_it_changes() {
     assert_eq!(background_jobs(&server).len(), 1);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_node_busy_with_searches_refuses_more_but_serves_light_requests() {
     let server = Server::new();
     register(&server, "few", 100).await;
@@ -115,7 +115,7 @@ async fn a_node_busy_with_searches_refuses_more_but_serves_light_requests() {
     assert_eq!(heartbeat.status, StatusCode::OK, "{}", heartbeat.text());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_watch_whose_initial_state_has_begun_waits_when_the_node_is_busy() {
     let server = Server::new();
     register(&server, "many", MANY).await;

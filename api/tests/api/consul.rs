@@ -53,7 +53,7 @@ async fn checked(server: &Server, query: &str) -> Vec<String> {
         .collect()
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_instance_is_a_service_with_its_metadata_as_tags() {
     let server = Server::new();
     let record = r#"{"ip":"10.0.0.1","port":8080,"weight":3,"metadata":{"blue":"","traefik.http.routers.pay.rule":"Host(`pay.example`)"}}"#;
@@ -68,7 +68,7 @@ async fn an_instance_is_a_service_with_its_metadata_as_tags() {
     insta::assert_snapshot!(server.get("/v1/status/leader").await.text(), @r#""127.0.0.1:7501""#);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_check_of_an_instance_says_whether_it_may_be_called() {
     let server = Server::new();
     for id in ["draining", "maintenance", "suspect", "up"] {
@@ -123,7 +123,7 @@ async fn suspect(server: &Server, id: &str) {
     outcome.expect("an answer").result.expect("it is suspect");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn lists_can_be_restricted_to_instances_with_all_of_some_tags() {
     let server = Server::new();
     for (id, metadata) in [("a", r#"{"blue":"","zone":"x"}"#), ("b", r#"{"blue":""}"#)] {
@@ -143,7 +143,7 @@ async fn lists_can_be_restricted_to_instances_with_all_of_some_tags() {
     assert_eq!(reply.problem(), (400, "invalid-filter".into()));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_parameter_that_narrows_a_list_in_an_unknown_way_is_refused() {
     let server = Server::new();
     for path in LISTS.into_iter().chain(["/v1/catalog/nodes", "/v1/status/peers"]) {
@@ -153,7 +153,7 @@ async fn a_parameter_that_narrows_a_list_in_an_unknown_way_is_refused() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_service_is_found_in_any_case_without_the_command_ports_of_sentinel() {
     let server = Server::new();
     for path in ["PAY/instances/a", "Pay/instances/b", "PAYROLL/instances/c", "PA/instances/d"] {
@@ -167,7 +167,7 @@ async fn a_service_is_found_in_any_case_without_the_command_ports_of_sentinel() 
     assert_eq!(reply.json().as_array().map(Vec::len), Some(3));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_index_of_another_cluster_gets_the_list_of_this_one() {
     let server = Server::new();
     register(&server, "pay/instances/a").await;
@@ -175,7 +175,7 @@ async fn an_index_of_another_cluster_gets_the_list_of_this_one() {
     assert_eq!(index(&reply), index(&server.get(HEALTH).await));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_long_list_is_compressed_for_a_client_that_accepts_it() {
     let server = Server::new();
     for id in 0..10 {
@@ -194,7 +194,7 @@ async fn a_long_list_is_compressed_for_a_client_that_accepts_it() {
 }
 
 /// Several clients ignore a response without `X-Consul-Index`, even for a non-blocking query.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn every_list_has_an_index_and_is_empty_instead_of_missing() {
     let server = Server::new();
     for is_app in [false, true] {
@@ -229,7 +229,7 @@ async fn blocked(
     join(query, change).await.0
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_blocked_query_about_an_app_ends_with_a_change_of_its_instances_alone() {
     let server = Server::new();
     register(&server, "pay/instances/a").await;
@@ -256,7 +256,7 @@ async fn a_blocked_query_about_an_app_ends_with_a_change_of_its_instances_alone(
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_blocked_query_notices_that_an_app_comes_and_goes() {
     let server = Server::new();
     register(&server, "cart/instances/a").await;
@@ -272,7 +272,7 @@ async fn a_blocked_query_notices_that_an_app_comes_and_goes() {
     assert!(index(&gone) > index(&there));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_blocked_query_about_all_apps_notices_what_its_list_shows() {
     let server = Server::new();
     register(&server, "pay/instances/a").await;
@@ -291,7 +291,7 @@ async fn a_blocked_query_about_all_apps_notices_what_its_list_shows() {
     assert_eq!(reply.json()[0]["Status"], "critical");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn without_a_leader_lists_come_from_memory_unless_the_client_wants_the_latest() {
     let server = Server::new();
     register(&server, "pay/instances/a").await;
@@ -309,7 +309,7 @@ async fn without_a_leader_lists_come_from_memory_unless_the_client_wants_the_lat
 
 /// Unsupported paths answer 500, not 404: Consul's clients log the response text only for status
 /// 500, and some retry a 404 without a pause.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn other_paths_of_consul_say_what_is_there() {
     let server = Server::new();
     for line in [

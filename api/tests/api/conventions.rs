@@ -11,7 +11,7 @@ use roster_api::traffic::{RequestOutcome, Traffic};
 const INSTANCE: &str = "/v1/apps/pay/instances/a";
 const JSON: (&str, &str) = ("content-type", "application/json");
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn invalid_input_names_the_field_and_writes_nothing() {
     let server = Server::with(ApiOptions { body_bytes_max: 200_000, ..ApiOptions::default() });
     let put = format!("PUT {INSTANCE}");
@@ -127,7 +127,7 @@ async fn invalid_input_names_the_field_and_writes_nothing() {
 }
 
 /// Many libraries write null for a field without a value.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_null_is_the_same_as_an_absent_field() {
     let server = Server::new();
     let fields =
@@ -153,7 +153,7 @@ async fn a_null_is_the_same_as_an_absent_field() {
     assert!(instances.iter().all(|instance| *instance == instances[0]), "{instances:?}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn times_with_an_offset_are_accepted() {
     let server = Server::new();
     server.call(&format!("PUT {INSTANCE}"), "{}").await;
@@ -168,14 +168,14 @@ async fn times_with_an_offset_are_accepted() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn errors_about_malformed_json_name_the_position() {
     let reply = Server::new().call("PUT /v1/apps/pay", "{\n  \"kind\": ?}").await;
     let detail = reply.json()["detail"].to_string();
     assert!(detail.contains("line 2 column 11"), "{detail}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn other_content_types_are_refused_with_415() {
     let server = Server::new();
     for kind in ["text/html", "application/msgpack"] {
@@ -188,7 +188,7 @@ async fn other_content_types_are_refused_with_415() {
     assert_eq!(reply.problem(), (404, "unknown-app".into()));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn json_may_have_the_type_that_fetch_gives_to_strings_unless_a_page_sent_it() {
     let server = Server::new();
     let (put, body) = (format!("PUT {INSTANCE}"), r#"{"ip":"10.0.0.1"}"#);
@@ -200,7 +200,7 @@ async fn json_may_have_the_type_that_fetch_gives_to_strings_unless_a_page_sent_i
     assert_eq!(reply.status, 201, "{}", reply.text());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn no_instance_gets_the_address_that_stands_for_all_interfaces() {
     let server = Server::new();
     for ip in ["0.0.0.0", "::", "0:0:0:0:0:0:0:0", "::ffff:0.0.0.0", "::%eth0"] {
@@ -210,7 +210,7 @@ async fn no_instance_gets_the_address_that_stands_for_all_interfaces() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_client_of_eureka_that_names_all_interfaces_is_reached_by_its_host_name() {
     let server = Server::with(ApiOptions { eureka: true, ..ApiOptions::default() });
     let body = r#"{"instance":{"instanceId":"a","app":"PAY","hostName":"host-1","ipAddr":"0.0.0.0",
@@ -220,7 +220,7 @@ async fn a_client_of_eureka_that_names_all_interfaces_is_reached_by_its_host_nam
     assert!(listed.contains(r#""ip":"host-1""#), "{listed}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn json_may_have_the_type_that_curl_gives_to_data() {
     let server = Server::new();
     let form = [("content-type", "application/x-www-form-urlencoded")];
@@ -238,7 +238,7 @@ async fn json_may_have_the_type_that_curl_gives_to_data() {
     assert_eq!(reply.problem(), (400, "malformed".into()));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_percent_encoded_slash_stays_in_its_segment() {
     let server = Server::new();
     let path = "/v1/apps/a%2Fb/instances/c%2Fd%25";
@@ -249,7 +249,7 @@ async fn a_percent_encoded_slash_stays_in_its_segment() {
     assert_eq!(shards["shards"][0]["shard"], "a%2Fb/c/d%");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn every_answer_names_its_node_and_revision() {
     let server = Server::new();
     server.call(&format!("PUT {INSTANCE}"), "{}").await;
@@ -274,7 +274,7 @@ async fn every_answer_names_its_node_and_revision() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn conditions_guard_writes() {
     let server = Server::new();
     let put = format!("PUT {INSTANCE}");
@@ -300,7 +300,7 @@ async fn conditions_guard_writes() {
     assert_eq!(reply.problem(), (400, "invalid-if-match".into()));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_old_incarnation_is_refused_with_the_current_one() {
     let server = Server::new();
     server.call(&format!("PUT {INSTANCE}"), "{}").await;
@@ -315,7 +315,7 @@ async fn an_old_incarnation_is_refused_with_the_current_one() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_process_that_shares_its_id_is_told_with_whom() {
     let server = Server::new();
     server.call(&format!("PUT {INSTANCE}"), "{}").await;
@@ -332,7 +332,7 @@ async fn a_process_that_shares_its_id_is_told_with_whom() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_heartbeat_registers_an_unknown_instance_only_with_its_record() {
     let server = Server::new();
     let heartbeat = format!("PUT {INSTANCE}/heartbeat");
@@ -344,7 +344,7 @@ async fn a_heartbeat_registers_an_unknown_instance_only_with_its_record() {
     assert_eq!(server.call(unknown, "{}").await.problem(), (404, "unknown-app".into()));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn errors_say_whether_a_write_may_have_taken_effect() {
     let server = Server::new();
     let timeout = std::time::Duration::from_secs(1);
@@ -372,7 +372,7 @@ async fn errors_say_whether_a_write_may_have_taken_effect() {
     assert_eq!(server.get("/v1/apps?consistency=stale").await.status.as_u16(), 200);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_post_with_an_idempotency_key_takes_effect_once() {
     let server = Server::new();
     let headers = [JSON, ("idempotency-key", "k1")];
@@ -394,7 +394,7 @@ async fn a_post_with_an_idempotency_key_takes_effect_once() {
     assert_ne!(results[0]["incarnation"], results[1]["incarnation"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_large_batch_is_split_and_a_failure_is_reported_for_each_item() {
     let server = Server::new();
     let payload = "A".repeat(40_000);
@@ -415,7 +415,7 @@ async fn a_large_batch_is_split_and_a_failure_is_reported_for_each_item() {
     assert_eq!((outcome(0), outcome(8), outcome(29)), (None, Some("unknown"), Some("none")));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_cursor_pins_its_revision() {
     let server = Server::new();
     for id in ["a", "b", "c", "d", "e"] {
@@ -452,7 +452,7 @@ async fn a_cursor_pins_its_revision() {
     assert_eq!(other.problem(), (400, "invalid-cursor".into()));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_cursor_from_before_a_restart_is_compacted() {
     // A cursor identifies the server process by its start time in milliseconds, so the two servers
     // must start in different milliseconds.
@@ -473,7 +473,7 @@ async fn a_cursor_from_before_a_restart_is_compacted() {
     assert_eq!(reply.json()["restart_from"], 0);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_cached_list_is_never_stale() {
     let server = Server::new();
     let list = "/v1/apps/pay/instances";
@@ -500,7 +500,7 @@ async fn a_cached_list_is_never_stale() {
     assert_eq!(server.get(list).await.json()["instances"][0]["state"], "maintenance");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn every_answer_to_a_heartbeat_has_the_leaders_revision() {
     let server = Server::new();
     server.call(&format!("PUT {INSTANCE}"), "{}").await;
@@ -527,7 +527,7 @@ async fn every_answer_to_a_heartbeat_has_the_leaders_revision() {
     assert_eq!(renewed.header("roster-revision"), (here + 101).to_string());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn heartbeats_are_counted_by_their_route_and_outcome() {
     let traffic = Traffic::default();
     let server = Server::with(ApiOptions { traffic: traffic.clone(), ..ApiOptions::default() });
@@ -561,7 +561,7 @@ async fn heartbeats_are_counted_by_their_route_and_outcome() {
     assert_eq!(counted("/v1/sessions/{session}/heartbeat"), answered(1, 2));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn heartbeat_batches_can_use_msgpack() {
     let server = Server::new();
     server.call(&format!("PUT {INSTANCE}"), "{}").await;
@@ -582,7 +582,7 @@ async fn heartbeat_batches_can_use_msgpack() {
     assert_eq!(reply.problem(), (413, "too-large".into()));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn invalid_heartbeat_batches_are_not_forwarded_to_the_leader() {
     let server = Server::new();
     let json = "application/json";
@@ -610,7 +610,7 @@ async fn invalid_heartbeat_batches_are_not_forwarded_to_the_leader() {
     assert_eq!(server.registry.heartbeats.lock().len(), 1);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn errors_in_heartbeat_batches_are_found_by_the_node_that_received_them() {
     let server = Server::new();
     server.call(&format!("PUT {INSTANCE}"), "{}").await;
@@ -659,7 +659,7 @@ async fn call(server: &Server, kind: &str, body: Vec<u8>) -> Reply {
     server.call_with("POST /v1/heartbeats", &[("content-type", kind)], body).await
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_node_that_is_not_ready_is_still_live() {
     let server = Server::new();
     assert_eq!(server.get("/readyz").await.text(), "ok\n");
@@ -671,7 +671,7 @@ async fn a_node_that_is_not_ready_is_still_live() {
     assert_eq!(server.get("/livez").await.text(), "ok\n");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_list_can_begin_after_any_entry() {
     let server = Server::new();
     for id in ["a", "b", "c", "d"] {
@@ -701,7 +701,7 @@ async fn a_list_can_begin_after_any_entry() {
     assert_eq!(polled.problem(), (400, "invalid-index".into()));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn apps_can_be_filtered_by_name_and_state_of_their_instances() {
     let server = Server::new();
     for app in ["Pay", "payments", "cart"] {
@@ -727,7 +727,7 @@ async fn apps_can_be_filtered_by_name_and_state_of_their_instances() {
     assert_eq!(server.get("/v1/apps?state=gone").await.problem(), (400, "invalid-state".into()));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn instances_can_be_filtered_by_state() {
     let server = Server::new();
     for id in ["a", "b", "c"] {
@@ -752,7 +752,7 @@ async fn instances_can_be_filtered_by_state() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn events_contain_the_reason_given_for_a_removal() {
     let server = Server::new();
     for (query, reason, detail) in [
@@ -776,7 +776,7 @@ async fn events_contain_the_reason_given_for_a_removal() {
     assert_eq!(refused.problem(), (400, "invalid-reason".into()));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_invalid_parameter_is_named_with_what_is_wrong() {
     let server = Server::new();
     let many = format!("GET /v1/events?{}", "app=a&".repeat(1_001));
@@ -801,7 +801,7 @@ async fn an_invalid_parameter_is_named_with_what_is_wrong() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn error_codes_never_contain_unknown_parameter_names() {
     let server = Server::new();
     for query in ["=1&=2", "%C3%97%20x=1&%C3%97%20x=2", "nothing=1&nothing=2"] {
@@ -816,7 +816,7 @@ async fn error_codes_never_contain_unknown_parameter_names() {
     assert_eq!(twice.problem(), (400, "invalid-limit".into()));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn events_contain_the_reason_given_for_an_override() {
     let server = Server::new();
     server.call(&format!("PUT {INSTANCE}"), "{}").await;
@@ -849,7 +849,7 @@ async fn events_contain_the_reason_given_for_an_override() {
     assert_eq!(refused.problem(), (400, "invalid-reason".into()));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn errors_name_the_instance_that_owns_a_private_session() {
     let server = Server::new();
     server.call(&format!("PUT {INSTANCE}"), "{}").await;

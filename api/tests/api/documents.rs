@@ -9,7 +9,7 @@ use roster_api::{ClientConnection, ConnectionKind};
 const JSON: (&str, &str) = ("content-type", "application/json");
 const FLOW: &str = "/v1/apps/pay/documents/flow";
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn conditions_guard_documents() {
     let server = Server::new();
     let (put, delete) = (format!("PUT {FLOW}"), format!("DELETE {FLOW}"));
@@ -34,7 +34,7 @@ async fn conditions_guard_documents() {
     assert_eq!(server.get(FLOW).await.problem(), (404, "unknown-document".into()));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn errors_name_the_missing_object() {
     let server = Server::new();
     for line in [
@@ -54,7 +54,7 @@ async fn errors_name_the_missing_object() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_document_can_be_any_json_value_and_is_returned_as_written() {
     let server = Server::new();
     for value in [
@@ -77,7 +77,7 @@ async fn a_document_can_be_any_json_value_and_is_returned_as_written() {
     assert_eq!(reply.problem(), (415, "invalid-content-type".into()));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_size_of_documents_is_limited_each_and_together() {
     let server = Server::new();
     let largest = format!("\"{}\"", "x".repeat(128 * 1024 - 2));
@@ -93,7 +93,7 @@ async fn the_size_of_documents_is_limited_each_and_together() {
     assert_eq!(server.call(&format!("PUT {FLOW}"), "1").await.status.as_u16(), 201);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_app_with_documents_is_deleted_only_with_cascade() {
     let server = Server::new();
     server.call(&format!("PUT {FLOW}"), "1").await;
@@ -114,7 +114,7 @@ fn from(address: &str, line: &str) -> Request<Body> {
     request.body("1".into()).expect("a request")
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_document_names_its_author_or_the_clients_address() {
     let server = Server::new();
     for (address, line, by) in [
@@ -130,7 +130,7 @@ async fn a_document_names_its_author_or_the_clients_address() {
     assert_eq!(server.get(FLOW).await.json()["by"], "unknown", "no address is known");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_stale_read_of_documents_needs_no_leader() {
     let server = Server::new();
     server.call(&format!("PUT {FLOW}"), "1").await;

@@ -73,7 +73,7 @@ async fn listed(server: &Server, path: &str) -> (String, String, Vec<String>) {
     (text(&all["versions__delta"]), text(&all["apps__hashcode"]), instances.collect())
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_registered_instance_is_listed_with_the_fields_that_clients_know_and_no_others() {
     let server = server();
     register(&server, "PAY", &instance("host-1:pay:8080", "UP")).await;
@@ -94,7 +94,7 @@ async fn a_registered_instance_is_listed_with_the_fields_that_clients_know_and_n
     assert_eq!(app["application"]["instance"][0], described["instance"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_empty_list_has_empty_lists_instead_of_missing_ones() {
     let server = server();
     assert_eq!(read(&server, APPS).await.json()["applications"]["application"], json!([]));
@@ -102,7 +102,7 @@ async fn an_empty_list_has_empty_lists_instead_of_missing_ones() {
 }
 
 /// An unknown VIP gives an empty list, because after an error clients would keep their last list.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_client_finds_instances_of_any_app_by_their_vip_address_or_id() {
     let server = server();
     register(&server, "PAY", &instance("a", "UP")).await;
@@ -121,7 +121,7 @@ async fn a_client_finds_instances_of_any_app_by_their_vip_address_or_id() {
     assert_eq!(unknown.problem(), (404, "unknown-instance".into()));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_instance_lives_until_it_leaves_and_then_has_to_register_again() {
     let server = server();
     let path = format!("{APPS}/PAY/a");
@@ -136,7 +136,7 @@ async fn an_instance_lives_until_it_leaves_and_then_has_to_register_again() {
 
 /// Roster has no state that corresponds to Eureka statuses such as `STARTING`. Still, clients that
 /// look for instances to call must not get an instance with such a status.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_instance_that_is_not_up_by_its_own_account_is_shown_so_everywhere() {
     let server = server();
     for (id, status) in [("a", "STARTING"), ("b", "DOWN"), ("c", "UP"), ("d", "strange")] {
@@ -153,7 +153,7 @@ async fn an_instance_that_is_not_up_by_its_own_account_is_shown_so_everywhere() 
     assert_eq!(listed(&server, APPS).await.2[0], "a UP ADDED");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_override_takes_an_instance_out_of_service_until_it_ends() {
     let server = server();
     register(&server, "PAY", &instance("a", "UP")).await;
@@ -170,7 +170,7 @@ async fn an_override_takes_an_instance_out_of_service_until_it_ends() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_override_outlasts_registrations_and_its_end_asks_for_a_new_one() {
     let server = server();
     assert_eq!(send(&server, "PUT", "a/status?value=DOWN").await, 404);
@@ -190,7 +190,7 @@ async fn an_override_outlasts_registrations_and_its_end_asks_for_a_new_one() {
 }
 
 /// Micronaut sets its status to `UP` at every start.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn no_client_of_eureka_ends_or_replaces_the_maintenance_that_an_operator_has_set() {
     let server = server();
     register(&server, "PAY", &instance("a", "STARTING")).await;
@@ -210,7 +210,7 @@ async fn no_client_of_eureka_ends_or_replaces_the_maintenance_that_an_operator_h
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_newest_record_of_a_client_counts_whatever_the_order_of_arrival() {
     let server = server();
     let at = |ms: u64, status| instance_with(json!({"lastDirtyTimestamp": ms, "status": status}));
@@ -225,7 +225,7 @@ async fn the_newest_record_of_a_client_counts_whatever_the_order_of_arrival() {
     assert_eq!(listed(&server, APPS).await.2, ["a DOWN ADDED"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_client_on_amazon_registers_in_xml_without_id_and_lease_and_adds_metadata() {
     let server = server();
     let body = r#"<?xml version="1.0"?>
@@ -251,7 +251,7 @@ async fn a_client_on_amazon_registers_in_xml_without_id_and_lease_and_adds_metad
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn parameters_that_cannot_be_honoured_are_refused() {
     let server = server();
     register(&server, "PAY", &instance("a", "UP")).await;
@@ -269,7 +269,7 @@ async fn parameters_that_cannot_be_honoured_are_refused() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_override_ends_with_its_instance() {
     let server = server();
     for leaves in [true, false] {
@@ -288,7 +288,7 @@ async fn an_override_ends_with_its_instance() {
 /// Eureka's clients fetch a delta (the recent changes) and check their updated list against a hash.
 /// The hash only counts instances by status, so it stays the same when one instance replaces
 /// another. Clients would not notice if such a change were missing, so the delta must list both.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_delta_lists_all_added_and_removed_instances() {
     let server = server();
     for id in ["a", "b"] {
@@ -304,7 +304,7 @@ async fn a_delta_lists_all_added_and_removed_instances() {
     assert_ne!(delta.0, version);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_node_that_does_not_know_all_changes_makes_clients_fetch_the_whole_list() {
     let server = server();
     register(&server, "PAY", &instance("a", "UP")).await;
@@ -313,7 +313,7 @@ async fn a_node_that_does_not_know_all_changes_makes_clients_fetch_the_whole_lis
     assert_eq!((hash.as_str(), instances.len()), ("INCOMPLETE", 0));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn one_unusual_instance_does_not_break_the_list_for_clients() {
     let server = server();
     register(&server, "PAY", &instance("a", "UP")).await;
@@ -343,7 +343,7 @@ async fn one_unusual_instance_does_not_break_the_list_for_clients() {
     assert!(xml.contains("<metadata><_1__b_>&lt;&amp;&quot;&gt;</_1__b_></metadata>"), "{xml}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn invalid_registrations_are_refused_with_the_field() {
     let server = server();
     for (name, value, code) in [
@@ -363,7 +363,7 @@ async fn invalid_registrations_are_refused_with_the_field() {
     assert_eq!(reply.problem(), (400, "invalid-instanceId".into()));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn without_a_leader_clients_still_find_each_other() {
     let server = server();
     register(&server, "PAY", &instance("a", "UP")).await;
@@ -376,7 +376,7 @@ async fn without_a_leader_clients_still_find_each_other() {
     assert_eq!(heartbeat.problem(), (503, "no-leader".into()));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn clients_are_served_only_where_the_setting_says_so() {
     let server = Server::new();
     let reply = server.get(APPS).await;

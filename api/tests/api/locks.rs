@@ -95,7 +95,7 @@ async fn answer_in_time(request: Request<'_>) -> Reply {
     tokio::time::timeout(TIMEOUT, request).await.expect("an answer in time")
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_free_lock_is_acquired_at_once_and_released() {
     let server = with_sessions(2).await;
     let written = server.registry.written();
@@ -135,7 +135,7 @@ async fn a_free_lock_is_acquired_at_once_and_released() {
     assert_eq!(queue(&server, "backup"), (1, 0));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn shared_holders_coexist_but_never_overtake_a_waiter() {
     let server = with_sessions(4).await;
     let shared = |session: &str| json!({"session": session, "mode": "shared"});
@@ -153,7 +153,7 @@ async fn shared_holders_coexist_but_never_overtake_a_waiter() {
     assert_eq!(acquired_token(&written), written.json()["revision"].as_u64().expect("a revision"));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_release_must_name_the_holder_if_several_share_the_fencing_token() {
     let server = with_sessions(3).await;
     let held = acquired_token(&acquire(&server, "table", json!({"session": "1"})).await);
@@ -187,7 +187,7 @@ async fn a_release_must_name_the_holder_if_several_share_the_fencing_token() {
     assert_eq!(queue(&server, "table"), (0, 0));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_owner_can_release_a_lock_without_knowing_its_fencing_token() {
     let server = with_sessions(2).await;
     acquired_token(&acquire(&server, "backup", json!({"session": "1", "owner": "w"})).await);
@@ -200,7 +200,7 @@ async fn an_owner_can_release_a_lock_without_knowing_its_fencing_token() {
     assert_eq!(unknown.problem(), (404, "unknown-session".into()));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_release_with_an_idempotency_key_takes_effect_once() {
     let server = with_sessions(1).await;
     let fencing_token = acquired_token(&acquire(&server, "backup", json!({"session": "1"})).await);
@@ -225,7 +225,7 @@ async fn a_release_with_an_idempotency_key_takes_effect_once() {
     assert_eq!(queue(&server, "backup"), (1, 0), "the later acquisition is kept");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_idempotency_key_is_refused_where_retries_are_harmless() {
     let server = with_sessions(1).await;
     let headers = [("content-type", "application/json"), ("idempotency-key", "k")];
@@ -236,7 +236,7 @@ async fn an_idempotency_key_is_refused_where_retries_are_harmless() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_waiter_gets_the_lock_in_the_revision_of_the_release() {
     let server = with_sessions(2).await;
     let held = acquired_token(&acquire(&server, "backup", json!({"session": "1"})).await);
@@ -248,7 +248,7 @@ async fn a_waiter_gets_the_lock_in_the_revision_of_the_release() {
     assert_eq!((&next.json()["fencing_token"], &next.json()["revision"]), (&revision, &revision));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_waiter_gets_the_lock_in_the_revision_in_which_the_holders_session_ends() {
     let server = with_sessions(2).await;
     acquired_token(&acquire(&server, "backup", json!({"session": "1"})).await);
@@ -257,7 +257,7 @@ async fn a_waiter_gets_the_lock_in_the_revision_in_which_the_holders_session_end
     assert_eq!(next.json()["fencing_token"], closed.json()["revision"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn two_owners_of_one_session_make_separate_requests() {
     let server = with_sessions(2).await;
     let held = acquired_token(&acquire(&server, "backup", json!({"session": "1"})).await);
@@ -271,7 +271,7 @@ async fn two_owners_of_one_session_make_separate_requests() {
     assert!(acquired_token(&b.await) > fencing_token);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_waiter_leaves_the_queue_when_its_wait_times_out() {
     let server = with_sessions(2).await;
     acquired_token(&acquire(&server, "backup", json!({"session": "1", "owner": "w"})).await);
@@ -282,7 +282,7 @@ async fn a_waiter_leaves_the_queue_when_its_wait_times_out() {
     assert_eq!(queue(&server, "backup"), (1, 0));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_wait_ends_with_its_session() {
     let server = with_sessions(2).await;
     let gone = acquire(&server, "backup", json!({"session": "9", "wait": "1m"})).await;
@@ -294,7 +294,7 @@ async fn a_wait_ends_with_its_session() {
     assert_eq!(ended.json()["revision"], closed.json()["revision"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_private_session_of_an_instance_cannot_request_locks() {
     let server = Server::new();
     server.call("PUT /v1/apps/pay/instances/a", r#"{"ttl":"30s"}"#).await;
@@ -302,7 +302,7 @@ async fn the_private_session_of_an_instance_cannot_request_locks() {
     assert_eq!(private.problem(), (404, "unknown-session".into()));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_wait_ends_when_its_owner_releases_the_lock_by_another_request() {
     let server = with_sessions(2).await;
     acquired_token(&acquire(&server, "backup", json!({"session": "1"})).await);
@@ -318,7 +318,7 @@ async fn a_wait_ends_when_its_owner_releases_the_lock_by_another_request() {
     );
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_waiter_that_disconnects_leaves_the_queue() {
     let server = with_sessions(3).await;
     let held = acquired_token(&acquire(&server, "backup", json!({"session": "1"})).await);
@@ -331,7 +331,7 @@ async fn a_waiter_that_disconnects_leaves_the_queue() {
 }
 
 /// A closed connection does not prove that the client gave up: a proxy may have closed it.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_waiter_that_disconnects_keeps_its_place_if_it_repeats_the_request_soon() {
     let server = with_sessions(3).await;
     let held = acquired_token(&acquire(&server, "backup", json!({"session": "1"})).await);
@@ -352,7 +352,7 @@ async fn a_waiter_that_disconnects_keeps_its_place_if_it_repeats_the_request_soo
     assert!(poll!(&mut third).is_pending(), "it was behind the second one");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_lock_is_released_if_the_client_disconnects_before_the_answer() {
     let server = with_sessions(2).await;
     let held = acquired_token(&acquire(&server, "backup", json!({"session": "1"})).await);
@@ -363,7 +363,7 @@ async fn a_lock_is_released_if_the_client_disconnects_before_the_answer() {
     eventually(|| queue(&server, "backup") == (0, 0)).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_lock_is_released_if_the_client_disconnects_while_it_is_requested() {
     let server = with_sessions(1).await;
     server.registry.answers_slowly.store(true, Ordering::Relaxed);
@@ -376,7 +376,7 @@ async fn a_lock_is_released_if_the_client_disconnects_while_it_is_requested() {
     assert_eq!(queue(&server, "backup"), (0, 0));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_lock_request_that_arrives_after_its_client_has_left_is_withdrawn() {
     let server = with_sessions(1).await;
     server.registry.answers_slowly.store(true, Ordering::Relaxed);
@@ -391,7 +391,7 @@ async fn a_lock_request_that_arrives_after_its_client_has_left_is_withdrawn() {
     eventually(|| queue(&server, "backup") == (0, 0)).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_repeated_request_that_disconnects_does_not_release_the_owners_lock() {
     let server = with_sessions(1).await;
     acquired_token(&acquire(&server, "backup", json!({"session": "1"})).await);
@@ -404,7 +404,7 @@ async fn a_repeated_request_that_disconnects_does_not_release_the_owners_lock() 
     assert_eq!(queue(&server, "backup"), (1, 0));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn repeated_requests_of_an_owner_share_one_place_which_the_last_one_controls() {
     let server = with_sessions(2).await;
     let held = acquired_token(&acquire(&server, "backup", json!({"session": "1"})).await);
@@ -426,7 +426,7 @@ async fn repeated_requests_of_an_owner_share_one_place_which_the_last_one_contro
 
 /// This happens after a node crashes: its waiting clients repeat their requests at another node
 /// with the remaining wait time, which may be zero.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_repeated_request_without_a_wait_leaves_the_queue() {
     let server = with_sessions(2).await;
     acquired_token(&acquire(&server, "backup", json!({"session": "1"})).await);
@@ -440,7 +440,7 @@ async fn a_repeated_request_without_a_wait_leaves_the_queue() {
     assert_eq!(waiting.await.problem(), (409, "lock-held".into()));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_older_request_that_times_out_keeps_the_place_of_the_newer_one() {
     let server = with_sessions(2).await;
     let held = acquired_token(&acquire(&server, "backup", json!({"session": "1"})).await);
@@ -454,7 +454,7 @@ async fn an_older_request_that_times_out_keeps_the_place_of_the_newer_one() {
     acquired_token(&newer.await);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_lock_acquired_in_a_compacted_revision_is_found() {
     let server = with_sessions(3).await;
     let held = acquired_token(&acquire(&server, "backup", json!({"session": "1"})).await);
@@ -471,7 +471,7 @@ async fn a_lock_acquired_in_a_compacted_revision_is_found() {
     assert_eq!(third.json()["fencing_token"], released.json()["revision"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_session_that_ended_in_a_compacted_revision_is_noticed() {
     let server = with_sessions(2).await;
     acquired_token(&acquire(&server, "backup", json!({"session": "1"})).await);
@@ -482,7 +482,7 @@ async fn a_session_that_ended_in_a_compacted_revision_is_noticed() {
     assert_eq!(ended.problem(), (404, "unknown-session".into()));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn waiters_at_a_stopping_node_keep_their_places() {
     let server = with_sessions(2).await;
     acquired_token(&acquire(&server, "backup", json!({"session": "1"})).await);
@@ -494,7 +494,7 @@ async fn waiters_at_a_stopping_node_keep_their_places() {
     assert_eq!(queue(&server, "backup"), (1, 1));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_waiter_that_cannot_leave_the_queue_is_removed_later() {
     let server = with_sessions(2).await;
     acquired_token(&acquire(&server, "backup", json!({"session": "1"})).await);
@@ -510,7 +510,7 @@ async fn a_waiter_that_cannot_leave_the_queue_is_removed_later() {
     eventually(|| queue(&server, "backup") == (1, 0)).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_lock_request_leaves_the_queue_if_the_node_cannot_wait_for_it() {
     let server = with_sessions(2).await;
     acquired_token(&acquire(&server, "backup", json!({"session": "1"})).await);
@@ -526,7 +526,7 @@ async fn a_lock_request_leaves_the_queue_if_the_node_cannot_wait_for_it() {
     assert_eq!(queue(&server, "backup"), (1, 0));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_candidate_stays_in_the_queue_if_the_node_cannot_wait_for_it() {
     let server = with_sessions(2).await;
     acquired_token(&campaign(&server, "main", json!({"session": "1"})).await);
@@ -540,7 +540,7 @@ async fn a_candidate_stays_in_the_queue_if_the_node_cannot_wait_for_it() {
     assert_eq!(server.get("/v1/elections/main").await.json()["waiting"], 1);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn candidates_are_queued_in_order_and_publish_a_value() {
     let server = with_sessions(3).await;
     let first = campaign(&server, "main", json!({"session": "1", "value": "10.0.0.1:80"})).await;
@@ -591,7 +591,7 @@ async fn candidates_are_queued_in_order_and_publish_a_value() {
     assert_eq!(unknown.problem(), (404, "unknown-session".into()));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_candidate_that_disconnects_stays_in_the_queue_until_its_session_ends() {
     let server = with_sessions(2).await;
     acquired_token(&campaign(&server, "main", json!({"session": "1"})).await);
@@ -611,7 +611,7 @@ async fn a_candidate_that_disconnects_stays_in_the_queue_until_its_session_ends(
     assert_eq!(server.get("/v1/elections/main").await.problem(), (404, "unknown-election".into()));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_waiting_candidate_is_notified_of_its_election() {
     let server = with_sessions(2).await;
     acquired_token(&campaign(&server, "main", json!({"session": "1"})).await);
@@ -631,7 +631,7 @@ async fn a_waiting_candidate_is_notified_of_its_election() {
     assert_eq!((check(3).await, check(5).await), (false.into(), true.into()));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_first_hundred_candidates_are_shown_and_all_are_counted() {
     let server = with_sessions(102).await;
     for session in 1..=102 {
@@ -647,7 +647,7 @@ async fn the_first_hundred_candidates_are_shown_and_all_are_counted() {
     assert_eq!((&listed["candidates"], &listed["waiting"]), (&json!([]), &json!(101)));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_fencing_token_can_be_checked_for_any_lock() {
     let server = with_sessions(1).await;
     let never = server.get("/v1/locks/backup/check?fencing_token=3").await;
@@ -666,7 +666,7 @@ async fn a_fencing_token_can_be_checked_for_any_lock() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_operator_breaks_a_lock_for_all_holders_or_one_fencing_token() {
     let server = with_sessions(4).await;
     let shared = |session: &str| json!({"session": session, "mode": "shared"});
@@ -694,7 +694,7 @@ async fn an_operator_breaks_a_lock_for_all_holders_or_one_fencing_token() {
     assert_eq!(nobody.problem(), (404, "unknown-lock".into()));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn breaking_a_lock_refuses_conditions() {
     let server = with_sessions(1).await;
     acquired_token(&acquire(&server, "a", json!({"session": "1"})).await);
@@ -707,7 +707,7 @@ async fn breaking_a_lock_refuses_conditions() {
     assert_eq!(queue(&server, "a"), (1, 0));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn locks_and_elections_are_listed_in_pages() {
     let server = with_sessions(1).await;
     for name in ["c", "b%2Fx", "a"] {
@@ -735,7 +735,7 @@ async fn locks_and_elections_are_listed_in_pages() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_session_lists_its_locks_and_elections() {
     let server = with_sessions(2).await;
     acquired_token(&acquire(&server, "backup", json!({"session": "1", "owner": "w"})).await);
@@ -750,7 +750,7 @@ async fn a_session_lists_its_locks_and_elections() {
     assert_eq!(server.get("/v1/sessions/1").await.json()["elections"][0]["fencing_token"], 6);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn sessions_are_listed_in_pages_with_what_belongs_to_them() {
     let server = with_sessions(3).await;
     // This instance names no session, so it gets a private one of its own.
@@ -803,7 +803,7 @@ fn short(event: &Value) -> String {
     parts.map(text).join(" ") + more
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_watch_reports_all_holders_and_waiters_and_their_changes() {
     let server = with_sessions(3).await;
     acquired_token(&campaign(&server, "main", json!({"session": "1", "value": "v"})).await);
@@ -865,7 +865,7 @@ async fn a_watch_reports_all_holders_and_waiters_and_their_changes() {
     );
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_filter_by_app_includes_locks_and_elections_of_the_same_name() {
     let server = with_sessions(1).await;
     server.call("PUT /v1/apps/pay", "{}").await;
@@ -910,7 +910,7 @@ async fn a_filter_by_app_includes_locks_and_elections_of_the_same_name() {
     );
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn changes_wait_for_the_named_locks_only() {
     let server = with_sessions(1).await;
     let mut waiting = Box::pin(server.get("/v1/changes?lock=a&index=1&wait=1m"));
@@ -924,7 +924,7 @@ async fn changes_wait_for_the_named_locks_only() {
     assert_eq!(changed["revision"], 4);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_invalid_watch_of_locks_is_refused() {
     let server = Server::new();
     for (query, code) in [
@@ -961,7 +961,7 @@ async fn polled(
     answer
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_long_poll_of_a_lock_or_election_ignores_other_changes() {
     let server = with_sessions(2).await;
     let one = json!({"session": "1"});
@@ -999,7 +999,7 @@ async fn a_long_poll_of_a_lock_or_election_ignores_other_changes() {
     assert_eq!(absent.problem(), (404, "unknown-lock".into()));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_long_poll_of_a_session_returns_when_its_locks_or_elections_change() {
     let server = with_sessions(2).await;
     let took = polled(
@@ -1020,7 +1020,7 @@ async fn a_long_poll_of_a_session_returns_when_its_locks_or_elections_change() {
     assert_eq!(lost.json()["elections"], json!([]));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn invalid_input_names_the_field() {
     let server = with_sessions(1).await;
     let long = "x".repeat(1_025);
@@ -1079,7 +1079,7 @@ async fn invalid_input_names_the_field() {
     acquired_token(&server.call(&format!("POST /v1/locks/{name}/acquire"), &longest).await);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_queue_of_a_lock_and_the_requests_of_a_session_are_limited() {
     let server = with_sessions(2).await;
     for owner in 0..LOCK_REQUESTS_MAX {

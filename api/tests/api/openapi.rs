@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 const HTTP_API: &str = include_str!("../../../docs/http-api.md");
 
 /// Lists all operations in an `insta` snapshot, so that reviews show changes of the API.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_document_has_these_operations() {
     let document = Document::of(&Server::new()).await;
     let lines: Vec<_> = document
@@ -30,7 +30,7 @@ async fn the_document_has_these_operations() {
     insta::assert_snapshot!("operations", lines.join("\n"));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn operations_have_unique_ids_and_descriptions() {
     let document = Document::of(&Server::new()).await;
     let mut ids = BTreeSet::new();
@@ -46,7 +46,7 @@ async fn operations_have_unique_ids_and_descriptions() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_document_names_the_api_and_its_version() {
     let document = Document::of(&Server::new()).await;
     let info = &document.0["info"];
@@ -56,7 +56,7 @@ async fn the_document_names_the_api_and_its_version() {
     assert_eq!(info["license"]["name"], "Apache-2.0");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_cached_document_is_answered_with_304() {
     let server = Server::new();
     let served = server.get("/openapi.json").await;
@@ -90,7 +90,7 @@ fn every_route_has_a_description() {
 
 /// Calls each operation with every query parameter of the whole API. The operation must answer
 /// `unknown-field` for exactly those parameters that its description does not list.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn operations_accept_exactly_the_described_query_parameters() {
     let server = Server::with(ApiOptions { eureka: true, ..ApiOptions::default() });
     let document = Document::of(&server).await;
@@ -120,7 +120,7 @@ async fn operations_accept_exactly_the_described_query_parameters() {
 /// A node may apply further entries between reading the state and answering. The answer, even a
 /// 404, must carry the revision that was read, or a client that watches from it would miss those
 /// entries.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn every_answer_to_a_read_has_the_revision_that_was_read() {
     let server = Server::new();
     let document = Document::of(&server).await;
@@ -197,7 +197,7 @@ const NAMED_7: [(&str, &str); 12] = [
 
 /// Many libraries write null for fields without a value, and write all numbers with a decimal
 /// point.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn every_body_may_have_null_for_optional_fields_and_a_decimal_point_in_integers() {
     let server = Server::new();
     let document = Document::of(&server).await;
@@ -308,7 +308,7 @@ fn example<'a>(document: &'a Document, shape: &str) -> &'a Value {
     example
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn examples_match_their_schemas() {
     let document = Document::of(&Server::new()).await;
     let shapes = document.0["components"]["schemas"].as_object().expect("schemas");
@@ -323,7 +323,7 @@ async fn examples_match_their_schemas() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn example_requests_are_accepted() {
     let server = Server::new();
     let document = Document::of(&server).await;
@@ -334,7 +334,7 @@ async fn example_requests_are_accepted() {
 }
 
 /// The table of error codes in `docs/http-api.md` equals the list in the OpenAPI document.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_manual_and_the_document_list_the_same_error_codes() {
     let document = Document::of(&Server::new()).await;
     let errors = HTTP_API.split("## Errors").nth(1).expect("a chapter");
@@ -356,7 +356,7 @@ async fn the_manual_and_the_document_list_the_same_error_codes() {
 }
 
 /// `docs/http-api.md` contains every path, complete or shortened with an ellipsis.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_manual_covers_every_path() {
     let document = Document::of(&Server::new()).await;
     let paths: BTreeSet<_> = document.operations().map(|operation| operation.path).collect();
@@ -371,7 +371,7 @@ fn is_documented(path: &str) -> bool {
 }
 
 /// Every operation named in `docs/http-api.md` exists.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_manual_names_no_unknown_operation() {
     let document = Document::of(&Server::new()).await;
     let known: BTreeSet<_> =

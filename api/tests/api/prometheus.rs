@@ -17,7 +17,7 @@ async fn targets(server: &Server, query: &str) -> Vec<String> {
     groups.map(|group| group["targets"][0].as_str().expect("text").to_owned()).collect()
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_instance_is_a_target_with_labels_that_are_all_strings() {
     let server = Server::new();
     let record = r#"{"ip":"10.0.0.1","port":8080,"hostname":"h","version":"2","zone":"a","metadata":{"build":"47"}}"#;
@@ -27,7 +27,7 @@ async fn an_instance_is_a_target_with_labels_that_are_all_strings() {
 
 /// Prometheus 2 would reject all targets if the name of a single label had characters such as `-`
 /// or `.`.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn names_of_metadata_are_cleaned_for_labels() {
     let server = Server::new();
     let metadata = json!({"a-b": "1", "a.b": "2", "größe": "3", "": "4", "Up_9": "5"});
@@ -43,7 +43,7 @@ async fn names_of_metadata_are_cleaned_for_labels() {
     assert_eq!(groups.text().matches("metadata_a_b").count(), 1, "each name is there once");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn instances_that_cannot_be_reached_are_left_out_and_ipv6_has_brackets() {
     let server = Server::new();
     for (id, record) in [
@@ -63,7 +63,7 @@ async fn instances_that_cannot_be_reached_are_left_out_and_ipv6_has_brackets() {
 }
 
 /// The answer must be an empty list: after an error, Prometheus would keep its old targets.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_unknown_app_and_an_empty_cluster_have_no_targets() {
     let server = Server::new();
     for query in ["", "?app=pay", "?app=pay&filter=true"] {
@@ -71,7 +71,7 @@ async fn an_unknown_app_and_an_empty_cluster_have_no_targets() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn targets_can_be_selected_by_app_and_filter_and_are_never_paged() {
     let server = Server::new();
     let items: Vec<_> = (0..700)
@@ -95,7 +95,7 @@ async fn targets_can_be_selected_by_app_and_filter_and_are_never_paged() {
 }
 
 /// The node caches the list of targets, so every kind of change must invalidate that cache.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn every_change_of_an_instance_is_in_the_next_answer() {
     let server = Server::new();
     let path = "/v1/apps/pay/instances/a";
@@ -115,7 +115,7 @@ async fn every_change_of_an_instance_is_in_the_next_answer() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn without_a_leader_targets_come_from_the_memory_of_the_node_which_says_so() {
     let server = Server::new();
     server.call("PUT /v1/apps/pay/instances/a", r#"{"ip":"10.0.0.1","port":1}"#).await;

@@ -86,7 +86,7 @@ fn assert_over(reply: &Reply, quota: &str) {
     assert!(reply.text().contains(&format!("its quota {quota}=")), "{}", reply.text());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_token_with_all_its_objects_keeps_renews_and_removes_them_but_gets_no_more() {
     let server = secured();
     let a = server.team("a", json!({"objects": 3})).await;
@@ -119,7 +119,7 @@ async fn a_token_with_all_its_objects_keeps_renews_and_removes_them_but_gets_no_
     assert_eq!(server.used(&a, "objects").await, 3);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_token_with_all_its_bytes_can_only_make_objects_smaller() {
     let server = secured();
     let a = server.team("a", json!({"bytes": 20_000})).await;
@@ -131,7 +131,7 @@ async fn a_token_with_all_its_bytes_can_only_make_objects_smaller() {
     server.succeeds(&a, patch, r#"{"metadata":{"more":""}}"#).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_full_node_stores_no_more_even_without_tokens() {
     let limits = NodeLimits { state_bytes: 1, ..NodeLimits::default() };
     let server = Server::with(ApiOptions { limits, ..ApiOptions::default() });
@@ -144,7 +144,7 @@ async fn a_full_node_stores_no_more_even_without_tokens() {
     assert_eq!(server.call(&format!("DELETE {INSTANCE}"), "").await.status, 200);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_token_with_all_its_watches_leaves_watches_to_others() {
     let server = secured();
     let a = server.team("a", json!({"watches": 2})).await;
@@ -160,7 +160,7 @@ async fn a_token_with_all_its_watches_leaves_watches_to_others() {
     assert_eq!(server.unread(&a, watch).await.status(), 200);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn unfinished_bodies_keep_out_neither_heartbeats_nor_other_tokens() {
     let server = secured();
     let a = server.team("a", json!({"bytes_in_flight": 100_000})).await;
@@ -179,7 +179,7 @@ async fn unfinished_bodies_keep_out_neither_heartbeats_nor_other_tokens() {
     assert_eq!(server.used(&a, "bytes_in_flight").await, 0);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn answers_count_until_they_are_read_and_a_cached_list_counts_once() {
     let server = secured();
     let a = server.team("a", json!({"bytes_in_flight": 250_000})).await;
@@ -196,7 +196,7 @@ async fn answers_count_until_they_are_read_and_a_cached_list_counts_once() {
     assert_eq!(server.used(&a, "bytes_in_flight").await, 0);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn small_answers_count_only_where_a_connection_can_have_many() {
     let server = secured();
     let a = server.team("a", json!({})).await;
@@ -209,7 +209,7 @@ async fn small_answers_count_only_where_a_connection_can_have_many() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_full_node_still_serves_small_requests_of_other_tokens_and_its_admin_socket() {
     let limits = NodeLimits { bytes_in_flight: 50_000, ..NodeLimits::default() };
     let authentication = Authentication::Required;
@@ -224,7 +224,7 @@ async fn a_full_node_still_serves_small_requests_of_other_tokens_and_its_admin_s
     server.as_admin("DELETE /v1/tokens/a", Value::Null).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_answer_that_alone_is_over_the_quota_is_refused() {
     let server = secured();
     let a = server.team("a", json!({"bytes_in_flight": 50_000})).await;
@@ -233,7 +233,7 @@ async fn an_answer_that_alone_is_over_the_quota_is_refused() {
     server.succeeds(&a, "GET /v1/apps/a-big/instances?limit=2", "").await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn small_requests_count_with_the_memory_that_they_will_take() {
     let server = secured();
     let a = server.team("a", json!({"bytes_in_flight": 100_000})).await;
@@ -250,7 +250,7 @@ async fn small_requests_count_with_the_memory_that_they_will_take() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn unread_refusals_on_http_2_lose_their_bodies_when_they_become_too_many() {
     let server = secured();
     let mut unread = Vec::new();
@@ -268,7 +268,7 @@ async fn unread_refusals_on_http_2_lose_their_bodies_when_they_become_too_many()
     assert_eq!(server.send(request).await.problem(), (404, "unknown-app".into()));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_token_pays_for_the_names_and_workers_in_its_shard_sets() {
     let server = secured();
     let a = server.team("a", json!({})).await;
@@ -282,7 +282,7 @@ async fn a_token_pays_for_the_names_and_workers_in_its_shard_sets() {
     assert!(server.used(&a, "bytes").await.as_u64() > Some(before + 16 * 3_000));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_token_with_all_its_shard_sets_leaves_sets_to_others() {
     let server = secured();
     let a = server.team("a", json!({"shard_sets": 1})).await;
@@ -296,7 +296,7 @@ async fn a_token_with_all_its_shard_sets_leaves_sets_to_others() {
     assert_over(&server.call_as(&a, "PUT /v1/shard-sets/a-2", set).await, "shard_sets");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_full_shard_set_stops_the_registrations_of_its_own_team_only() {
     let server = secured();
     let b = server.team("b", json!({})).await;
@@ -316,7 +316,7 @@ async fn a_full_shard_set_stops_the_registrations_of_its_own_team_only() {
     server.succeeds(&second, &format!("PUT {INSTANCE}"), "{}").await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_ring_counts_with_its_departed_workers_and_stops_growing_whoever_pays_for_it() {
     let server = secured();
     let a = server.team("a", json!({"bytes": 100_000})).await;
@@ -341,7 +341,7 @@ async fn a_ring_counts_with_its_departed_workers_and_stops_growing_whoever_pays_
     assert_eq!(server.registry.version().catalog.verify(), Ok(()));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_look_up_with_many_copies_runs_in_the_background_and_has_a_limit() {
     let server = Server::new();
     for id in 0..16 {
@@ -355,7 +355,7 @@ async fn a_look_up_with_many_copies_runs_in_the_background_and_has_a_limit() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn lists_that_wait_for_a_thread_keep_no_more_of_earlier_states_than_the_state_may_have() {
     let limits = NodeLimits { state_bytes: 150_000, ..NodeLimits::default() };
     let authentication = Authentication::Required;
@@ -375,7 +375,7 @@ async fn lists_that_wait_for_a_thread_keep_no_more_of_earlier_states_than_the_st
     assert!(join_all(lists).await.iter().all(|list| list.status == 200));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_stalled_watch_keeps_no_lock_queue_and_pays_for_the_shards_that_it_keeps() {
     let server = secured();
     let a = server.team("a", json!({})).await;
@@ -412,7 +412,7 @@ async fn a_stalled_watch_keeps_no_lock_queue_and_pays_for_the_shards_that_it_kee
     assert!(server.used(&a, "bytes_in_flight").await.as_u64() > Some(150_000));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_headers_of_http_2_and_consuls_tags_count_and_tags_are_few() {
     let server = secured();
     let a = server.team("a", json!({"bytes_in_flight": 30_000})).await;
@@ -432,7 +432,7 @@ async fn the_headers_of_http_2_and_consuls_tags_count_and_tags_are_few() {
     assert_eq!(server.call_as(&a, &many_tags, "").await.status, 400);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_batch_of_heartbeats_keeps_its_place_in_the_queue_when_its_client_leaves() {
     let server = secured();
     let a = server.team("a", json!({})).await;
@@ -445,7 +445,7 @@ async fn a_batch_of_heartbeats_keeps_its_place_in_the_queue_when_its_client_leav
     assert_eq!(server.registry.heartbeats.lock().len(), 1);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_large_batches_of_one_token_join_the_queue_to_the_leader_one_at_a_time() {
     let server = secured();
     let (a, b) = (server.team("a", json!({})).await, server.team("b", json!({})).await);
@@ -466,7 +466,7 @@ async fn the_large_batches_of_one_token_join_the_queue_to_the_leader_one_at_a_ti
     assert!(calls.await.iter().all(|reply| reply.status == 200));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_connection_counts_for_its_token_and_is_in_use_only_while_that_is_valid() {
     let server = secured();
     let a = server.team("a", json!({"connections": 1})).await;
@@ -521,7 +521,7 @@ async fn a_search_stops_waiting_once_it_would_keep_a_whole_earlier_state() {
     assert_eq!(waiting.await.problem(), (503, "overloaded".into()));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn filters_run_only_in_the_background() {
     let server = Server::new();
     server.call(&format!("PUT {INSTANCE}"), "{}").await;
@@ -539,7 +539,7 @@ async fn filters_run_only_in_the_background() {
     assert_eq!(calls, [IfBusy::Wait, IfBusy::Wait, IfBusy::Refuse]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_cursors_of_one_token_do_not_push_out_those_of_another() {
     let server = secured();
     let (a, b) = (server.team("a", json!({})).await, server.team("b", json!({})).await);
@@ -556,7 +556,7 @@ async fn the_cursors_of_one_token_do_not_push_out_those_of_another() {
     server.succeeds(&b, &format!("{list}&cursor={}", cursor.as_str().expect("text")), "").await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn cursors_keep_no_more_of_earlier_states_than_the_state_may_have() {
     let limits = NodeLimits { state_bytes: 150_000, ..NodeLimits::default() };
     let authentication = Authentication::Required;
@@ -573,7 +573,7 @@ async fn cursors_keep_no_more_of_earlier_states_than_the_state_may_have() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn sessions_end_with_their_token_but_outlast_its_rotation() {
     let server = secured();
     let a = server.team("a", json!({})).await;
@@ -590,7 +590,7 @@ async fn sessions_end_with_their_token_but_outlast_its_rotation() {
     assert_eq!(events["events"][0]["detail"], "removed by an operator: token a was revoked");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_history_names_who_made_a_shard_set_although_its_client_left() {
     let server = secured();
     let a = server.team("a", json!({})).await;

@@ -58,7 +58,7 @@ const HEARTBEATS: [(&str, &str); 4] = [
     ("POST /registry/machine?app=pay&ip=192.0.2.1&port=1", ""),
 ];
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn heartbeats_have_no_span_unless_the_access_log_is_enabled() {
     let server = Server::new();
     // The first request also loads the OpenAPI document, which must not be counted.
@@ -83,7 +83,7 @@ async fn heartbeats_have_no_span_unless_the_access_log_is_enabled() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn requests_are_counted_by_route_also_when_the_client_disconnects() {
     let traffic = Traffic::default();
     let server = Server::with(ApiOptions { traffic: traffic.clone(), ..ApiOptions::default() });

@@ -54,7 +54,7 @@ fn from_msgpack(reply: &Reply) -> Value {
     rmp_serde::from_slice(&reply.body).expect("msgpack")
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_ring_is_created_changed_and_deleted() {
     let server = Server::new();
     assert_eq!(server.get(RING).await.problem(), (404, "unknown-app".into()));
@@ -88,7 +88,7 @@ async fn a_ring_is_created_changed_and_deleted() {
     assert_eq!(server.get(RING).await.problem(), (404, "no-ring".into()));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn conditions_guard_rings() {
     let server = ring_of(2).await;
     let create = [JSON, ("if-none-match", "*")];
@@ -103,7 +103,7 @@ async fn conditions_guard_rings() {
     assert_eq!(reply.status.as_u16(), 200);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn invalid_input_names_the_field_and_writes_nothing() {
     let server = ring_of(1).await;
     let written = server.registry.written();
@@ -146,7 +146,7 @@ async fn invalid_input_names_the_field_and_writes_nothing() {
     assert_eq!(server.registry.written(), written);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn clients_compute_the_same_owners_from_the_description() {
     let server = ring_of(7).await;
     server.call("PATCH /v1/apps/fetchers/instances/f3", r#"{"weight":5}"#).await;
@@ -167,7 +167,7 @@ async fn clients_compute_the_same_owners_from_the_description() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_description_is_the_same_in_msgpack() {
     let server = ring_of(3).await;
     let json = server.get(RING).await;
@@ -180,7 +180,7 @@ async fn the_description_is_the_same_in_msgpack() {
     assert_eq!(reply.header("content-type"), "application/json");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_draining_worker_leaves_the_ring_and_gets_its_keys_back_later() {
     let server = ring_of(5).await;
     let keys = keys(300);
@@ -198,7 +198,7 @@ async fn a_draining_worker_leaves_the_ring_and_gets_its_keys_back_later() {
     assert_eq!(owners(&server, &keys, 1).await, before);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_key_can_be_any_bytes() {
     let server = ring_of(9).await;
     let path = |key: &str| format!("{RING}/owners?key={key}&replicas=2");
@@ -231,7 +231,7 @@ struct OwnersRequest<'a> {
     replicas: usize,
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn text_and_bytes_are_the_same_key() {
     let server = ring_of(9).await;
     let text = keys(50);
@@ -246,7 +246,7 @@ async fn text_and_bytes_are_the_same_key() {
     assert_eq!(actual, Value::from(expected));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_ring_without_workers_has_no_owners() {
     let server = ring_of(0).await;
     let one = server.get(&format!("{RING}/owners?key=k&replicas=3")).await;
@@ -259,7 +259,7 @@ async fn a_ring_without_workers_has_no_owners() {
     insta::assert_snapshot!(joined.text(), @r#"{"epoch":2,"keys":1,"moved":1,"moves":[{"key":"k","from":null,"to":"f1"}],"moves_left_off":0,"workers":[{"id":"f1","weight_before":0,"weight_after":1,"share_before":0.0,"share_after":1.0}]}"#);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_number_of_replicas_defaults_to_that_of_the_ring() {
     let server = ring_of(4).await;
     server.call(&format!("PUT {RING}"), r#"{"replicas":3}"#).await;
@@ -273,7 +273,7 @@ async fn the_number_of_replicas_defaults_to_that_of_the_ring() {
     );
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_request_for_another_epoch_fails_with_the_current_one() {
     let server = ring_of(2).await;
     let epoch = server.get(RING).await.json()["epoch"].as_u64().expect("an epoch");
@@ -287,7 +287,7 @@ async fn a_request_for_another_epoch_fails_with_the_current_one() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_dry_run_predicts_the_moves_and_changes_nothing() {
     let server = ring_of(6).await;
     let keys = keys(4_096);
@@ -323,7 +323,7 @@ async fn a_dry_run_predicts_the_moves_and_changes_nothing() {
     assert_eq!(probed["moved"], probed["moves_left_off"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_long_poll_waits_for_the_rings_next_epoch() {
     let server = ring_of(2).await;
     server.call("PUT /v1/apps/pay/instances/a", "{}").await;
@@ -346,7 +346,7 @@ async fn a_long_poll_waits_for_the_rings_next_epoch() {
     assert_eq!(gone.problem(), (404, "no-ring".into()));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn workers_without_a_slot_are_listed() {
     let server = Server::new();
     let item =
@@ -364,7 +364,7 @@ async fn workers_without_a_slot_are_listed() {
     assert_eq!(server.get(RING).await.json().get("left_out"), None);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn heartbeats_ack_epochs_and_return_stable_ones() {
     let server = ring_of(1).await;
     let heartbeat =
@@ -401,7 +401,7 @@ async fn heartbeats_ack_epochs_and_return_stable_ones() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_watch_of_rings_reports_the_description_and_each_change_once() {
     let server = ring_of(2).await;
     let mut stream = server.lines("/v1/watch?app=fetchers&kind=ring").await;

@@ -17,7 +17,7 @@ async fn ok(server: &Server, line: &str, body: &str) -> Value {
     reply.json()
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn self_preservation_appears_in_its_status_and_as_an_alarm() {
     let server = Server::new();
     ok(&server, "PUT /v1/apps/pay/instances/a", "{}").await;
@@ -42,7 +42,7 @@ async fn self_preservation_appears_in_its_status_and_as_an_alarm() {
     assert_eq!(status["scopes"].as_array().map(Vec::len), Some(0));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_status_shows_the_worst_scopes_and_counts_the_others() {
     let server = Server::new();
     for missing in 1..=150 {
@@ -92,7 +92,7 @@ async fn the_status_shows_the_worst_scopes_and_counts_the_others() {
 
 /// A watch that starts while an alarm is active must get the alarm in its initial state, because no
 /// later event repeats it.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_initial_state_of_a_watch_contains_active_alarms() {
     let server = Server::new();
     ok(&server, "PUT /v1/apps/pay/instances/a", "{}").await;
@@ -119,7 +119,7 @@ async fn the_initial_state_of_a_watch_contains_active_alarms() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_operator_can_suspend_evictions_and_clear_the_override() {
     let server = Server::new();
     ok(&server, "PUT /v1/apps/pay/instances/a", "{}").await;
@@ -139,7 +139,7 @@ async fn an_operator_can_suspend_evictions_and_clear_the_override() {
     assert_eq!(status["overrides"].as_array().map(Vec::len), Some(0));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_invalid_override_is_refused_with_the_name_of_the_field() {
     let server = Server::new();
     let put = format!("PUT {SELF_PRESERVATION}");

@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::support::{Reply, Server};
 use roster_api::registry::Unavailable;
 use roster_api::{ApiOptions, SentinelSettings};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 const FORM: &str = "application/x-www-form-urlencoded; charset=UTF-8";
 /// A heartbeat captured from the simple-http transport.
@@ -23,7 +23,7 @@ async fn machine(server: &Server, app: &str, port: u16) {
     assert_eq!(heartbeat(server, &form).await.text(), SUCCESS);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_captured_heartbeat_registers_once_and_then_writes_no_log_entry() {
     let server = Server::new();
     for _ in 0..3 {
@@ -42,7 +42,7 @@ async fn a_captured_heartbeat_registers_once_and_then_writes_no_log_entry() {
     insta::assert_snapshot!(server.get(path).await.text(), @r#"{"success":true,"code":0,"msg":"success","data":[{"app":"应用 a/b&c","hostname":"vm","ip":"192.0.2.2","port":8720,"lastHeartbeat":1795293377850,"heartbeatVersion":1795293377350,"version":"1.8.9","healthy":true}]}"#);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn heartbeats_can_use_the_query_which_overrides_the_form() {
     let server = Server::new();
     let query = "GET /registry/machine?app=a&app_type=0&v=1.8.9&version=5&hostname=h&ip=10.0.0.1&port=8719&pid=7";
@@ -53,7 +53,7 @@ async fn heartbeats_can_use_the_query_which_overrides_the_form() {
     assert_eq!(server.get("/app/names.json").await.json()["data"], serde_json::json!(["a", "b"]));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn transports_may_send_the_context_path_of_their_former_dashboard() {
     let server = Server::new();
     for (port, context) in ["/sentinel", "/a/b%20c", "/registry/machine", "//"].iter().enumerate() {
@@ -70,7 +70,7 @@ async fn transports_may_send_the_context_path_of_their_former_dashboard() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn refused_heartbeats_are_counted_by_reason() {
     let traffic = roster_api::traffic::Traffic::default();
     let server = Server::with(ApiOptions { traffic: traffic.clone(), ..ApiOptions::default() });
@@ -83,7 +83,7 @@ async fn refused_heartbeats_are_counted_by_reason() {
     assert_eq!(refused, [("invalid-ip", 2), ("not-a-number", 1)]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_changed_profile_is_written_once_and_keeps_other_fields() {
     let server = Server::new();
     machine(&server, "a", 1).await;
@@ -102,7 +102,7 @@ async fn a_changed_profile_is_written_once_and_keeps_other_fields() {
     assert_eq!(server.get("/app/briefinfos.json").await.json()["data"][0]["appType"], 0);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn refusals_match_the_order_and_wording_of_sentinels_dashboard() {
     let server = Server::new();
     let (long_app, long_ip, long_host) = ("a".repeat(257), "1".repeat(129), "h".repeat(257));
@@ -135,7 +135,7 @@ async fn refusals_match_the_order_and_wording_of_sentinels_dashboard() {
     assert_eq!(server.get("/v1/apps/a/instances/%5B::1%5D:70000").await.status.as_u16(), 200);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn invalid_numbers_get_a_400_in_the_format_of_spring() {
     let server = Server::new();
     for form in ["port=x", "port=99999999999", "version=x", "app_type=x"] {
@@ -149,7 +149,7 @@ async fn invalid_numbers_get_a_400_in_the_format_of_spring() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn without_a_leader_heartbeats_and_pages_get_a_503() {
     let server = Server::new();
     machine(&server, "a", 1).await;
@@ -163,7 +163,7 @@ async fn without_a_leader_heartbeats_and_pages_get_a_503() {
     assert_eq!(server.get("/version").await.status.as_u16(), 200);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn machines_are_sorted_by_ip_as_text_then_port_as_number() {
     let server = Server::new();
     for (ip, port) in [("10.0.0.9", 9), ("10.0.0.10", 80), ("10.0.0.9", 10), ("::1", 1)] {
@@ -182,7 +182,7 @@ async fn machines_are_sorted_by_ip_as_text_then_port_as_number() {
     assert_eq!(data[0]["version"], "unknown");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn other_instances_than_machines_are_not_shown() {
     let server = Server::new();
     machine(&server, "a", 1).await;
@@ -212,7 +212,7 @@ async fn ends(server: &Server, app: &str) -> Vec<(String, String)> {
     ended.map(|event| (text(&event["reason"]), text(&event["detail"]))).collect()
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_process_that_restarts_at_the_same_address_gets_a_new_incarnation() {
     let server = Server::new();
     let incarnation = async |process: &str| {
@@ -243,7 +243,7 @@ async fn a_process_that_restarts_at_the_same_address_gets_a_new_incarnation() {
     assert_eq!(machine["heartbeatVersion"], 7);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_machine_gets_the_default_ttl_of_an_app_that_does_not_allow_its_own() {
     let server = Server::new();
     server.call("PUT /v1/apps/a", r#"{"ttl_max":"20s","ttl":"15s"}"#).await;
@@ -252,7 +252,7 @@ async fn a_machine_gets_the_default_ttl_of_an_app_that_does_not_allow_its_own() 
     assert_eq!(machine["ttl"], "15s", "{machine}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_machine_ends_the_one_of_another_app_at_its_address() {
     let server = Server::new();
     machine(&server, "a", 1).await;
@@ -285,12 +285,13 @@ async fn refused(server: &Server, heartbeat: &str) -> Reply {
             if !reply.status.is_success() {
                 return reply;
             }
+            sleep(Duration::from_millis(10)).await;
         }
     };
     timeout(Duration::from_secs(10), repeating).await.expect("it is refused")
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn heartbeats_by_others_are_told_apart_and_refused_at_an_address_of_two_apps() {
     let server = Server::new();
     machine(&server, "a", 1).await;
@@ -333,7 +334,7 @@ async fn heartbeats_by_others_are_told_apart_and_refused_at_an_address_of_two_ap
     assert_eq!(reply.problem(), (400, "invalid-observed".into()));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_unknown_app_is_a_success_without_data() {
     let server = Server::new();
     assert_eq!(server.get("/app/nobody/machines.json").await.text(), SUCCESS);
@@ -341,7 +342,7 @@ async fn an_unknown_app_is_a_success_without_data() {
     assert_eq!(server.call_with(remove, &[], "").await.text(), SUCCESS);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_machine_is_removed_by_form_and_by_query() {
     let server = Server::new();
     machine(&server, "a", 1).await;
@@ -360,7 +361,7 @@ async fn a_machine_is_removed_by_form_and_by_query() {
     insta::assert_snapshot!(server.get("/app/briefinfos.json").await.text(), @r#"{"success":true,"code":0,"msg":"success","data":[{"app":"a","appType":0,"machines":[],"shown":false,"dead":true}]}"#);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn health_follows_the_settings() {
     let sentinel = SentinelSettings::new(30_000, 300_000, 60_000, 120_000);
     let server = Server::with(ApiOptions { sentinel, ..ApiOptions::default() });
@@ -386,7 +387,7 @@ async fn health_follows_the_settings() {
     );
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_version_is_cut_at_its_first_dash() {
     let server = Server::with(ApiOptions { version: "1.2.3-dev".into(), ..ApiOptions::default() });
     assert_eq!(server.get("/version").await.json()["data"], "1.2.3");

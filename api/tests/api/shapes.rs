@@ -5,7 +5,7 @@ use crate::support::Server;
 const RECORD: &str = r#"{"ip":"10.0.0.1","port":8719,"hostname":"h","version":"2.4","zone":"a",
     "weight":3,"metadata":{"team":"pay"},"payload":"AAEC","ttl":"30s"}"#;
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_lifecycle_of_an_instance() {
     let server = Server::new();
     let path = "/v1/apps/pay/instances/10.0.0.1:8719";
@@ -28,7 +28,7 @@ async fn the_lifecycle_of_an_instance() {
     insta::assert_snapshot!(server.get("/v1/shards?app=pay").await.text(), @r#"{"shards":[],"next_cursor":null,"revision":4}"#);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn apps() {
     let server = Server::new();
     let policy = r#"{"kind":1,"ttl":"20s","ttl_min":"5s","ttl_max":"1m30s","remove_when_empty_after":"24h"}"#;
@@ -39,7 +39,7 @@ async fn apps() {
     insta::assert_snapshot!(server.call("DELETE /v1/apps/pay?cascade=true", "").await.text(), @r#"{"app":"pay","instances":1,"revision":3}"#);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn overrides() {
     let server = Server::new();
     let path = "/v1/apps/pay/instances/a/override";
@@ -53,7 +53,7 @@ async fn overrides() {
     assert_eq!(server.get("/v1/apps/pay/instances/a").await.json()["state"], "up");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn documents() {
     let server = Server::new();
     let path = "/v1/apps/pay/documents/flow%2Frules";
@@ -73,7 +73,7 @@ async fn documents() {
     insta::assert_snapshot!(server.get("/v1/apps/pay/documents").await.text(), @r#"{"documents":[],"next_cursor":null,"revision":3}"#);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn sessions() {
     let server = Server::new();
     let body = r#"{"ttl":"1m","name":"worker"}"#;
@@ -86,7 +86,7 @@ async fn sessions() {
     assert_eq!(server.get("/v1/sessions/1").await.problem(), (404, "unknown-session".into()));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn batches_and_heartbeats_of_many() {
     let server = Server::new();
     let body = r#"{"items":[
@@ -103,7 +103,7 @@ async fn batches_and_heartbeats_of_many() {
     insta::assert_snapshot!(server.call("POST /v1/heartbeats", body).await.text(), @r#"{"renewed":2,"heartbeat_interval":"5s","failed":[{"session":"77","code":"unknown-session","detail":"there is no session 77; open a new one"},{"app":"pay","id":"a","incarnation":3,"code":"stale-incarnation","detail":"replaced by incarnation 3; do not register again"},{"app":"pay","id":"z","code":"unknown-instance","detail":"there is no such live instance; register it again"}]}"#);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_cluster_and_the_node() {
     let server = Server::new();
     server.call("PUT /v1/apps/pay/instances/a", "{}").await;
@@ -115,7 +115,7 @@ async fn the_cluster_and_the_node() {
 ");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_problem() {
     let server = Server::new();
     let reply = server.call_with("GET /v1/apps/pay", &[("request-id", "mine-1")], "").await;

@@ -66,7 +66,7 @@ async fn listed(server: &Server, query: &str) -> Vec<String> {
     shards.map(|shard| shard["shard"].as_str().expect("an id").to_owned()).collect()
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_shard_set_is_created_read_changed_and_deleted() {
     let server = Server::new();
     let body = r#"{"workers":"fetchers","apps":["*"],"copies":2,
@@ -109,7 +109,7 @@ async fn a_shard_set_is_created_read_changed_and_deleted() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_set_takes_only_instances_with_its_metadata() {
     let server = Server::new();
     register(&server, "fetchers", "f1").await;
@@ -129,7 +129,7 @@ async fn a_set_takes_only_instances_with_its_metadata() {
     assert_eq!(listed(&server, "?limit=1&after=pay%2Fb").await, ["pay/c"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_worker_reads_the_addresses_of_its_shards() {
     let server = set_of(1, 2).await;
     server.call("DELETE /v1/apps/pay/instances/s1", "").await;
@@ -151,7 +151,7 @@ async fn a_worker_reads_the_addresses_of_its_shards() {
     );
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn conditions_guard_sets() {
     let server = set_of(1, 1).await;
     let body = r#"{"workers":"fetchers","apps":["pay"]}"#;
@@ -167,7 +167,7 @@ async fn conditions_guard_sets() {
     assert_eq!(reply.status.as_u16(), 200);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn invalid_input_names_the_field_and_writes_nothing() {
     let server = set_of(1, 1).await;
     let written = server.registry.written();
@@ -233,7 +233,7 @@ async fn invalid_input_names_the_field_and_writes_nothing() {
     assert_eq!(server.registry.written(), written);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_shard_moves_to_its_next_worker_when_its_holder_releases_it() {
     let server = set_of(1, 4).await;
     register(&server, "fetchers", "f2").await;
@@ -259,7 +259,7 @@ async fn a_shard_moves_to_its_next_worker_when_its_holder_releases_it() {
     assert_eq!(got, expected, "the new fencing tokens equal the revision of the release");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn only_the_holder_or_an_operator_can_release_a_shard() {
     let server = set_of(2, 2).await;
     let of_one = held(&server, "f1").await;
@@ -276,7 +276,7 @@ async fn only_the_holder_or_an_operator_can_release_a_shard() {
     assert_eq!(again["results"][0]["code"], "stale-fencing-token", "the fencing token is outdated");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_deleted_shard_is_listed_until_its_holder_releases_it() {
     let server = set_of(1, 2).await;
     server.call("DELETE /v1/apps/pay/instances/s1", "").await;
@@ -291,7 +291,7 @@ async fn a_deleted_shard_is_listed_until_its_holder_releases_it() {
     assert_eq!(listed(&server, "?deleted=true").await, ["pay/s2"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn shards_are_sorted_by_id_for_any_app_name() {
     let server = Server::new();
     register(&server, "fetchers", "f1").await;
@@ -341,7 +341,7 @@ async fn in_pages_of_one(server: &Server, query: &str) -> Vec<String> {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn cursors_of_sets_and_workers_continue_after_the_page() {
     let server = set_of(3, 0).await;
     server.call("PUT /v1/shard-sets/second", r#"{"workers":"fetchers","apps":["pay"]}"#).await;
@@ -362,7 +362,7 @@ async fn cursors_of_sets_and_workers_continue_after_the_page() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn standbys_are_other_workers_and_listed_on_request() {
     let server = set_of(4, 6).await;
     let shards = |query: &'static str| {
@@ -387,7 +387,7 @@ async fn listed_of(set: &str, server: &Server) -> Vec<String> {
     shards.map(|shard| shard["shard"].as_str().expect("an id").to_owned()).collect()
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_long_poll_of_a_worker_waits_for_its_assignments() {
     let server = set_of(2, 2).await;
     let body = r#"{"workers":"fetchers","apps":["cart"]}"#;
@@ -428,7 +428,7 @@ async fn alarm(server: &Server) -> Option<Value> {
     alarms.iter().find(|alarm| alarm["code"] == "no-workers").cloned()
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn shards_without_any_worker_raise_an_alarm_until_one_is_in_service() {
     let server = set_of(2, 3).await;
     server.call("DELETE /v1/apps/fetchers/instances/f1", "").await;
@@ -456,7 +456,7 @@ async fn set_suspect(server: &Server, worker: &str, suspect: bool) {
     server.registry.propose(command, None).await.expect("an answer");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn shards_of_suspect_workers_are_counted_and_raise_an_alarm() {
     let server = set_of(2, 6).await;
     let counts = async || {
@@ -484,7 +484,7 @@ async fn shards_of_suspect_workers_are_counted_and_raise_an_alarm() {
     assert_eq!(alarm(&server).await, None);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_dry_run_predicts_the_plan_and_changes_nothing() {
     let server = set_of(3, 9).await;
     let (before, written) = (server.get(SET).await.text(), server.registry.written());
@@ -522,7 +522,7 @@ async fn a_dry_run_predicts_the_plan_and_changes_nothing() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_large_release_is_split_into_entries_and_answered_in_order() {
     let server = set_of(1, 3).await;
     let held = held(&server, "f1").await;
@@ -549,7 +549,7 @@ async fn a_large_release_is_split_into_entries_and_answered_in_order() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_partly_failed_release_reports_the_outcome_of_each_shard() {
     let server = set_of(1, 1).await;
     let shard = |n| json!({"shard": format!("pay/{n:0>1000}"), "fencing_token": 1});
@@ -574,7 +574,7 @@ async fn a_partly_failed_release_reports_the_outcome_of_each_shard() {
     assert_eq!(refused.problem(), (504, "timeout".into()), "no entry was written");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn scaling_returns_the_number_of_workers_and_which_to_stop() {
     let server = set_of(4, 6).await;
     let path = format!("{SET}/scaling");
@@ -602,7 +602,7 @@ async fn scaling_returns_the_number_of_workers_and_which_to_stop() {
     assert!(!victims.contains(&json!("f1")), "{fewer}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_app_of_a_sets_workers_cannot_be_deleted() {
     let server = set_of(1, 1).await;
     let reply = server.call("DELETE /v1/apps/fetchers?cascade=true", "").await;
@@ -612,7 +612,7 @@ async fn the_app_of_a_sets_workers_cannot_be_deleted() {
     assert_eq!(covered.status.as_u16(), 200);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_number_of_shard_sets_is_limited() {
     let server = set_of(0, 0).await;
     let body = r#"{"workers":"fetchers","apps":["pay"]}"#;
@@ -625,7 +625,7 @@ async fn the_number_of_shard_sets_is_limited() {
     assert_eq!(server.call("PUT /v1/shard-sets/s63", body).await.status.as_u16(), 200);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_watch_of_a_worker_reports_its_shards_and_their_changes() {
     let server = set_of(2, 3).await;
     server.call("PUT /v1/shard-sets/other", r#"{"workers":"fetchers","apps":["pay"]}"#).await;
@@ -660,7 +660,7 @@ async fn a_watch_of_a_worker_reports_its_shards_and_their_changes() {
     "#);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_initial_state_contains_each_assigned_shard_once() {
     let server = set_of(3, 40).await;
     server.call("PUT /v1/shard-sets/other", r#"{"workers":"fetchers","apps":["pay"]}"#).await;
@@ -688,7 +688,7 @@ async fn the_initial_state_contains_each_assigned_shard_once() {
     assert_eq!(reported, expected);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_watch_of_one_id_reports_nothing_else() {
     let server = set_of(1, 2).await;
     server.call("PUT /v1/apps/pay/documents/s1", "1").await;
@@ -721,7 +721,7 @@ async fn a_watch_of_one_id_reports_nothing_else() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn changes_and_the_history_include_rings_and_assignments() {
     let server = set_of(1, 1).await;
     server.call("PUT /v1/apps/fetchers/ring", "").await;
@@ -737,7 +737,7 @@ async fn changes_and_the_history_include_rings_and_assignments() {
     assert_eq!(kinds, ["worker", "ring"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_shard_is_found_by_its_id_in_combination_with_filters() {
     let server = set_of(2, 3).await;
     assert_eq!(listed(&server, "?shard=pay/s2").await, ["pay/s2"]);
@@ -755,7 +755,7 @@ async fn a_shard_is_found_by_its_id_in_combination_with_filters() {
     assert_eq!(listed(&server, "?after=pay/s1&deleted=true").await, ["pay/s2", "pay/s3"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_worker_whose_id_was_taken_over_sees_no_shards_of_its_successor() {
     let server = set_of(1, 2).await;
     let worker = server.get("/v1/apps/fetchers/instances/f1").await.json();

@@ -40,7 +40,7 @@ fn is_guarded(reply: &Reply) {
     assert_eq!(reply.header("cache-control"), "no-cache");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn every_file_is_served_unchanged_with_its_type_and_the_security_policy() {
     let server = Server::new();
     let files = files();
@@ -61,7 +61,7 @@ async fn every_file_is_served_unchanged_with_its_type_and_the_security_policy() 
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn browsers_are_redirected_to_the_page() {
     let server = Server::new();
     let page = server.get("/ui/").await;
@@ -82,7 +82,7 @@ async fn browsers_are_redirected_to_the_page() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_cached_file_is_answered_with_304_and_the_same_policy() {
     let server = Server::new();
     let first = server.get("/ui/main.js").await;
@@ -100,7 +100,7 @@ async fn a_cached_file_is_answered_with_304_and_the_same_policy() {
     assert_ne!(server.get("/ui/dom.js").await.header("etag"), tag);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn head_returns_the_headers_of_get() {
     let server = Server::new();
     let get = server.get("/ui/style.css").await;
@@ -112,7 +112,7 @@ async fn head_returns_the_headers_of_get() {
     assert_eq!(head.header("content-length"), get.body.len().to_string());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn only_the_files_are_served_and_they_are_read_only() {
     let server = Server::new();
     for path in [

@@ -32,7 +32,7 @@ async fn short_events(stream: &mut Stream, count: usize) -> Vec<String> {
     short_events
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_watch_reports_the_initial_state_and_then_changes() {
     let server = Server::new();
     register(&server, "pay", "a", BODY).await;
@@ -56,7 +56,7 @@ async fn a_watch_reports_the_initial_state_and_then_changes() {
     "#);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn only_the_last_event_of_a_revision_has_an_id_to_resume_from() {
     let server = Server::new();
     register(&server, "pay", "a", BODY).await;
@@ -67,7 +67,7 @@ async fn only_the_last_event_of_a_revision_has_an_id_to_resume_from() {
     assert_eq!(names, ["event: put", "data: ", "", "event: put", "id: 1", "data: ", ""]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_watch_of_an_unknown_app_is_empty_until_the_app_exists() {
     let server = Server::new();
     let mut stream = server.lines("/v1/watch?app=pay&app=cart&kind=instance").await;
@@ -81,7 +81,7 @@ async fn a_watch_of_an_unknown_app_is_empty_until_the_app_exists() {
 }
 
 /// A shard has its own events only when it appears, disappears or changes its address.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_shard_has_an_event_when_the_address_of_its_instance_changes() {
     let server = Server::new();
     let mut stream = server.lines("/v1/watch?app=pay&kind=shard").await;
@@ -107,7 +107,7 @@ async fn a_shard_has_an_event_when_the_address_of_its_instance_changes() {
     assert_eq!((changed(4).await, changed(7).await), (1, 0));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_instance_that_no_longer_matches_the_filter_is_reported_as_deleted() {
     let server = Server::new();
     register(&server, "pay", "a", BODY).await;
@@ -137,7 +137,7 @@ async fn an_instance_that_no_longer_matches_the_filter_is_reported_as_deleted() 
     );
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_reconnecting_event_source_resumes_after_its_last_event() {
     let server = Server::new();
     for id in ["a", "b", "c"] {
@@ -148,7 +148,7 @@ async fn a_reconnecting_event_source_resumes_after_its_last_event() {
     assert_eq!(short_events(&mut stream, 1).await, ["put instance c r3"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_watch_from_a_compacted_revision_is_refused_or_gets_the_initial_state() {
     let server = Server::new();
     register(&server, "pay", "a", BODY).await;
@@ -168,7 +168,7 @@ async fn a_watch_from_a_compacted_revision_is_refused_or_gets_the_initial_state(
     );
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_running_watch_ends_or_restarts_when_its_next_events_are_compacted() {
     let server = Server::new();
     let mut ends = server.lines("/v1/watch?from=0&kind=instance").await;
@@ -188,7 +188,7 @@ async fn a_running_watch_ends_or_restarts_when_its_next_events_are_compacted() {
     );
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_stopping_node_ends_a_watch_with_its_last_revision() {
     let server = Server::new();
     let mut stream = server.lines("/v1/watch?from=0&kind=instance").await;
@@ -198,7 +198,7 @@ async fn a_stopping_node_ends_a_watch_with_its_last_revision() {
     insta::assert_snapshot!(stream.rest().await, @r#"{"event":"bye","revision":1,"detail":"this node is shutting down or its disk is full; resume on another one"}"#);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_invalid_watch_is_refused_with_the_name_of_the_field() {
     let server = Server::new();
     for (query, code) in [
@@ -253,7 +253,7 @@ async fn polled<F: Future<Output = ()>>(
     (answer.status.as_u16(), revision)
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_long_poll_returns_only_when_its_own_result_changes() {
     let server = Server::new();
     register(&server, "pay", "a", BODY).await;
@@ -287,7 +287,7 @@ async fn a_long_poll_returns_only_when_its_own_result_changes() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_long_poll_with_a_filter_ignores_instances_that_never_match() {
     let server = Server::new();
     register(&server, "pay", "a", BODY).await;
@@ -298,7 +298,7 @@ async fn a_long_poll_with_a_filter_ignores_instances_that_never_match() {
     assert_eq!(polled(&server, path, unrelated, own).await, (200, 4));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_long_poll_returns_at_once_for_an_earlier_deletion() {
     let server = Server::new();
     register(&server, "pay", "a", BODY).await;
@@ -312,7 +312,7 @@ async fn a_long_poll_returns_at_once_for_an_earlier_deletion() {
     assert_eq!(server.get("/v1/apps/pay/instances/a?index=1").await.status.as_u16(), 404);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_long_poll_of_a_session_returns_when_an_instance_leaves_or_it_ends() {
     let server = Server::new();
     server.call("POST /v1/sessions", r#"{"ttl":"30s"}"#).await;
@@ -329,7 +329,7 @@ async fn a_long_poll_of_a_session_returns_when_an_instance_leaves_or_it_ends() {
     assert_eq!(polled(&server, "/v1/sessions/1?index=4", other, end).await, (404, 6));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_long_poll_of_an_ended_session_returns_at_once() {
     let server = Server::new();
     server.call("POST /v1/sessions", r#"{"ttl":"30s"}"#).await;
@@ -338,7 +338,7 @@ async fn a_long_poll_of_an_ended_session_returns_at_once() {
     assert_eq!(gone.problem(), (404, "unknown-session".into()));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_long_poll_from_a_future_revision_never_returns_an_older_state() {
     let server = Server::new();
     register(&server, "pay", "a", BODY).await;
@@ -347,7 +347,7 @@ async fn a_long_poll_from_a_future_revision_never_returns_an_older_state() {
     assert_eq!(ahead.json()["revision"], 1);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_event_source_interrupted_in_the_initial_state_restarts_it() {
     let server = Server::new();
     register(&server, "pay", "a", BODY).await;
@@ -376,7 +376,7 @@ async fn an_event_source_interrupted_in_the_initial_state_restarts_it() {
     assert_eq!(again.some(1).await, "event: initial-state-begin\n");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn cursors_of_the_history_count_only_visible_events() {
     let server = Server::new();
     // This creates an app, a session, an instance and a shard.
@@ -388,7 +388,7 @@ async fn cursors_of_the_history_count_only_visible_events() {
     assert_eq!(page["next_cursor"], second);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_long_poll_that_times_out_returns_the_current_state() {
     let server = Server::new();
     register(&server, "pay", "a", BODY).await;
@@ -406,7 +406,7 @@ async fn a_long_poll_that_times_out_returns_the_current_state() {
     assert_eq!(search.problem(), (400, "unknown-field".into()));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn changes_of_many_apps_fit_in_one_small_answer() {
     let server = Server::new();
     register(&server, "pay", "a", BODY).await;
@@ -426,7 +426,7 @@ async fn changes_of_many_apps_fit_in_one_small_answer() {
     assert_eq!(server.get("/v1/changes?index=4").await.problem(), (410, "compacted".into()));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_event_of_an_override_names_the_operator_as_its_reason() {
     let server = Server::new();
     register(&server, "pay", "a", BODY).await;
@@ -444,7 +444,7 @@ async fn the_event_of_an_override_names_the_operator_as_its_reason() {
     assert_eq!((&by_itself["value"]["state"], by_itself.get("reason")), (&"draining".into(), None));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn watches_include_documents() {
     let server = Server::new();
     server.call("PUT /v1/apps/pay/documents/flow?by=ann", "{ \"qps\" : [ 1.50,\n 2 ] }").await;
@@ -465,7 +465,7 @@ fn page(reply: &crate::support::Reply) -> Vec<String> {
     events.iter().map(|e| format!("{} {} r{}", e["event"], e["id"], e["revision"])).collect()
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_history_is_paged_in_both_orders_and_can_be_filtered() {
     let server = Server::new();
     register(&server, "pay", "a", BODY).await;

@@ -171,7 +171,7 @@ mod tests {
         assert_eq!(state.margin, Duration::from_secs(3));
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_lease_is_not_safe_after_a_suspension_longer_than_the_ttl() {
         let incarnation = Incarnation(7);
         let (_sender, state) = watch::channel(LeaseState::new(incarnation, BootTime::now(), TTL));

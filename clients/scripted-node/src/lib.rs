@@ -1,5 +1,5 @@
 //! A fake node that plays a script: each request gets the next action. For the tests of the Rust
-//! client and of the command line.
+//! client, most of which run in a simulation, and of the command line.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -12,11 +12,13 @@ use axum::Router;
 use axum::body::{Body, Bytes};
 use axum::extract::{ConnectInfo, Request, State};
 use axum::response::Response;
+use axum::serve::ListenerExt;
 use futures::stream::{self, StreamExt};
 use parking_lot::Mutex;
 use roster_client::{Client, Options};
+use roster_world::{Listener, Socket};
 use serde_json::json;
-use tokio::net::{TcpListener, TcpSocket};
+use tokio::net::TcpSocket;
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 
@@ -111,6 +113,28 @@ impl NodeState {
     }
 }
 
+/// Opens a free port, in the simulation or for real.
+pub fn listen() -> (Box<dyn Listener>, SocketAddr) {
+    let listener = roster_world::listen(([127, 0, 0, 1], 0).into()).expect("a port");
+    let address = listener.local_addr().expect("its address");
+    (listener, address)
+}
+
+struct Port(Box<dyn Listener>);
+
+impl axum::serve::Listener for Port {
+    type Io = Box<dyn Socket>;
+    type Addr = SocketAddr;
+
+    async fn accept(&mut self) -> (Self::Io, SocketAddr) {
+        self.0.accept().await.expect("a connection")
+    }
+
+    fn local_addr(&self) -> io::Result<SocketAddr> {
+        self.0.local_addr()
+    }
+}
+
 /// A fake node that plays its script, and answers 503 once the script is used up.
 pub struct Scripted {
     pub address: SocketAddr,
@@ -134,8 +158,7 @@ impl Scripted {
         topics: impl IntoIterator<Item = (&'static str, Vec<Action>)>,
     ) -> Self {
         let topics = topics.into_iter().map(|(topic, actions)| (topic, actions.into()));
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-        let address = listener.local_addr().expect("its address");
+        let (listener, address) = listen();
         let state = Arc::new(NodeState {
             script: Mutex::new(script.into_iter().collect()),
             topics: Mutex::new(topics.collect()),
@@ -147,7 +170,8 @@ impl Scripted {
             .fallback(play)
             .with_state(state.clone())
             .into_make_service_with_connect_info::<SocketAddr>();
-        tokio::spawn(async move { axum::serve(listener, routes).await });
+        // axum passes on the caller's address only for its own listeners, such as this wrapper.
+        tokio::spawn(axum::serve(Port(listener).tap_io(|_| {}), routes).into_future());
         Self { address, state }
     }
 
@@ -307,8 +331,7 @@ pub struct HungServer {
 
 impl HungServer {
     pub async fn start() -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-        let address = listener.local_addr().expect("its address");
+        let (listener, address) = listen();
         let accepting = tokio::spawn(async move {
             let mut held = Vec::new();
             while let Ok((connection, _)) = listener.accept().await {

@@ -7,7 +7,8 @@
 //!   implements.
 //! - [`network`] is the TCP between the hosts, and [`clocks`] has their clocks.
 //!
-//! All functions but [`run`] and [`is_running`] must be called from inside a run.
+//! [`run`] begins a run, and [`simulated`] makes a test one. Functions about processes, clocks and
+//! the network must be called from inside it.
 //!
 //! turmoil works in the same way. But it cannot pause a process or let its clock drift, and its TCP
 //! does not send lost data again, so that no request would ever arrive late.
@@ -15,6 +16,7 @@
 pub mod clocks;
 pub mod network;
 mod process;
+mod scenario;
 mod trace;
 mod world;
 
@@ -28,7 +30,9 @@ use std::time::Duration;
 use futures::FutureExt;
 use tempfile::TempDir;
 
+pub use macro_rules_attribute::apply;
 pub use process::{Exit, Process, spawn};
+pub use scenario::{given_seed, run_scenario};
 pub use trace::{Trace, log};
 
 use clocks::Clock;

@@ -63,7 +63,7 @@ impl World for SimulatedWorld {
     }
 
     fn listen(&self, address: SocketAddr) -> io::Result<Box<dyn Listener>> {
-        network(|network| network.listen(self.process, address))?;
+        let address = network(|network| network.listen(self.process, address))?;
         Ok(Box::new(Port { process: self.process, address }))
     }
 

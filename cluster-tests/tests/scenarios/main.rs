@@ -22,6 +22,7 @@ mod logs;
 mod members;
 mod metrics;
 mod minorities;
+mod mixed_faults;
 mod new_clusters;
 mod one_address;
 mod partitions;

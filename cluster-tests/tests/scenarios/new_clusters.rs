@@ -26,7 +26,7 @@ use crate::three_nodes;
 /// shorter than the old one.
 const EARLIER_WRITES: usize = 100;
 
-/// Time limit for a client to notice the new cluster, on a busy machine.
+/// Time limit for a client to notice the new cluster.
 const RECOVERS_WITHIN: Duration = Duration::from_secs(30);
 
 const TTL: Duration = Duration::from_secs(3);

@@ -26,7 +26,7 @@ const TTL: Duration = Duration::from_secs(2);
 /// Heartbeat interval of the instances of a [`InstanceGroup`].
 const HEARTBEAT_EVERY: Duration = Duration::from_millis(400);
 
-/// Time limit for waiting on an effect of self-preservation. Allows for a busy machine.
+/// Time limit for waiting on an effect of self-preservation.
 const SEEN_WITHIN: Duration = Duration::from_secs(30);
 
 /// Value for `--self-preservation-evict-within` that is so long that self-preservation evicts no
@@ -327,17 +327,16 @@ async fn others_take_over_after_a_mass_loss_of_workers_and_lock_holders() {
     assert_eq!(at.events("kind=alarm").await.expect("the history"), [Value::Null; 0]);
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_policy_keeps_silent_workers_until_it_is_changed() {
     let cluster = with_eviction_time(NO_EVICTIONS).start().await;
     let client = cluster.client();
     let (leader, _) = cluster.leader_and_followers().await;
     let at = client.at(leader);
     let set_policy = async |is_on| {
-        let put = cluster.run(&["app", "put", "work", "--self-preservation", is_on]).await;
-        assert!(put.status.success(), "{put:?}");
+        at.put("/v1/apps/work", &json!({"self_preservation": is_on})).await.expect("stored");
     };
-    set_policy("true").await;
+    set_policy(true).await;
     let [workers, _pay] = start_workers(&client, leader).await;
     workers.stop(16);
     wait_for_shards(&at, [48, 32, 24]).await;
@@ -349,7 +348,7 @@ async fn a_policy_keeps_silent_workers_until_it_is_changed() {
     assert_eq!(metrics.value("roster_suspect_shards", &[]), 32.0);
     assert_eq!(metrics.value("roster_shard_workers", &[("state", "suspect")]), 16.0);
 
-    set_policy("false").await;
+    set_policy(false).await;
     wait_for_shards(&at, [92, 0, 8]).await;
 }
 

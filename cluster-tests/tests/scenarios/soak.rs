@@ -2,8 +2,8 @@
 //! fall silent, one by one or many together. No session with heartbeats may be evicted, and each
 //! silent one has to be evicted exactly once (invariants S4, S6 and S10 in ARCHITECTURE.md).
 //!
-//! A short version runs with the other tests. The long one has 200,000 sessions, takes about 13
-//! minutes and needs a release build, at least of the nodes:
+//! A short version runs in the simulation. The long one has real nodes and 200,000 sessions, takes
+//! about 13 minutes and needs a release build, at least of the nodes:
 //!
 //! ```text
 //! cargo build --release
@@ -27,16 +27,17 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use cluster_tests::client::{Client, NodeClient};
 use cluster_tests::cluster::{Cluster, Plan};
 use cluster_tests::history::Incarnation;
 use cluster_tests::seed::Seed;
 use cluster_tests::wait::until;
+use cluster_tests::{apply, simulated};
 use roster_wire::instance::InstanceView;
 use tokio::task::JoinHandle;
-use tokio::time::{sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use population::{Member, NewInstance, Population};
 use removals::{EvictionWatch, Removal};
@@ -116,7 +117,7 @@ impl Soak {
     }
 
     /// Returns the time limit for evicting all silent instances. It is generous, because each
-    /// leader change delays the evictions in [`MASS_LOSS_APP`], and the machine may be busy.
+    /// leader change delays the evictions in [`MASS_LOSS_APP`].
     fn gone_within(&self) -> Duration {
         self.ttl * 4 + self.self_preservation_evict_within * 2 + Duration::from_secs(60)
     }
@@ -166,10 +167,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Number of missing instances named in a failure message.
 const MAX_REPORTED: usize = 5;
 
-/// Time limit for listing all instances, even on a busy machine.
+/// Time limit for listing all instances.
 const LISTED_WITHIN: Duration = Duration::from_secs(120);
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated)]
 async fn killed_leaders_evict_every_silent_instance_once_and_no_live_one() {
     soak(&Soak::short(), Seed::from_env("killed_leaders")).await;
 }
@@ -245,7 +246,7 @@ fn stop_some_heartbeats(
     stops.sort_by_key(|(after, _)| *after);
     tokio::spawn(async move {
         for (after, member) in stops {
-            sleep_until((begun + after).into()).await;
+            sleep_until(begun + after).await;
             member.stop_heartbeats();
         }
     })
@@ -307,7 +308,7 @@ async fn kill_leaders(
         if next >= begun + soak.failure_period || !population.lost().is_empty() {
             return kills;
         }
-        sleep_until(next.into()).await;
+        sleep_until(next).await;
         // A random delay, so that the kills hit different phases of the heartbeat schedule.
         sleep(soak.ttl.mul_f64(seed.below(100) as f64 / 1_000.0)).await;
         let leader = cluster.leader().await;

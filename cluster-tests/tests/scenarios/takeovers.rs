@@ -1,23 +1,20 @@
 //! A process registers with the instance id of another process, which is dead or still alive.
 
-use std::collections::BTreeMap;
-use std::fs;
 use std::time::Duration;
 
 use cluster_tests::client::instance;
 use cluster_tests::cluster::READY_WITHIN;
-use cluster_tests::exclusive_work::LockFiles;
 use cluster_tests::history::logged_removals;
 use cluster_tests::sets::{put_set, shards};
 use cluster_tests::wait::{holds_throughout, until};
-use cluster_tests::workers::{TTL, WorkerSettings};
+use cluster_tests::workers::{TTL, Worker, Workers};
+use cluster_tests::{apply, simulated};
 use roster_client::Incarnation;
 use serde_json::json;
-use tempfile::TempDir;
 
 use crate::three_nodes;
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_restarted_instance_replaces_its_old_incarnation_at_once() {
     let cluster = three_nodes().start().await;
     let client = cluster.client();
@@ -79,7 +76,7 @@ async fn a_restarted_instance_replaces_its_old_incarnation_at_once() {
 
 /// Two processes have the same id if a rollout starts the new container before the old one has
 /// stopped, and both use the same host name as their id.
-#[tokio::test]
+#[apply(simulated)]
 async fn of_two_worker_processes_with_one_id_the_newer_one_gets_all_shards_for_good() {
     const SHARDS: usize = 20;
     let cluster = three_nodes().start().await;
@@ -90,38 +87,21 @@ async fn of_two_worker_processes_with_one_id_the_newer_one_gets_all_shards_for_g
     for number in 0..SHARDS {
         at.register("pay", &format!("t{number}"), "10m").await.expect("registered");
     }
-    let folder = TempDir::with_prefix("roster-workers-").expect("a folder");
-    let [locks, logs] = ["locks", "logs"].map(|name| folder.path().join(name));
-    for path in [&locks, &logs] {
-        fs::create_dir(path).expect("made");
-    }
-    let lock_files = LockFiles::in_folder(&locks);
-    let settings = WorkerSettings {
-        binary: env!("CARGO_BIN_EXE_shard-worker").into(),
-        nodes: cluster.endpoints(0),
-        set: "poll".into(),
-        app: "fetchers".into(),
-        locks,
-        logs,
-    };
     // Returns the shards that a process works on, with their fencing tokens.
-    let works = async |pid: u32| {
+    let works = async |process: &Worker| {
         until("the process works on all shards", READY_WITHIN, async || {
-            assert_eq!(lock_files.violations(), None, "both work under one fencing token");
-            let held = lock_files.all().into_iter().filter(|(_, lock)| lock.pid == pid);
-            let held: BTreeMap<_, _> = held.map(|(id, lock)| (id, lock.fencing_token)).collect();
+            let held = process.held();
             if held.len() == SHARDS { Ok(held) } else { Err(format!("{held:?}")) }
         })
         .await
     };
-    let mut old = settings.start("w", "east", 0);
-    works(old.pid()).await;
-    // Workers hold a lock file per shard, to detect two processes on one shard. Here a short
-    // overlap is expected, so permit it by declaring the old process frozen, although it keeps
-    // running. An overlap with equal fencing tokens still fails the test.
-    lock_files.will_be_frozen(old.pid());
-    let mut new = settings.start("w", "east", 1);
-    let held = works(new.pid()).await;
+    let mut workers = Workers::of(&cluster);
+    let old = workers.start_on_shards("poll", "fetchers", "w", "east");
+    works(&old).await;
+    // A short overlap is expected. One with equal fencing tokens still fails the test.
+    old.allow_overlap();
+    let new = workers.start_on_shards("poll", "fetchers", "w", "east");
+    let held = works(&new).await;
     let worker = at.get(&instance("fetchers", "w")).await.expect("registered").json();
     let is_as_before = async || {
         let now = at.get(&instance("fetchers", "w")).await.map_err(|e| e.to_string())?.json();
@@ -134,9 +114,7 @@ async fn of_two_worker_processes_with_one_id_the_newer_one_gets_all_shards_for_g
         }
     };
     holds_throughout("the old process does not come back", TTL * 2, is_as_before).await;
-    old.terminate();
-    let ended = until("it exits", READY_WITHIN, async || old.ended().ok_or("it runs")).await;
-    assert!(ended.success(), "it ended with {ended}: {}", old.output());
+    old.leave().await;
     holds_throughout("its end changes nothing", TTL * 2, is_as_before).await;
-    assert_eq!((new.ended(), lock_files.violations()), (None, None), "{}", new.output());
+    assert_eq!(new.held(), held);
 }

@@ -22,7 +22,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-/// Time limit for the next line of a stream, on a busy machine.
+/// Time limit for the next line of a stream.
 const LINE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Time limit for a stream to reach a revision. Nodes write initial states and read their history

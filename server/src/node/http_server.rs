@@ -561,7 +561,7 @@ async fn run_connection(
 mod tests {
     use axum::Extension;
     use futures::future::select_all;
-    use tokio::net::TcpStream;
+    use simulator::{apply, simulated};
 
     use super::*;
 
@@ -573,14 +573,14 @@ mod tests {
     }
 
     /// Sends a request and returns the start of the response; empty if the connection was closed.
-    async fn ask(client: &mut TcpStream) -> String {
+    async fn ask(client: &mut Box<dyn Socket>) -> String {
         client.write_all(ASK).await.expect("it is sent");
         let mut begin = [0; 12];
         let length = client.read(&mut begin).await.expect("an answer");
         String::from_utf8_lossy(&begin[..length]).into_owned()
     }
 
-    #[tokio::test]
+    #[apply(simulated)]
     async fn a_connection_beyond_the_limit_is_refused_until_another_one_ends() {
         let any_port = ([127, 0, 0, 1], 0).into();
         let listener = bind("--listen", any_port, &Handle::current()).expect("a port");
@@ -592,7 +592,8 @@ mod tests {
         let _stopped = stop.clone().drop_guard();
         tokio::spawn(serve(listener, router, Callers::Clients(limit), Encryption::Off, stop));
 
-        let connect = async || TcpStream::connect(address).await.expect("it is open");
+        let connect =
+            async || roster_world::connect(&[address], HEAD_TIMEOUT).await.expect("it is open");
         let mut first = connect().await;
         assert_eq!(ask(&mut first).await, "HTTP/1.1 200");
         assert_eq!(ask(&mut connect().await).await, "HTTP/1.1 503");
@@ -637,7 +638,7 @@ mod tests {
         assert!(closed.is_cancelled());
     }
 
-    #[tokio::test]
+    #[apply(simulated)]
     async fn unused_connections_make_room_on_all_ports_that_share_a_limit() {
         let limit = ConnectionLimit::new(4, TaskTracker::new(), Vec::new);
         let stop = CancellationToken::new();
@@ -651,8 +652,9 @@ mod tests {
             tokio::spawn(serve(listener, router, callers, Encryption::Off, stop.clone()));
             address
         });
-        let connect =
-            async |port: usize| TcpStream::connect(ports[port]).await.expect("it is open");
+        let connect = async |port: usize| {
+            roster_world::connect(&[ports[port]], HEAD_TIMEOUT).await.expect("it is open")
+        };
         // Wait less than `HEAD_TIMEOUT`, which would close the idle connections anyway.
         let soon = HEAD_TIMEOUT / 2;
         let mut unused = Vec::new();

@@ -378,7 +378,7 @@ mod tests {
 
     const LIMIT: Duration = Duration::from_millis(200);
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_stalled_snapshot_transfer_is_aborted_and_a_slow_one_is_not() {
         let sending = Semaphore::new(1);
         let turn = sending.acquire().await.expect("it is open");
@@ -394,7 +394,7 @@ mod tests {
         assert!(begun.elapsed() >= LIMIT * 3, "it was given up after {:?}", begun.elapsed());
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn the_next_peer_gets_its_snapshot_while_the_last_one_is_installed() {
         let sending = Semaphore::new(1);
         let turn = sending.acquire().await.expect("it is open");

@@ -159,7 +159,7 @@ mod tests {
             // The cache holds only four changes. `before_snapshot` waits until these are on disk,
             // so that none is lost when the next ones displace them.
             if revision == 4 {
-                watches.before_snapshot(Revision(revision)).await;
+                watches.all.writer().expect("a history").before_snapshot(Revision(revision)).await;
             }
         }
         for (since, after) in [(9, 0), (10, 1), (11, 2), (12, 3), (13, 3), (14, 6), (15, 7)] {

@@ -422,6 +422,7 @@ mod tests {
     use roster_registry::names::AppName;
     use roster_storage::history::Gap;
     use roster_storage::volume::FileSystem;
+    use simulator::{apply, simulated};
     use tokio::task::yield_now;
 
     use super::*;
@@ -548,7 +549,7 @@ mod tests {
         assert_eq!(reader(&handle).await.covered_ranges(), [(Revision(1), Revision(40))]);
     }
 
-    #[tokio::test]
+    #[apply(simulated)]
     async fn a_change_is_written_soon_without_a_request() {
         let temp_dir = tempfile::tempdir().expect("a folder");
         let shared = new_cache(0, 100);
@@ -558,9 +559,8 @@ mod tests {
         for revision in 1..=3 {
             push(&shared, revision..=revision);
             handle.wake();
-            while history.newest() != Some(Revision(revision)) {
-                yield_now().await;
-            }
+            sleep(WRITTEN_WITHIN + SHORT_PAUSE).await;
+            assert_eq!(history.newest(), Some(Revision(revision)));
         }
         assert_eq!(revisions(&history, 0), [1, 2, 3]);
     }

@@ -1,5 +1,6 @@
 //! Failover and retries of calls, and their errors.
 
+use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -10,11 +11,13 @@ use roster_client::{
     WatchRequest,
 };
 use serde_json::json;
-use tokio::io::AsyncReadExt;
-use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use simulator::network::{Impairment, address, impair};
+use simulator::{apply, simulated};
+use tokio::io::{AsyncReadExt, ReadBuf};
 
 use scripted_node::{
-    Action, HungServer, Scripted, client, endpoints, fast_options, problem, unused_address, within,
+    Action, HungServer, Scripted, client, endpoints, fast_options, listen, problem, unused_address,
+    within,
 };
 
 fn done() -> Action {
@@ -25,7 +28,7 @@ fn put() -> Call {
     Call::put("/v1/apps/pay".into()).json(&json!({"kind": 1})).expect("JSON")
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_put_of_unknown_outcome_is_sent_to_the_next_node() {
     let first = Scripted::start([Action::Broken]).await;
     let second = Scripted::start([problem(504, "timeout", "unknown")]).await;
@@ -37,14 +40,9 @@ async fn a_put_of_unknown_outcome_is_sent_to_the_next_node() {
     }
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_lock_request_leaves_a_host_that_does_not_answer_attempts_to_connect() {
-    // Simulates a dead host: Linux ignores connection attempts while a listener's backlog is full.
-    let socket = TcpSocket::new_v4().expect("a socket");
-    socket.bind(([127, 0, 0, 1], 0).into()).expect("a port");
-    let listener = socket.listen(0).expect("it listens");
-    let dead = listener.local_addr().expect("its address");
-    let _queued = TcpStream::connect(dead).await.expect("one connection fits");
+    let (dead, _cut) = (address(9, 7400), impair(Impairment::Cut, |_, to| to == 9));
     let acquired = json!({"name": "db", "fencing_token": 5, "mode": "exclusive", "revision": 5});
     let node = Scripted::start([Action::Answer(200, acquired)]).await;
     let client = Client::new(&format!("{dead},{}", node.address)).expect("a client");
@@ -53,7 +51,7 @@ async fn a_lock_request_leaves_a_host_that_does_not_answer_attempts_to_connect()
     within("the other node", acquiring).await.expect("acquired");
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_call_that_is_not_idempotent_is_not_retried_after_an_unknown_outcome() {
     let takeover = Registration { takeover: true, ..Registration::default() };
     for case in ["if-match", "if-none-match", "post", "takeover"] {
@@ -72,7 +70,7 @@ async fn a_call_that_is_not_idempotent_is_not_retried_after_an_unknown_outcome()
     }
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn any_call_is_retried_if_it_has_not_taken_effect() {
     let first = Scripted::start([problem(503, "no-leader", "none")]).await;
     let second = Scripted::start([done()]).await;
@@ -82,7 +80,7 @@ async fn any_call_is_retried_if_it_has_not_taken_effect() {
     assert_eq!(second.received()[0].headers["if-match"], "\"r7\"");
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_post_with_an_idempotency_key_is_retried_with_the_same_key() {
     let first = Scripted::start([Action::Broken]).await;
     let second = Scripted::start([done()]).await;
@@ -93,7 +91,7 @@ async fn a_post_with_an_idempotency_key_is_retried_with_the_same_key() {
     }
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_refusal_after_an_attempt_of_unknown_outcome_has_an_unknown_outcome() {
     let first = Scripted::start([Action::Broken]).await;
     let second = Scripted::start([problem(409, "app-not-empty", "none")]).await;
@@ -101,7 +99,7 @@ async fn a_refusal_after_an_attempt_of_unknown_outcome_has_an_unknown_outcome() 
     assert_eq!((error.code(), error.outcome()), ("app-not-empty", Outcome::Unknown));
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_deregistration_succeeds_if_an_earlier_attempt_may_have_done_it() {
     let first = Scripted::start([Action::Broken]).await;
     let second = Scripted::start([problem(404, "unknown-instance", "none")]).await;
@@ -114,7 +112,7 @@ async fn a_deregistration_succeeds_if_an_earlier_attempt_may_have_done_it() {
     assert_eq!((error.code(), error.outcome()), ("unknown-instance", Outcome::Nothing));
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_call_fails_over_from_a_node_that_does_not_answer_in_time() {
     let first = Scripted::start([Action::Silence]).await;
     let second = Scripted::start([done(), done()]).await;
@@ -125,7 +123,7 @@ async fn a_call_fails_over_from_a_node_that_does_not_answer_in_time() {
     assert_eq!((first.lines().len(), second.lines().len()), (1, 2));
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_hanging_node_leaves_time_for_the_others() {
     let hung = HungServer::start().await;
     let second = Scripted::start([problem(503, "no-leader", "none")]).await;
@@ -136,7 +134,7 @@ async fn a_hanging_node_leaves_time_for_the_others() {
     assert_eq!((second.lines().len(), third.lines().len()), (1, 1));
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn after_a_failure_that_cannot_be_retried_the_next_call_asks_another_node() {
     let hung = HungServer::start().await;
     let second = Scripted::start([done()]).await;
@@ -147,7 +145,7 @@ async fn after_a_failure_that_cannot_be_retried_the_next_call_asks_another_node(
     client.send(put().if_absent()).await.expect("the second takes it");
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn an_unanswered_write_has_an_unknown_outcome_and_an_unanswered_read_none() {
     let hung = HungServer::start().await;
     let refusals = [problem(503, "no-leader", "none"), problem(503, "no-leader", "none")];
@@ -166,7 +164,7 @@ async fn an_unanswered_write_has_an_unknown_outcome_and_an_unanswered_read_none(
     assert!(!read.to_string().contains(note), "{read}");
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn when_every_node_fails_a_refusal_is_reported_before_unreachable_nodes() {
     let node = Scripted::start([]).await;
     let (first, last) = (unused_address(), unused_address());
@@ -187,12 +185,12 @@ async fn when_every_node_fails_a_refusal_is_reported_before_unreachable_nodes() 
 
 /// Starts a node that behaves as if it died during a request: it closes connections without an
 /// answer. If `reads` is false, it leaves the request unread, so the client gets a TCP reset.
-async fn dying_node(reads: bool) -> SocketAddr {
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let address = listener.local_addr().expect("its address");
+fn dying_node(reads: bool) -> SocketAddr {
+    let (listener, address) = listen();
     tokio::spawn(async move {
         while let Ok((mut connection, _)) = listener.accept().await {
-            connection.readable().await.expect("a request");
+            let arrives = poll_fn(|cx| connection.poll_peek(cx, &mut ReadBuf::new(&mut [0])));
+            arrives.await.expect("a request");
             if reads {
                 let length = connection.read(&mut [0; 4096]).await.expect("a request");
                 assert!(length > 0, "the connection was closed");
@@ -202,10 +200,10 @@ async fn dying_node(reads: bool) -> SocketAddr {
     address
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_dead_node_is_not_reached_whether_it_refuses_or_closes_connections() {
     let node = Scripted::start([]).await;
-    let dead = [unused_address(), dying_node(false).await, dying_node(true).await];
+    let dead = [unused_address(), dying_node(false), dying_node(true)];
     let dead = dead.map(|address| address.to_string());
     let list = format!("{},{}", dead.join(","), node.address);
     let no_retries = Options { retry_timeout: Duration::ZERO, ..fast_options() };
@@ -219,7 +217,7 @@ async fn a_dead_node_is_not_reached_whether_it_refuses_or_closes_connections() {
     assert_eq!(error.to_string(), expected);
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_final_refusal_does_not_mention_unreachable_nodes() {
     let node = Scripted::start([problem(404, "unknown-app", "none")]).await;
     let list = format!("{},{},{}", unused_address(), unused_address(), node.address);
@@ -228,7 +226,7 @@ async fn a_final_refusal_does_not_mention_unreachable_nodes() {
     assert_eq!(error.to_string(), "unknown-app: said unknown-app");
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn an_answer_of_another_program_is_reported_as_such() {
     let moved = Response::builder().status(302).header("location", "http://127.0.0.1:1/");
     let node = Scripted::start([Action::Raw(moved.body(Body::empty()).expect("a response"))]).await;

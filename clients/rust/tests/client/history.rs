@@ -2,6 +2,7 @@
 
 use roster_client::{Event, EventsRequest, Order, Page, Revision};
 use serde_json::json;
+use simulator::{apply, simulated};
 
 use scripted_node::{Action, Scripted, client, problem};
 
@@ -20,7 +21,7 @@ fn revisions(page: &Page) -> Vec<u64> {
     page.events.iter().map(|event: &Event| event.revision.0).collect()
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn pages_follow_one_another_up_to_the_limit() {
     let node = Scripted::start([page(&[9, 8], Some("c&1")), page(&[7, 6], Some("c2"))]).await;
     let mut events = client(&[&node]).events(EventsRequest {
@@ -52,7 +53,7 @@ async fn pages_follow_one_another_up_to_the_limit() {
     assert_eq!(node.lines(), [received(3, ""), received(1, "&cursor=c%261")]);
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn an_empty_history_has_one_empty_page() {
     let node = Scripted::start([page(&[], None)]).await;
     let mut events = client(&[&node]).events(EventsRequest::default());
@@ -61,7 +62,7 @@ async fn an_empty_history_has_one_empty_page() {
     assert!(events.next_page().await.expect("the end").is_none());
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn every_page_lists_missing_revisions_even_without_events() {
     let node = Scripted::start([page(&[9], Some("c1")), page(&[], Some("c2")), page(&[], None)]);
     let node = node.await;
@@ -74,7 +75,7 @@ async fn every_page_lists_missing_revisions_even_without_events() {
     assert!(events.next_page().await.expect("the end").is_none());
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_failed_page_can_be_retried() {
     let gone = problem(410, "compacted", "none");
     let node = Scripted::start([page(&[9], Some("c")), gone, page(&[8], None)]).await;
@@ -85,7 +86,7 @@ async fn a_failed_page_can_be_retried() {
     assert_eq!(revisions(&again), [8]);
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_cursor_that_does_not_advance_is_an_error() {
     let node = Scripted::start([page(&[9], Some("c")), page(&[9], Some("c"))]).await;
     let mut events = client(&[&node]).events(EventsRequest::default());

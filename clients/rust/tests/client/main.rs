@@ -1,4 +1,5 @@
-//! Tests of the client library against fake nodes with scripted responses.
+//! Tests of the client library against fake nodes with scripted responses. They run in simulated
+//! time, unless they need real threads or TLS.
 
 mod calls;
 mod credentials;

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use roster_client::{Ended, Incarnation, Options, Outcome, Registration, Status};
 use serde_json::json;
+use simulator::{apply, simulated};
 use tokio::sync::Notify;
 
 use scripted_node::{Action, Scripted, client, endpoints, fast_options, problem, within};
@@ -39,7 +40,7 @@ fn heartbeat(incarnation: u64) -> String {
     format!("PUT /v1/apps/pay/instances/a/heartbeat?incarnation={incarnation}")
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn heartbeats_name_the_incarnation_and_share_one_connection() {
     let node = Scripted::start([registered(7), renewed(), renewed(), renewed()]).await;
     let kept = client(&[&node]).keep_alive("pay", "a", Registration::default()).await;
@@ -51,7 +52,7 @@ async fn heartbeats_name_the_incarnation_and_share_one_connection() {
     assert!(received.iter().all(|one| one.from == received[0].from), "{received:?}");
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_heartbeat_that_one_node_refuses_goes_to_the_next_one() {
     let first = [registered(7), renewed(), problem(503, "no-leader", "none")];
     let first = Scripted::start(first).await;
@@ -63,7 +64,7 @@ async fn a_heartbeat_that_one_node_refuses_goes_to_the_next_one() {
     drop(kept);
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_process_takes_over_from_the_one_that_has_its_id() {
     let refused = |code| problem(412, code, "none");
     let read = |revision| Action::Answer(200, record(5, revision));
@@ -91,7 +92,7 @@ async fn a_process_takes_over_from_the_one_that_has_its_id() {
     }
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_process_does_not_take_over_if_that_is_not_wanted() {
     let node = Scripted::start([problem(412, "instance-exists", "none")]).await;
     let registration = Registration { only_if_absent: true, ..Registration::default() };
@@ -118,7 +119,7 @@ fn page(revision: u64, next: Option<&str>) -> Action {
     )
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_list_of_instances_has_all_pages() {
     let node = Scripted::start([page(7, Some("c")), page(8, None)]).await;
     let listed = client(&[&node]).instances("pay", &["up", "suspect"]).await.expect("a list");
@@ -128,7 +129,7 @@ async fn a_list_of_instances_has_all_pages() {
     assert_eq!(node.lines(), [first, second]);
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_list_is_read_again_if_another_node_is_asked_for_its_next_page() {
     let compacted = problem(410, "compacted", "none");
     let script = [page(7, Some("c")), compacted, page(8, Some("d")), page(9, None)];
@@ -140,7 +141,7 @@ async fn a_list_is_read_again_if_another_node_is_asked_for_its_next_page() {
     assert_eq!(node.lines(), [first.to_owned(), next("c"), first.to_owned(), next("d")]);
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn changes_by_others_survive_an_expiry() {
     let mut changed = json!({"ttl": "30ms", "heartbeat_interval": "10ms", "revision": 9});
     changed["record_revision"] = json!(8);
@@ -169,7 +170,7 @@ async fn changes_by_others_survive_an_expiry() {
     assert_eq!(again, expected, "{:?}", node.lines());
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn an_expired_instance_is_registered_again() {
     for code in ["unknown-instance", "unknown-app", "unknown-session"] {
         let node = Scripted::start([registered(7), gone(code), registered(8), renewed()]).await;
@@ -187,7 +188,7 @@ async fn an_expired_instance_is_registered_again() {
     }
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn an_expired_instance_does_not_replace_a_newer_registration() {
     let taken = problem(412, "instance-exists", "none");
     let node = Scripted::start([registered(7), gone("unknown-instance"), taken]).await;
@@ -200,7 +201,7 @@ async fn an_expired_instance_does_not_replace_a_newer_registration() {
     assert_eq!(node.lines(), [REGISTER.to_owned(), heartbeat(7), REGISTER.to_owned()]);
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_registration_of_unknown_outcome_is_left_to_expire_and_then_repeated() {
     let taken = || problem(412, "instance-exists", "none");
     let script = [
@@ -222,7 +223,7 @@ async fn a_registration_of_unknown_outcome_is_left_to_expire_and_then_repeated()
     drop(kept);
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_replaced_instance_stops_and_reports_the_new_incarnation() {
     let node = Scripted::start([registered(7), renewed(), stale()]).await;
     let kept = client(&[&node]).keep_alive("pay", "a", Registration::default()).await;
@@ -237,7 +238,7 @@ async fn a_replaced_instance_stops_and_reports_the_new_incarnation() {
     );
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_refused_instance_stops_and_reports_the_error() {
     let refused = problem(400, "invalid-ttl", "none");
     let node = Scripted::start([registered(7), gone("unknown-instance"), refused]).await;
@@ -246,7 +247,7 @@ async fn a_refused_instance_stops_and_reports_the_error() {
     assert!(matches!(&ended, Ended::Refused(error) if error.code() == "invalid-ttl"), "{ended:?}");
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn unacknowledged_heartbeats_are_reported_and_continue() {
     let node = Scripted::start([registered(7), problem(503, "no-leader", "none")]).await;
     let kept = client(&[&node]).keep_alive("pay", "a", Registration::default()).await;
@@ -256,7 +257,7 @@ async fn unacknowledged_heartbeats_are_reported_and_continue() {
     node.wait_for_requests(node.lines().len() + 2).await;
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn leaving_deregisters_only_this_incarnation() {
     let quiet = Action::Answer(
         201,
@@ -270,7 +271,7 @@ async fn leaving_deregisters_only_this_incarnation() {
     assert_eq!(node.lines(), [REGISTER.to_owned(), leave]);
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn leaving_waits_for_a_registration_in_flight() {
     let gate = Arc::new(Notify::new());
     let late = Action::After(gate.clone(), Box::new(registered(8)));
@@ -289,7 +290,7 @@ async fn leaving_waits_for_a_registration_in_flight() {
     assert_eq!(node.lines().last(), Some(&leave), "{:?}", node.lines());
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_failed_first_registration_is_returned_as_an_error() {
     let node = Scripted::start([Action::Broken]).await;
     let options = Options { retry_timeout: Duration::ZERO, ..fast_options() };

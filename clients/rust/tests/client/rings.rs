@@ -14,7 +14,9 @@ use roster_client::{
     RingView, RingWork,
 };
 use serde_json::{Value, json};
+use simulator::{apply, simulated};
 use tokio::sync::{Notify, Semaphore};
+use tokio::time::sleep;
 
 use scripted_node::{Action, Scripted, client, endpoints, fast_options, problem, within};
 
@@ -38,7 +40,7 @@ fn answer(ring: Value) -> Action {
     Action::Answer(200, ring)
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_ring_is_read_as_messagepack_or_json() {
     let description: RingDescription = serde_json::from_value(ring(7, [0, 1])).expect("a ring");
     let msgpack = rmp_serde::to_vec_named(&description).expect("MessagePack");
@@ -55,7 +57,7 @@ async fn a_ring_is_read_as_messagepack_or_json() {
     assert_eq!(node.received()[0].headers["accept"], "application/msgpack");
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_malformed_ring_is_refused() {
     let with = |field: &str, value: Value| {
         let mut ring = ring(7, [0, 1]);
@@ -78,7 +80,7 @@ async fn a_malformed_ring_is_refused() {
     }
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_follower_takes_newer_rings_and_never_goes_back() {
     let gates = [(); 2].map(|()| Arc::new(Notify::new()));
     let later = |gate: usize, action: Action| Action::After(gates[gate].clone(), Box::new(action));
@@ -204,7 +206,7 @@ async fn until_it_may_start(member: &mut RingMember, key: &str) {
     within("a key that may be started", allowed).await;
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_member_acks_an_epoch_after_stopping_lost_keys_and_starts_new_keys_once_it_is_stable() {
     let (first, second) = keys();
     let stable_epoch = Arc::new(AtomicU64::new(0));
@@ -239,7 +241,7 @@ async fn a_member_acks_an_epoch_after_stopping_lost_keys_and_starts_new_keys_onc
     assert_eq!(*work.epochs.lock(), [(5, 9)]);
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_member_without_acknowledged_heartbeats_stops_all_work() {
     let (first, _) = keys();
     let heartbeats = Action::Always(Box::new(|| Action::Silence));
@@ -324,7 +326,7 @@ async fn a_member_that_blocked_beyond_its_lease_starts_no_work_under_an_outdated
     assert!(!member.may_start(first.as_bytes()), "epoch 12 is not stable");
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_lease_starts_when_the_heartbeat_was_sent_not_when_it_was_answered() {
     let gate = Arc::new(Notify::new());
     let late = json!({"ttl": "500ms", "heartbeat_interval": "10ms", "revision": 9});
@@ -338,12 +340,8 @@ async fn a_lease_starts_when_the_heartbeat_was_sent_not_when_it_was_answered() {
     // The lease is the time for which the client can be sure that it is registered. Hold back the
     // answer to the first heartbeat until the registration's lease has run out. That heartbeat was
     // sent right after the registration, so the lease that it grants is almost over as well.
-    let over = async {
-        while kept.lease().is_safe() {
-            tokio::task::yield_now().await;
-        }
-    };
-    within("the end of the registration's lease", over).await;
+    sleep(kept.lease().left()).await;
+    assert!(!kept.lease().is_safe());
     gate.notify_one();
     node.wait_for_requests_with(HEARTBEATS, 2).await;
     assert!(kept.lease().left() < Duration::from_millis(200), "it counts from the answer");

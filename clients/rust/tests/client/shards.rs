@@ -10,6 +10,7 @@ use roster_client::{
     Client, Options, Registration, ShardToken, ShardWork, ShardWorker, ShardWorkerSettings,
 };
 use serde_json::{Value, json};
+use simulator::{apply, simulated};
 use tokio::sync::{Notify, Semaphore};
 
 use scripted_node::{Action, Scripted, endpoints, fast_options, problem, within};
@@ -139,7 +140,7 @@ fn body(node: &Scripted, request: usize) -> Value {
     serde_json::from_str(&node.received_with(RELEASES)[request].body).expect("JSON")
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn revoked_shards_are_released_in_one_call_and_a_stale_fencing_token_counts_as_released() {
     let released = json!({"results": [
         {"shard": "pay/a"},
@@ -174,7 +175,7 @@ async fn revoked_shards_are_released_in_one_call_and_a_stale_fencing_token_count
     assert!(worker.running().iter().any(|held| held.shard == "pay/c"), "it was never touched");
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_shard_whose_revocation_is_cancelled_while_it_stops_is_started_again() {
     let polls = vec![view(11, &[("pay/a!", 3)])];
     let node = node(view(10, &[("pay/a", 3)]), polls, vec![]).await;
@@ -189,7 +190,7 @@ async fn a_shard_whose_revocation_is_cancelled_while_it_stops_is_started_again()
     drop(worker);
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn an_unanswered_release_is_retried_and_the_shard_not_started_under_the_same_fencing_token() {
     let released = json!({"results": [{"shard": "pay/a"}], "revision": 12});
     let gate = Arc::new(Notify::new());
@@ -210,7 +211,7 @@ async fn an_unanswered_release_is_retried_and_the_shard_not_started_under_the_sa
     drop(worker);
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_worker_without_acknowledged_heartbeats_stops_and_restarts_with_new_fencing_tokens() {
     let phase = Arc::new(AtomicUsize::new(0));
     let heartbeats = Action::Always(Box::new({
@@ -242,7 +243,7 @@ async fn a_worker_without_acknowledged_heartbeats_stops_and_restarts_with_new_fe
     assert!(worker.is_safe());
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_worker_that_was_evicted_or_replaced_stops_all_work() {
     for (status, code) in [(404, "unknown-instance"), (409, "stale-incarnation")] {
         let ended = problem(status, code, "none");
@@ -260,7 +261,7 @@ async fn a_worker_that_was_evicted_or_replaced_stops_all_work() {
     }
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn an_outdated_view_is_ignored() {
     let polls = vec![view(8, &[]), view(11, &[("pay/a", 3), ("pay/b", 11)])];
     let node = node(view(10, &[("pay/a", 3)]), polls, vec![]).await;
@@ -270,7 +271,7 @@ async fn an_outdated_view_is_ignored() {
     drop(worker);
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn leaving_stops_all_work_before_it_deregisters() {
     let node = node(view(10, &[("pay/a", 3)]), vec![], vec![]).await;
     let work = Work::new(all);
@@ -297,7 +298,7 @@ async fn error_of(worker: &ShardWorker, node: &Scripted, expected: bool) -> Opti
     }
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_hanging_stop_delays_only_its_own_shard_and_is_reported() {
     let renewed = || {
         let body = json!({"ttl": "2s", "heartbeat_interval": "20ms", "revision": 9});
@@ -335,7 +336,7 @@ async fn a_hanging_stop_delays_only_its_own_shard_and_is_reported() {
     assert_eq!(work.calls(6).await.len(), 6, "stopped once");
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn work_that_hangs_at_the_end_of_a_lease_is_not_restarted_before_it_has_stopped() {
     let deleted = Arc::new(AtomicUsize::new(0));
     let heartbeats = Action::Always(Box::new({

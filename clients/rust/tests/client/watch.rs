@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use roster_client::{Client, Error, Item, Options, Revision, Watch, WatchRequest};
 use serde_json::json;
+use simulator::{apply, simulated};
 
 use scripted_node::{
     Action, HungServer, Scripted, Then, client, endpoints, fast_options, problem, stream,
@@ -56,7 +57,7 @@ async fn items_until(watch: &mut Watch, last: &str) -> Vec<String> {
     }
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_broken_watch_resumes_on_the_next_node_after_the_last_revision() {
     let first = stream(&[BEGIN, &put(3, "a"), END, &put(5, "b")], Then::Break);
     let first = Scripted::start([first]).await;
@@ -71,7 +72,7 @@ async fn a_broken_watch_resumes_on_the_next_node_after_the_last_revision() {
     assert_eq!(watch.position(), Some(Revision(6)));
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn an_interrupted_revision_is_delivered_once_and_complete() {
     let half = [put(5, "a"), put_and_more(6, "b"), put_and_more(6, "c")];
     let half = half.each_ref().map(String::as_str);
@@ -87,7 +88,7 @@ async fn an_interrupted_revision_is_delivered_once_and_complete() {
     assert_eq!(second.lines(), ["GET /v1/watch?from=5&wait=5s"]);
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn an_incomplete_line_is_ignored() {
     let text = format!("{}\n{}", put(5, "a"), put(6, "b"));
     let first = Scripted::start([Action::Stream(text, Then::Close)]).await;
@@ -96,7 +97,7 @@ async fn an_incomplete_line_is_ignored() {
     assert_eq!(items_until(&mut watch, "6 b").await, ["5 a", "interrupted", "resumed 5", "6 b"]);
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn an_interrupted_initial_state_starts_over() {
     let first = Scripted::start([stream(&[BEGIN, &put(3, "a")], Then::Break)]).await;
     let again = stream(&[BEGIN, &put(3, "a"), &put(4, "b"), END], Then::Stay);
@@ -118,7 +119,7 @@ async fn an_interrupted_initial_state_starts_over() {
     assert_eq!(second.lines(), ["GET /v1/watch"]);
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_lagging_watch_resumes_on_the_same_node() {
     let lagging = r#"{"event":"lagging","revision":8,"detail":"too slow"}"#;
     let script =
@@ -131,7 +132,7 @@ async fn a_lagging_watch_resumes_on_the_same_node() {
     assert!(second.lines().is_empty());
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_watch_moves_on_from_a_node_that_shuts_down() {
     let bye = r#"{"event":"bye","revision":7,"detail":"the node stops"}"#;
     let first = Scripted::start([stream(&[&put(5, "a"), bye], Then::Stay)]).await;
@@ -141,7 +142,7 @@ async fn a_watch_moves_on_from_a_node_that_shuts_down() {
     assert_eq!(second.lines(), ["GET /v1/watch?from=7&wait=5s"]);
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_watch_moves_on_from_a_silent_node() {
     let first = Scripted::start([stream(&[&put(5, "a")], Then::Stay)]).await;
     let second = Scripted::start([stream(&[&put(6, "b")], Then::Stay)]).await;
@@ -152,7 +153,7 @@ async fn a_watch_moves_on_from_a_silent_node() {
     assert_eq!(items, ["5 a", "interrupted", "resumed 5", "6 b"]);
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_watch_survives_nodes_that_are_down_or_cannot_serve() {
     let first = Scripted::start([stream(&[&put(5, "a")], Then::Break)]).await;
     let script = [
@@ -170,7 +171,7 @@ async fn a_watch_survives_nodes_that_are_down_or_cannot_serve() {
     assert!(second.lines().iter().all(|line| line == "GET /v1/watch?from=5&wait=5s"));
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn changes_compacted_on_one_node_are_read_from_another() {
     let gone = || {
         Action::Answer(
@@ -184,7 +185,7 @@ async fn changes_compacted_on_one_node_are_read_from_another() {
     assert_eq!(items_until(&mut watch, "5 a").await, ["5 a"]);
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn changes_compacted_on_every_node_end_the_watch() {
     let line = r#"{"event":"compacted","restart_from":90,"detail":"too old"}"#;
     let first = Scripted::start([stream(&[line], Then::Close)]).await;
@@ -206,7 +207,7 @@ async fn changes_compacted_on_every_node_end_the_watch() {
     assert_eq!(again.to_string(), error.to_string());
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_watch_that_may_restart_reads_the_initial_state_from_the_same_stream() {
     let compacted = r#"{"event":"compacted","restart_from":4,"detail":"too old"}"#;
     let script = stream(&[compacted, BEGIN, &put(3, "a"), END, &put(5, "b")], Then::Stay);
@@ -220,7 +221,7 @@ async fn a_watch_that_may_restart_reads_the_initial_state_from_the_same_stream()
     assert_eq!(node.lines(), ["GET /v1/watch?from=1&wait=5s&restart=initial-state"]);
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn an_interrupted_restart_starts_over_without_the_old_revision() {
     let compacted = r#"{"event":"compacted","restart_from":4,"detail":"too old"}"#;
     for broken in [vec![compacted], vec![compacted, BEGIN]] {
@@ -233,7 +234,7 @@ async fn an_interrupted_restart_starts_over_without_the_old_revision() {
     }
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn an_invalid_request_ends_the_watch_at_once() {
     let first = Scripted::start([problem(400, "invalid-kind", "none")]).await;
     let second = Scripted::start([]).await;
@@ -243,7 +244,7 @@ async fn an_invalid_request_ends_the_watch_at_once() {
     assert!(second.lines().is_empty());
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_watch_starts_and_resumes_despite_a_hanging_node() {
     let hung = HungServer::start().await;
     let script = [stream(&[&put(5, "a")], Then::Break), stream(&[&put(6, "b")], Then::Stay)];
@@ -266,7 +267,7 @@ fn too_large() -> Action {
     stream(&lines, Then::Stay)
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_revision_too_large_to_buffer_restarts_a_watch_that_may_restart() {
     let (begin, end) = (BEGIN.replace('4', "6"), END.replace('4', "6"));
     let state = stream(&[&begin, &put(6, "b"), &end], Then::Stay);
@@ -277,7 +278,7 @@ async fn a_revision_too_large_to_buffer_restarts_a_watch_that_may_restart() {
     assert_eq!(node.lines()[1], "GET /v1/watch?restart=initial-state");
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_revision_too_large_to_buffer_ends_other_watches() {
     let first = Scripted::start([too_large()]).await;
     let second = Scripted::start([]).await;
@@ -289,7 +290,7 @@ async fn a_revision_too_large_to_buffer_ends_other_watches() {
     assert_eq!(watch.position(), Some(Revision(5)));
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_watch_that_cannot_start_in_time_returns_the_last_error() {
     let options = Options { retry_timeout: Duration::from_millis(50), ..fast_options() };
     let list = format!("{},{}", unused_address(), unused_address());
@@ -298,7 +299,7 @@ async fn a_watch_that_cannot_start_in_time_returns_the_last_error() {
     assert!(error.contains("refused") && error.contains(&list.replace(',', ", ")), "{error}");
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_watch_sends_all_request_parameters() {
     let node = Scripted::start([stream(&[BEGIN], Then::Stay)]).await;
     let mut watch = client(&[&node]).watch(WatchRequest {
@@ -318,7 +319,7 @@ async fn a_watch_sends_all_request_parameters() {
     assert_eq!(node.received()[0].headers["accept"], "application/x-ndjson");
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn cancelling_the_wait_for_an_item_loses_nothing() {
     let node = Scripted::start([stream(&[&put(5, "a"), &put(6, "b")], Then::Stay)]).await;
     let mut watch = client(&[&node]).watch(from(4));
@@ -327,7 +328,7 @@ async fn cancelling_the_wait_for_an_item_loses_nothing() {
         tokio::select! {
             biased;
             item = watch.next() => items.push(describe(&item.expect("an item"))),
-            () = tokio::task::yield_now() => {}
+            () = tokio::time::sleep(Duration::from_millis(1)) => {}
         }
     }
     assert_eq!(items, ["5 a", "6 b"]);

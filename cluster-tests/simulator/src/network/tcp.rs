@@ -27,7 +27,7 @@ const STALL_LIMIT: Duration = Duration::from_secs(120);
 /// The interval at which idle sockets are searched for those that send a probe.
 const PROBES_EVERY_MS: u128 = 250;
 
-/// The ports of outgoing connections begin here.
+/// The ports that a host chooses begin here.
 const EPHEMERAL_PORTS: u16 = 32_768;
 
 /// One end of a connection. The caller has an even number, and its peer the next one.
@@ -167,12 +167,16 @@ pub(crate) struct Network {
 
 /// The calls of processes.
 impl Network {
-    pub fn listen(&mut self, owner: Process, address: SocketAddr) -> io::Result<()> {
+    /// Returns the address, with a free port instead of port 0.
+    pub fn listen(&mut self, owner: Process, mut address: SocketAddr) -> io::Result<SocketAddr> {
+        if address.port() == 0 {
+            address.set_port(EPHEMERAL_PORTS | self.next_id() as u16);
+        }
         if self.ports.contains_key(&address) {
             return Err(ErrorKind::AddrInUse.into());
         }
         self.ports.insert(address, Port { owner, backlog: VecDeque::new(), acceptor: None });
-        Ok(())
+        Ok(address)
     }
 
     pub fn stop_listening(&mut self, owner: Process, address: SocketAddr) {

@@ -1,42 +1,37 @@
 //! Elections among clients: the revision that evicts a dead winner also elects the next candidate.
 
-use std::process::{Child, Command, Stdio};
+use std::future::pending;
 use std::time::Duration;
 
 use cluster_tests::cluster::Cluster;
 use cluster_tests::locks::{QueueEvent, all_nodes_agree, resign, wait_for_queue_length};
 use cluster_tests::watch::{Event, Form, Line, Stream};
+use cluster_tests::{apply, simulated};
+use roster_client::{Client, Error, SessionSettings};
+use simulator::{Exit, Host, Process};
 
 use crate::three_nodes;
 
 const PATH: &str = "/v1/elections/scheduler";
 
-/// Time limit for the eviction of a dead candidate, on a busy machine.
+/// Time limit for the eviction of a dead candidate.
 const EVENT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A candidate process. Dropping it kills the process.
-struct Candidate(Child);
-
-impl Candidate {
-    fn start(cluster: &Cluster, first: usize, value: &str) -> Self {
-        let process = Command::new(env!("CARGO_BIN_EXE_roster-under-test"))
-            .args(["election", "campaign", "scheduler", "--ttl", "2s", "--value", value])
-            .args(["--endpoint", &cluster.endpoints(first)])
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .spawn();
-        Self(process.expect("it starts"))
-    }
+/// Starts a process that stands for election.
+fn candidate(cluster: &Cluster, host: Host, value: &'static str) -> Process {
+    let endpoints = cluster.endpoints(host as usize);
+    simulator::spawn(host, value, move || {
+        let client = Client::new(&endpoints).expect("a client");
+        async move {
+            let session = SessionSettings { name: value.into(), ttl: Some(Duration::from_secs(2)) };
+            let elected = client.lead_unless("scheduler", &session, value, pending::<Error>());
+            elected.await.expect("it is elected").lost().await;
+            Exit::Code(1)
+        }
+    })
 }
 
-impl Drop for Candidate {
-    fn drop(&mut self) {
-        drop(self.0.kill());
-        drop(self.0.wait());
-    }
-}
-
-#[tokio::test]
+#[apply(simulated)]
 async fn when_a_leader_dies_the_next_candidate_is_elected_in_the_same_revision() {
     let cluster = three_nodes().start().await;
     let client = cluster.client();
@@ -45,10 +40,10 @@ async fn when_a_leader_dies_the_next_candidate_is_elected_in_the_same_revision()
     let mut stream = Stream::open(&client.at(followers[1]), "election=scheduler", Form::Lines)
         .await
         .expect("a stream");
-    let first = Candidate::start(&cluster, 0, "10.0.0.1:1");
+    let first = candidate(&cluster, 101, "10.0.0.1:1");
     let leads = next_revision_events(&mut stream).await;
     assert_eq!(leads.len(), 1, "{leads:?}");
-    let second = Candidate::start(&cluster, 1, "10.0.0.2:2");
+    let second = candidate(&cluster, 102, "10.0.0.2:2");
     let waits = next_revision_events(&mut stream).await;
     assert_eq!(
         (waits.len(), QueueEvent::of(&waits[0].object).fencing_token),
@@ -57,7 +52,7 @@ async fn when_a_leader_dies_the_next_candidate_is_elected_in_the_same_revision()
     );
     wait_for_queue_length(&at, PATH, 1).await;
 
-    drop(first);
+    first.kill();
     let handover = next_revision_events(&mut stream).await;
     let [gone, next] = &handover[..] else { panic!("{handover:?}") };
     let was = QueueEvent::of(&leads[0].object);
@@ -84,7 +79,7 @@ async fn when_a_leader_dies_the_next_candidate_is_elected_in_the_same_revision()
         assert_eq!(*reported.0, "10.0.0.2:2", "node {node}");
         assert_eq!((reported.1.as_u64(), reported.2.as_u64()), (Some(next.revision), Some(0)));
     }
-    drop(second);
+    second.kill();
     all_nodes_agree(&cluster, &client, "election=scheduler").await;
 }
 

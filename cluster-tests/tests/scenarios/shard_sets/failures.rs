@@ -1,23 +1,17 @@
-//! Tests that no two workers work on the same shard while workers, transports and Raft leaders come
-//! and go. Each worker process creates a lock file for every shard that it works on, which reveals
-//! any overlap. A transport is an instance that the workers look after; each is one shard.
+//! No two workers work on the same shard while workers, transports and Raft leaders come and go. A
+//! transport is an instance that the workers look after; each is one shard.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
-use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use cluster_tests::client::{Client, instance};
 use cluster_tests::cluster::{Cluster, READY_WITHIN};
-use cluster_tests::exclusive_work::{LockEntry, LockFiles};
-use cluster_tests::seed::Seed;
 use cluster_tests::sets::{put_set, shards};
 use cluster_tests::wait::until;
-use cluster_tests::work_log::{self, Entry, ProcessLog};
-use cluster_tests::workers::{TTL, Worker, WorkerSettings};
+use cluster_tests::workers::{TTL, Worker, Workers};
+use cluster_tests::{apply, simulated};
 use roster_client::{Client as Registering, KeepAlive, Registration};
 use roster_wire::assignment::SetShardView;
-use tempfile::TempDir;
 
 use super::{PLANNED_WITHIN, are_balanced, by_id, loads};
 use crate::three_nodes;
@@ -34,7 +28,7 @@ const TRANSPORT_TTL: Duration = Duration::from_secs(3);
 #[derive(Clone, Copy, Debug)]
 enum Step {
     AWorkerIsKilled,
-    AWorkerStops,
+    AWorkerLeaves,
     AWorkerIsFrozen,
     TheLeaderIsKilled,
     TransportsComeAndGo,
@@ -43,7 +37,7 @@ enum Step {
 const STEPS: [Step; 9] = [
     Step::AWorkerIsKilled,
     Step::AWorkerIsKilled,
-    Step::AWorkerStops,
+    Step::AWorkerLeaves,
     Step::AWorkerIsFrozen,
     Step::AWorkerIsFrozen,
     Step::TheLeaderIsKilled,
@@ -52,56 +46,26 @@ const STEPS: [Step; 9] = [
     Step::TransportsComeAndGo,
 ];
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated)]
 async fn every_shard_has_exactly_one_worker_despite_failures() {
-    let mut seed = Seed::from_env("every_shard_has_exactly_one_worker");
-    let mut scenario = Scenario::begin(&mut seed).await;
+    let mut scenario = Scenario::begin().await;
     scenario.wait_until_balanced().await;
-    for step in shuffled(&STEPS, &mut seed) {
-        let begun = Instant::now();
+    let mut steps = STEPS;
+    fastrand::shuffle(&mut steps);
+    for step in steps {
+        simulator::log(format!("{step:?}"));
         match step {
-            Step::AWorkerIsKilled => scenario.a_worker_is_killed(&mut seed).await,
-            Step::AWorkerStops => scenario.a_worker_stops(&mut seed).await,
-            Step::AWorkerIsFrozen => scenario.a_worker_is_frozen(&mut seed).await,
+            Step::AWorkerIsKilled => scenario.a_worker_is_killed().await,
+            Step::AWorkerLeaves => scenario.a_worker_leaves().await,
+            Step::AWorkerIsFrozen => scenario.a_worker_is_frozen().await,
             Step::TheLeaderIsKilled => scenario.the_leader_is_killed().await,
-            Step::TransportsComeAndGo => scenario.transports_come_and_go(&mut seed).await,
+            Step::TransportsComeAndGo => scenario.transports_come_and_go().await,
         }
-        println!("{step:?}: {} ms", begun.elapsed().as_millis());
-        scenario.check_no_violation();
     }
     scenario.wait_until_balanced().await;
-    scenario.check_lock_files().await;
-    scenario.check_nodes_agree().await;
+    scenario.workers_do_as_all_nodes_say().await;
     scenario.each_departed_shard_was_deleted_once().await;
-    let checked = work_log::check(&scenario.ends());
-    println!("{checked:?}");
-    assert!(checked.spans > TRANSPORTS && checked.pieces > 1_000, "too little work: {checked:?}");
-}
-
-#[test]
-fn lock_files_reveal_two_workers_on_a_shard_unless_the_former_one_is_frozen() {
-    let folder = TempDir::new().expect("a folder");
-    let locks = LockFiles::in_folder(folder.path());
-    let former = LockEntry { pid: std::process::id(), fencing_token: 1 };
-    let next = LockEntry { pid: std::os::unix::process::parent_id(), fencing_token: 2 };
-    for shard in ["a", "b"] {
-        locks.take(shard, former).expect("it is free");
-    }
-    locks.take("a", next).expect_err("the former worker runs");
-    assert!(locks.violations().is_some());
-
-    locks.will_be_frozen(former.pid);
-    locks.take("b", next).expect("the former worker is frozen");
-    locks.unlock("b", former);
-    assert_eq!(locks.all()["b"], next);
-}
-
-fn shuffled(steps: &[Step], seed: &mut Seed) -> Vec<Step> {
-    let mut steps = steps.to_vec();
-    for at in (1..steps.len()).rev() {
-        steps.swap(at, seed.below(at + 1));
-    }
-    steps
+    assert!(scenario.workers.pieces() > 1_000, "too little work");
 }
 
 /// The cluster of a test, its workers, and the instances that are their shards (`transports`).
@@ -109,55 +73,34 @@ struct Scenario {
     cluster: Cluster,
     client: Client,
     registering: Registering,
-    worker_settings: WorkerSettings,
-    locks: LockFiles,
-    workers: BTreeMap<String, Worker>,
+    workers: Workers,
+    running: BTreeMap<String, Worker>,
     transports: BTreeMap<(String, String), KeepAlive>,
     /// Removed registrations by app, id and incarnation.
     departed: BTreeSet<(String, String, u64)>,
-    /// Logs of the processes that have ended.
-    process_logs: Vec<ProcessLog>,
-    started: usize,
     transports_created: usize,
-    folder: TempDir,
 }
 
 impl Scenario {
-    async fn begin(seed: &mut Seed) -> Self {
-        // On a busy machine, many instances may miss their heartbeats together. That must not start
-        // self-preservation, which would delay the evictions that the test waits for.
+    async fn begin() -> Self {
+        // Self-preservation would delay the evictions that the test waits for.
         let cluster = three_nodes().set("--self-preservation-min-instances", "1000").start().await;
         let client = cluster.client();
-        let folder = TempDir::with_prefix("roster-workers-").expect("a folder");
-        let [locks, logs] = ["locks", "logs"].map(|name| create_folder(folder.path().join(name)));
-        let worker_settings = WorkerSettings {
-            binary: env!("CARGO_BIN_EXE_shard-worker").into(),
-            nodes: cluster.endpoints(seed.below(3)),
-            set: SET.into(),
-            app: WORKERS_APP.into(),
-            locks: locks.clone(),
-            logs,
-        };
-        let registering = Registering::new(&worker_settings.nodes).expect("a client");
         let leader = client.at(cluster.leader().await);
         leader.put(&format!("/v1/apps/{WORKERS_APP}"), &serde_json::json!({})).await.expect("made");
         put_set(&leader, SET, WORKERS_APP, &APPS).await;
         let mut scenario = Self {
             client,
-            registering,
-            worker_settings,
-            locks: LockFiles::in_folder(&locks),
-            workers: BTreeMap::new(),
+            registering: Registering::new(&cluster.endpoints(0)).expect("a client"),
+            workers: Workers::of(&cluster),
+            running: BTreeMap::new(),
             transports: BTreeMap::new(),
             departed: BTreeSet::new(),
-            process_logs: Vec::new(),
-            started: 0,
             transports_created: 0,
-            folder,
             cluster,
         };
-        for _ in 0..WORKERS {
-            scenario.start_worker();
+        for number in 0..WORKERS {
+            scenario.start_worker(format!("w{number}"));
         }
         for _ in 0..TRANSPORTS {
             scenario.add_transport().await;
@@ -165,122 +108,63 @@ impl Scenario {
         scenario
     }
 
-    fn start_worker(&mut self) {
-        let zone = ZONES[self.started % ZONES.len()];
-        let free = |id: &String| !self.workers.contains_key(id);
-        let id = (0..).map(|number| format!("w{number}")).find(free).expect("there are many");
-        let worker = self.worker_settings.start(&id, zone, self.started);
-        self.started += 1;
-        self.workers.insert(id, worker);
+    fn start_worker(&mut self, id: String) {
+        let zone = fastrand::choice(ZONES).expect("a zone");
+        let worker = self.workers.start_on_shards(SET, WORKERS_APP, &id, zone);
+        self.running.insert(id, worker);
     }
 
-    /// Picks a random worker, waits until it is registered, and returns its id.
-    async fn any_worker(&self, seed: &mut Seed) -> String {
-        let ids: Vec<_> = self.workers.keys().cloned().collect();
-        let id = ids[seed.below(ids.len())].clone();
+    /// Takes a random worker that is at work out of `running`.
+    fn any_worker(&mut self) -> (String, Worker) {
+        let at_work = self.running.iter().filter(|(_, worker)| !worker.held().is_empty());
+        let id = fastrand::choice(Vec::from_iter(at_work)).expect("somebody works").0.clone();
+        self.running.remove_entry(&id).expect("it is there")
+    }
+
+    async fn a_worker_is_killed(&mut self) {
+        let (id, worker) = self.any_worker();
+        worker.kill();
+        self.keeps_its_shards_until_evicted(&id, &worker).await;
+        self.start_worker(id);
+    }
+
+    async fn a_worker_leaves(&mut self) {
+        let (id, worker) = self.any_worker();
+        worker.leave().await;
+        self.start_worker(id);
+    }
+
+    /// Freezes a worker until others work on its shards. It has to stop when it resumes.
+    async fn a_worker_is_frozen(&mut self) {
+        let (id, worker) = self.any_worker();
+        worker.freeze();
+        self.keeps_its_shards_until_evicted(&id, &worker).await;
         let at = self.client.at(self.cluster.leader().await);
-        let path = instance(WORKERS_APP, &id);
-        until("the worker is registered", READY_WITHIN, async || at.get(&path).await.map(drop))
-            .await;
-        id
-    }
-
-    fn has_ended(&mut self, id: &str) {
-        let worker = self.workers.remove(id).expect("a worker");
-        self.process_logs.push(worker.process_log());
-    }
-
-    /// Kills a worker. Checks, by the shards' lock files, that no other worker starts on its shards
-    /// before the cluster has evicted it.
-    async fn a_worker_is_killed(&mut self, seed: &mut Seed) {
-        let id = self.any_worker(seed).await;
-        let pid = self.workers[&id].pid();
-        self.workers.get_mut(&id).expect("it is there").kill();
-        let left = self.locks_of(pid);
-        self.wait_for_eviction(&id, pid, &left).await;
-        self.has_ended(&id);
-        self.start_worker();
-    }
-
-    async fn a_worker_stops(&mut self, seed: &mut Seed) {
-        let id = self.any_worker(seed).await;
-        let worker = self.workers.get_mut(&id).expect("it is there");
-        let pid = worker.pid();
-        worker.terminate();
-        let ended =
-            until("the worker exits", READY_WITHIN, async || worker.ended().ok_or("it runs")).await;
-        assert!(ended.success(), "{id} ended with {ended}: {}", worker.output());
-        assert_eq!(self.locks_of(pid), BTreeMap::new(), "{id} left locks behind");
-        self.has_ended(&id);
-        self.start_worker();
-    }
-
-    /// Freezes a worker until its shards have other holders. It has to stop its work when it
-    /// resumes.
-    async fn a_worker_is_frozen(&mut self, seed: &mut Seed) {
-        let id = self.any_worker(seed).await;
-        let pid = self.workers[&id].pid();
-        self.locks.will_be_frozen(pid);
-        self.workers.get_mut(&id).expect("it is there").freeze();
-        let left = self.locks_of(pid);
-        self.wait_for_eviction(&id, pid, &left).await;
-        let others = until("its shards have other holders", PLANNED_WITHIN, async || {
-            self.have_other_holders(&id, left.keys()).await
+        until("others work on its shards", PLANNED_WITHIN, async || {
+            let (mut left, existing) = (self.not_taken_from(&worker), by_id(&at, SET).await);
+            left.retain(|shard| existing.contains_key(shard));
+            if left.is_empty() { Ok(()) } else { Err(format!("not on {left:?}")) }
         })
         .await;
-        assert!(others, "the worker has been evicted");
-        let worker = self.workers.get_mut(&id).expect("it is there");
-        let at_work = at_work(&worker.entries());
-        worker.resume();
-        until("the resumed worker has stopped its former work", READY_WITHIN, async || {
-            let (ended, since) = (worker.ended(), worker.entries());
-            assert_eq!(ended, None, "{id} exited after it resumed:\n{}", worker.output());
-            let left: Vec<_> = at_work.iter().filter(|held| !has_ended(&since, held)).collect();
-            if left.is_empty() { Ok(()) } else { Err(format!("{left:?}")) }
-        })
-        .await;
-        self.locks.has_resumed(pid);
+        worker.resume_after_its_lease().await;
+        self.running.insert(id, worker);
     }
 
-    async fn have_other_holders<'a>(
-        &self,
-        id: &str,
-        shards: impl Iterator<Item = &'a String>,
-    ) -> Result<bool, String> {
-        let leader = self.cluster.leader().await;
-        let now = by_id(&self.client.at(leader), SET).await;
-        for shard in shards {
-            let holder = now.get(shard).map(|shard| shard.holder.as_deref());
-            match holder {
-                // The shard was deleted in the meantime.
-                None => {}
-                Some(Some(holder)) if holder != id => {}
-                Some(holder) => return Err(format!("{shard} is held by {holder:?}")),
-            }
-        }
-        Ok(true)
+    /// Returns the shards of a worker on which no other has started since.
+    fn not_taken_from(&self, worker: &Worker) -> Vec<String> {
+        let mut held = worker.held();
+        held.retain(|shard, token| self.workers.fencing_tokens(shard).last() == Some(token));
+        held.into_keys().collect()
     }
 
-    fn locks_of(&self, pid: u32) -> BTreeMap<String, LockEntry> {
-        self.locks.all().into_iter().filter(|(_, mark)| mark.pid == pid).collect()
-    }
-
-    async fn wait_for_eviction(&mut self, id: &str, pid: u32, left: &BTreeMap<String, LockEntry>) {
+    async fn keeps_its_shards_until_evicted(&self, id: &str, worker: &Worker) {
         let path = instance(WORKERS_APP, id);
-        let client = &self.client;
-        let nodes = self.cluster.ids();
-        let mut turn = nodes.iter().cycle();
         until("the worker is evicted", TTL * 20, async || {
-            let now = self.locks_of(pid);
-            // Other workers may take over this worker's shards, and so its lock files, only after
-            // its eviction. The files were read before the request below. So if that request finds
-            // the worker still registered, the files must be unchanged.
-            let node = turn.next().expect("they come again");
-            match client.at(*node).get(&path).await {
-                Ok(_) if now == *left => Err("it is there".to_owned()),
-                Ok(_) => {
-                    panic!("lock files of {id} changed before its eviction: {left:?}, now {now:?}")
-                }
+            // The order matters: if the worker is registered later, it was so at this moment.
+            let has_all = self.not_taken_from(worker).len() == worker.held().len();
+            match self.client.at(fastrand::u64(1..=3)).get(&path).await {
+                Ok(_) if has_all => Err("it is there".to_owned()),
+                Ok(_) => panic!("S11: {id} lost a shard before its eviction"),
                 Err(failed) if failed.code() == "unknown-instance" => Ok(()),
                 Err(failed) => Err(failed.to_string()),
             }
@@ -296,12 +180,9 @@ impl Scenario {
         self.cluster.ready().await;
     }
 
-    async fn transports_come_and_go(&mut self, seed: &mut Seed) {
+    async fn transports_come_and_go(&mut self) {
         for _ in 0..3 {
-            let known: Vec<_> = self.transports.keys().cloned().collect();
-            let key = known[seed.below(known.len())].clone();
-            let kept = self.transports.remove(&key).expect("it is there");
-            self.remove_transport(key, kept, seed.below(2) == 0).await;
+            self.remove_transport().await;
             self.add_transport().await;
         }
     }
@@ -320,40 +201,20 @@ impl Scenario {
         self.transports.insert((app, id), kept);
     }
 
-    /// Removes one of the instances that are the workers' shards. Deregisters it if `in_order` is
-    /// set, and otherwise lets it expire.
-    async fn remove_transport(
-        &mut self,
-        (app, id): (String, String),
-        kept: KeepAlive,
-        in_order: bool,
-    ) {
-        let path = instance(&app, &id);
-        let node = self.cluster.ids()[0];
-        let now = self.client.at(node).get(&path).await.expect("the worker is registered").json();
-        let incarnation = now["incarnation"].as_u64().expect("an incarnation");
-        if in_order {
+    /// Deregisters any transport, or lets it expire.
+    async fn remove_transport(&mut self) {
+        let key = fastrand::choice(self.transports.keys()).expect("a transport").clone();
+        let ((app, id), kept) = self.transports.remove_entry(&key).expect("it is there");
+        let now = self.client.at(1).get(&instance(&app, &id)).await.expect("registered").json();
+        if fastrand::bool() {
             kept.leave().await.expect("it leaves");
-        } else {
-            drop(kept);
         }
-        self.departed.insert((app, id, incarnation));
-    }
-
-    /// Checks that no two workers had one shard, and that no worker has exited.
-    fn check_no_violation(&mut self) {
-        if let Some(violations) = self.locks.violations() {
-            panic!("two workers on one shard:\n{violations}");
-        }
-        for (id, worker) in &mut self.workers {
-            let ended = worker.ended();
-            assert_eq!(ended, None, "{id} exited:\n{}", worker.output());
-        }
+        self.departed.insert((app, id, now["incarnation"].as_u64().expect("an incarnation")));
     }
 
     /// Waits until all shards are evenly assigned and none is about to move.
-    async fn wait_until_balanced(&mut self) {
-        let (wanted, workers) = (self.transports.len(), self.workers.len());
+    async fn wait_until_balanced(&self) {
+        let (wanted, workers) = (self.transports.len(), self.running.len());
         let leader = self.cluster.leader().await;
         let at = self.client.at(leader);
         until("all shards are assigned", PLANNED_WITHIN * 2, async || {
@@ -376,45 +237,21 @@ impl Scenario {
             ))
         })
         .await;
-        self.check_no_violation();
     }
 
-    async fn check_lock_files(&mut self) {
-        let at = self.client.at(self.cluster.ids()[0]);
-        let pids: BTreeMap<_, _> =
-            self.workers.iter().map(|(id, worker)| (id.clone(), worker.pid())).collect();
-        until("the lock files match the assignments", PLANNED_WITHIN, async || {
-            let held: BTreeMap<_, _> = by_id(&at, SET)
-                .await
-                .into_iter()
-                .map(|(id, shard)| {
-                    let holder = shard.holder.expect("all is held");
-                    (id, LockEntry { pid: pids[&holder], fencing_token: shard.fencing_token.0 })
-                })
-                .collect();
-            let locks: BTreeMap<_, _> = self
-                .locks
-                .all()
-                .into_iter()
-                // Ignore the lock files of dead workers for deleted shards. No other worker gets
-                // such a shard, so nobody removes its file.
-                .filter(|(shard, mark)| {
-                    held.contains_key(shard) || pids.values().any(|pid| *pid == mark.pid)
-                })
-                .collect();
-            if locks == held { Ok(()) } else { Err(format!("{locks:?} are locked, {held:?} held")) }
-        })
-        .await;
-        self.check_no_violation();
-    }
-
-    async fn check_nodes_agree(&self) {
-        self.cluster.converged().await;
-        let mut first = None;
+    async fn workers_do_as_all_nodes_say(&self) {
         for node in self.cluster.ids() {
-            let now = by_id(&self.client.at(node), SET).await;
-            let first = first.get_or_insert_with(|| now.clone());
-            assert_eq!(now, *first, "node {node} has other shards");
+            until("the workers hold what is assigned to them", PLANNED_WITHIN, async || {
+                let assigned = by_id(&self.client.at(node), SET).await.into_iter();
+                let assigned = assigned.map(|(shard, it)| (it.holder, (shard, it.fencing_token.0)));
+                let held = self.running.iter().flat_map(|(id, worker)| {
+                    worker.held().into_iter().map(|held| (Some(id.clone()), held))
+                });
+                let (assigned, held) = (BTreeSet::from_iter(assigned), BTreeSet::from_iter(held));
+                let wrong = Vec::from_iter(assigned.symmetric_difference(&held));
+                if wrong.is_empty() { Ok(()) } else { Err(format!("node {node}: {wrong:?}")) }
+            })
+            .await;
         }
     }
 
@@ -433,7 +270,6 @@ impl Scenario {
             let first = first.get_or_insert_with(|| deletes.clone());
             assert_eq!(deletes, *first, "node {node} has other deleted shards");
         }
-        println!("{} shards deleted, each once", first.map_or(0, |deletes| deletes.len()));
     }
 
     /// Returns the revisions at which shards were deleted, by app, instance and incarnation.
@@ -451,41 +287,4 @@ impl Scenario {
         }
         deletes
     }
-
-    /// Kills all workers; returns the logs of all processes.
-    fn ends(&mut self) -> Vec<ProcessLog> {
-        while let Some((_, mut worker)) = self.workers.pop_first() {
-            worker.kill();
-            self.process_logs.push(worker.process_log());
-        }
-        assert!(self.folder.path().exists(), "the folder was removed too early");
-        std::mem::take(&mut self.process_logs)
-    }
-}
-
-fn create_folder(folder: PathBuf) -> PathBuf {
-    fs::create_dir(&folder).expect("a folder");
-    folder
-}
-
-/// Returns the shards, with fencing tokens, whose work has begun but not ended.
-fn at_work(entries: &[Entry]) -> BTreeSet<(String, u64)> {
-    let mut at_work = BTreeSet::new();
-    for entry in entries {
-        match entry {
-            Entry::Begin { shard, fencing_token, .. } => {
-                at_work.insert((shard.clone(), *fencing_token));
-            }
-            Entry::End { shard, fencing_token, .. } => {
-                at_work.remove(&(shard.clone(), *fencing_token));
-            }
-            Entry::Work { .. } => {}
-        }
-    }
-    at_work
-}
-
-/// Returns true if the work on this shard has ended.
-fn has_ended(entries: &[Entry], held: &(String, u64)) -> bool {
-    !at_work(entries).contains(held)
 }

@@ -3,14 +3,14 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use cluster_tests::client::Client;
 use cluster_tests::history::Incarnation;
 use cluster_tests::watch::{End, Form, Interest, Stream};
 use serde::Deserialize;
 use tokio::task::JoinHandle;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 /// Pause before the next attempt to connect to a node that is down.
 const PAUSE: Duration = Duration::from_millis(50);
