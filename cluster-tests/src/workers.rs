@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use roster_client::{
     Client, LockSettings, Registration, SessionSettings, ShardToken, ShardWork, ShardWorkerSettings,
 };
+use simulator::network::{Impairment, impair};
 use simulator::{Exit, Host, Process};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -127,13 +128,14 @@ impl Worker {
         self.process.kill();
     }
 
-    pub fn freeze(&self) {
+    /// Freezes it until `others_take_over` is done, and then waits until it has stopped on all that
+    /// it held. It is cut off meanwhile, so only its own clock can tell it to stop.
+    pub async fn freeze_while(&self, others_take_over: impl Future<Output = ()>) {
+        let host = self.work.host;
+        let _cut = impair(Impairment::Cut, move |from, to| from == host || to == host);
         self.work.for_each_hold(|hold| hold.is_excused = true);
         self.process.pause();
-    }
-
-    /// Lets it go on, and waits until it has stopped on all that it held.
-    pub async fn resume_after_its_lease(&self) {
+        others_take_over.await;
         let former = self.held();
         self.process.resume();
         until("the resumed worker has stopped its former work", TTL, async || {

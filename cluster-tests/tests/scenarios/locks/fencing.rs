@@ -51,10 +51,7 @@ async fn a_lock_never_has_two_holders_and_keeps_changing_hands_despite_failures(
 
     // The others get the lock only after the frozen holder's session has expired. So it resumes
     // with an outdated fencing token.
-    let frozen = holder(&holders).await;
-    frozen.freeze();
-    changes_hands(&workers).await;
-    frozen.resume_after_its_lease().await;
+    holder(&holders).await.freeze_while(changes_hands(&workers)).await;
 
     holder(&holders).await.kill();
     changes_hands(&workers).await;

@@ -137,16 +137,17 @@ impl Scenario {
     /// Freezes a worker until others work on its shards. It has to stop when it resumes.
     async fn a_worker_is_frozen(&mut self) {
         let (id, worker) = self.any_worker();
-        worker.freeze();
-        self.keeps_its_shards_until_evicted(&id, &worker).await;
         let at = self.client.at(self.cluster.leader().await);
-        until("others work on its shards", PLANNED_WITHIN, async || {
-            let (mut left, existing) = (self.not_taken_from(&worker), by_id(&at, SET).await);
-            left.retain(|shard| existing.contains_key(shard));
-            if left.is_empty() { Ok(()) } else { Err(format!("not on {left:?}")) }
-        })
-        .await;
-        worker.resume_after_its_lease().await;
+        let others_take_over = async {
+            self.keeps_its_shards_until_evicted(&id, &worker).await;
+            until("others work on its shards", PLANNED_WITHIN, async || {
+                let (mut left, existing) = (self.not_taken_from(&worker), by_id(&at, SET).await);
+                left.retain(|shard| existing.contains_key(shard));
+                if left.is_empty() { Ok(()) } else { Err(format!("not on {left:?}")) }
+            })
+            .await;
+        };
+        worker.freeze_while(others_take_over).await;
         self.running.insert(id, worker);
     }
 
