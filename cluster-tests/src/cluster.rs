@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
+use std::fmt::Display;
 use std::fs;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -94,7 +95,7 @@ impl Plan {
         self.set("--snapshot-every", entries)
     }
 
-    /// Prepares the nodes for [`Cluster::stall_clients`].
+    /// Prepares the nodes for [`Cluster::stall_clients`] and [`Cluster::stall_loading`].
     #[must_use]
     pub fn may_stall(mut self) -> Self {
         self.may_stall = true;
@@ -504,7 +505,17 @@ impl Cluster {
     /// Makes the threads that serve a node's clients stand still, or lets them go on. Its other
     /// threads run meanwhile. Needs [`Plan::may_stall`].
     pub fn stall_clients(&self, id: u64, is_stalled: bool) {
-        let file = stall_file(self.folder.path(), self.process(id).id());
+        self.stall(self.process(id).id(), is_stalled);
+    }
+
+    /// Makes all nodes stand still in the middle of loading a snapshot of some megabytes, or lets
+    /// them go on. Needs [`Plan::may_stall`].
+    pub fn stall_loading(&self, is_stalled: bool) {
+        self.stall("snapshots", is_stalled);
+    }
+
+    fn stall(&self, part: impl Display, is_stalled: bool) {
+        let file = stall_file(self.folder.path(), part);
         let changed = if is_stalled { fs::write(file, "") } else { fs::remove_file(file) };
         changed.expect("the file is made or removed");
     }

@@ -50,15 +50,15 @@ pub fn copy_folder(from: &Path, to: &Path) {
     }
 }
 
-/// Returns environment variables with which a process's client threads stand still while
+/// Returns environment variables with which a part of a process stands still while its
 /// [`stall_file`] exists.
 pub fn stalls(folder: &Path) -> [(&'static str, OsString); 2] {
     let library = preload(folder, "stalls", include_str!("stalls.c"));
     [("LD_PRELOAD", library.into()), ("ROSTER_TEST_STALL", stall_file(folder, "").into())]
 }
 
-pub fn stall_file(folder: &Path, process: impl std::fmt::Display) -> PathBuf {
-    folder.join(format!("stalled-{process}"))
+pub fn stall_file(folder: &Path, part: impl std::fmt::Display) -> PathBuf {
+    folder.join(format!("stalled-{part}"))
 }
 
 /// Compiles C source into a library for `LD_PRELOAD`. Uses `cc`, which Rust needs anyway as its

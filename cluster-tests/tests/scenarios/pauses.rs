@@ -163,8 +163,6 @@ async fn read(client: Client, node: u64) -> Option<(u64, Vec<String>)> {
 
 /// Checks that a paused node answers none of these requests during `span`.
 async fn none_is_answered<T: 'static>(requests: &mut JoinSet<T>, span: Duration) {
-    holds_throughout("a paused node does not answer", span, async || {
-        if requests.try_join_next().is_none() { Ok(()) } else { Err("it answered") }
-    })
-    .await;
+    sleep(span).await;
+    assert!(requests.try_join_next().is_none(), "a paused node has answered");
 }

@@ -27,7 +27,7 @@ const SINGLE: usize = 24;
 /// Number of instances whose heartbeats are sent in one batch.
 const TOGETHER: usize = 1_000;
 
-/// TTL of the instances with heartbeats, far shorter than the test.
+/// TTL of the instances with heartbeats.
 const TTL: &str = "10s";
 const HEARTBEAT_EVERY: Duration = Duration::from_secs(1);
 
@@ -42,7 +42,10 @@ const OPENED_AT_ONCE: usize = 25;
 /// Minimum number of searches that have to be answered during the test.
 const SEARCHES: u64 = 30;
 
-/// Time limit for [`SEARCHES`] answers.
+/// Minimum number of heartbeats of each instance, which take longer than its TTL.
+const ROUNDS: u64 = 12;
+
+/// Time limit for these searches and heartbeats.
 const WITHIN: Duration = Duration::from_secs(240);
 
 /// Tasks that repeat their work until they are stopped.
@@ -219,13 +222,12 @@ async fn heavy_reads_fail_no_heartbeat_and_cause_no_election() {
     let heartbeat_load = heartbeats(&client);
     let others = [readers(&client), churn(&client)];
     let searching = searchers(&client);
-    until("enough searches were answered", WITHIN, async || {
-        let answered = searching.answered();
-        if answered >= SEARCHES { Ok(()) } else { Err(format!("{answered} searches")) }
+    until("enough searches and heartbeats were answered", WITHIN, async || {
+        let (searches, rounds) = (searching.answered(), heartbeat_load.answered() / SINGLE as u64);
+        let is_enough = searches >= SEARCHES && rounds >= ROUNDS;
+        if is_enough { Ok(()) } else { Err(format!("{searches} searches, {rounds} rounds")) }
     })
     .await;
-    let heartbeats = heartbeat_load.answered();
-    assert!(heartbeats > SINGLE as u64, "only {heartbeats} heartbeats were sent during the test");
     drop(watching);
     searching.stop().await;
     for load in others {
