@@ -26,7 +26,7 @@ pub fn given_seed() -> Option<u64> {
     Some(text.parse().unwrap_or_else(|e| panic!("ROSTER_TEST_SEED is not a number: {e}")))
 }
 
-/// Runs the body of a [`simulated`](crate::simulated) test; panics if it fails.
+/// Runs the body of a `simulated` test; panics if it fails.
 pub fn run_scenario<F: Future<Output = ()> + 'static>(name: &str, test: impl FnOnce() -> F + Send) {
     let seed = given_seed().unwrap_or(SEED);
     let replay = format!("ROSTER_TEST_SEED={seed} cargo test --workspace {name}");
