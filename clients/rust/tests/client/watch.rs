@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures::FutureExt;
 use roster_client::{Client, Error, Item, Options, Revision, Watch, WatchRequest};
 use serde_json::json;
 use simulator::{apply, simulated};
@@ -323,14 +324,17 @@ async fn a_watch_sends_all_request_parameters() {
 async fn cancelling_the_wait_for_an_item_loses_nothing() {
     let node = Scripted::start([stream(&[&put(5, "a"), &put(6, "b")], Then::Stay)]).await;
     let mut watch = client(&[&node]).watch(from(4));
-    let mut items = Vec::new();
+    let (mut items, mut cancelled) = (Vec::new(), 0);
     while items.len() < 2 {
-        tokio::select! {
-            biased;
-            item = watch.next() => items.push(describe(&item.expect("an item"))),
-            () = tokio::time::sleep(Duration::from_millis(1)) => {}
+        // Each wait is polled once and then dropped, while simulated time goes on in between.
+        match watch.next().now_or_never() {
+            Some(item) => items.push(describe(&item.expect("an item"))),
+            None => cancelled += 1,
         }
+        assert!(cancelled < 1_000, "an item was lost: {items:?}");
+        tokio::time::sleep(Duration::from_millis(1)).await;
     }
+    assert!(cancelled > 0, "no wait was cancelled");
     assert_eq!(items, ["5 a", "6 b"]);
     assert_eq!(node.lines().len(), 1, "one connection, however often the waiting was given up");
 }
