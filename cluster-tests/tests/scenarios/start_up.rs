@@ -238,12 +238,9 @@ async fn a_node_with_a_damaged_snapshot_names_it_and_does_not_start() {
         does_not_start(&mut cluster, &newest, "is damaged").await;
         flip_a_bit(&newest, offset);
     }
-    let moved_path = newest.with_extension("aside");
-    fs::rename(&newest, &moved_path).expect("it is moved");
-    // The node can tell that a snapshot is missing, but not its file name. So the error names the
-    // folder.
-    does_not_start(&mut cluster, &snapshots, "is missing").await;
-    fs::rename(&moved_path, &newest).expect("it is moved back");
+    // Not only the newest has to go: a node that stops while it saves a snapshot leaves the one
+    // before too, and can start from that.
+    does_not_start_without(&mut cluster, &snapshots).await;
     starts_with_everything(&mut cluster).await;
 }
 
@@ -262,14 +259,19 @@ async fn a_node_with_a_damaged_log_names_it_and_does_not_start() {
     }
     // If its log is missing, the node must not start as a new one.
     let log = cluster.data_dir(1).join("log");
-    let moved_path = cluster.data_dir(1).join("aside");
-    fs::rename(&log, &moved_path).expect("it is moved");
-    does_not_start(&mut cluster, &log, "is missing").await;
-    if log.exists() {
-        fs::remove_dir_all(&log).expect("it goes");
-    }
-    fs::rename(&moved_path, &log).expect("it is moved back");
+    does_not_start_without(&mut cluster, &log).await;
     starts_with_everything(&mut cluster).await;
+}
+
+/// Moves `folder` away, checks that the node misses it, and moves it back.
+async fn does_not_start_without(cluster: &mut Cluster, folder: &Path) {
+    let moved_path = folder.with_file_name("aside");
+    fs::rename(folder, &moved_path).expect("it is moved");
+    does_not_start(cluster, folder, "is missing").await;
+    if folder.exists() {
+        fs::remove_dir_all(folder).expect("it goes");
+    }
+    fs::rename(&moved_path, folder).expect("it is moved back");
 }
 
 async fn starts_with_everything(cluster: &mut Cluster) {
