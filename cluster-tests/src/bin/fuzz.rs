@@ -4,6 +4,7 @@ use std::num::NonZero;
 use std::ops::Range;
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -13,6 +14,9 @@ use parking_lot::Mutex;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+/// A seed takes seconds. One that takes this long has probably met a loop that never yields.
+const STUCK_AFTER: Duration = Duration::from_secs(300);
 
 /// Simulates whole clusters with clients and faults, and checks the invariants of ARCHITECTURE.md
 #[derive(Parser)]
@@ -76,6 +80,16 @@ fn main() -> ExitCode {
 }
 
 fn run(seed: u64, arguments: &Arguments, totals: &Mutex<Totals>) {
+    let (_running, ended) = mpsc::channel::<()>();
+    thread::spawn(move || {
+        if ended.recv_timeout(STUCK_AFTER) == Err(RecvTimeoutError::Timeout) {
+            eprintln!(
+                "seed {seed} has been running for {STUCK_AFTER:?}. If a task never yields, a \
+                 debugger shows it in the thread \"seed {seed}\" of process {}",
+                std::process::id()
+            );
+        }
+    });
     let mut run = fuzzer::run(seed);
     if arguments.twice && run.failure.is_none() {
         run.failure = run.trace.difference(&fuzzer::run(seed).trace);

@@ -26,3 +26,8 @@ fn a_node_that_fails_to_store_its_vote_names_no_second_leader_for_its_term() {
 fn a_node_that_a_late_request_removes_while_it_joins_ends() {
     passes(1258);
 }
+
+#[test]
+fn a_leader_whose_disk_fails_just_as_a_heartbeat_is_due_stops() {
+    passes(3047);
+}

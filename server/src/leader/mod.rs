@@ -201,9 +201,12 @@ impl Leader {
     pub async fn in_each_term<L: Future<Output = ()>>(&self, lead: impl Fn(u64) -> L) {
         let mut metrics = self.raft.server_metrics();
         loop {
-            if let Some(term) = self.term() {
+            let term = self.term();
+            if let Some(term) = term {
                 lead(term).await;
-            } else if metrics.changed().await.is_err() {
+            }
+            // If Raft stops while this node leads, the term stays, and `lead` may return at once.
+            if self.term() == term && metrics.changed().await.is_err() {
                 return;
             }
         }
