@@ -209,19 +209,26 @@ impl History {
 
     /// Checks all invariants for the whole test. All nodes have to be reachable.
     pub async fn check(&self, cluster: &Cluster) {
-        let removals = logged_removals(cluster);
-        check_once(&removals);
-        self.check_locks();
-        self.check_reads(&removals);
-        self.check_not_early(&removals);
         for status in cluster.converged().await {
             self.saw_state(&status);
         }
         let client = cluster.client();
         for id in cluster.ids().into_iter().filter(|id| cluster.runs(*id)) {
-            let (_, listed) = client.at(id).list_all().await.expect("a list");
-            self.check_kept(id, &listed, &removals);
+            let (revision, listed) = client.at(id).list_all().await.expect("a list");
+            // Instances go on expiring, and a node may log a removal only after it shows it.
+            let what = format!("S7: node {id} has each acknowledged registration, or its removal");
+            until(&what, READY_WITHIN, async || {
+                let mut removals = logged_removals(cluster);
+                removals.retain(|removal| removal.revision <= revision);
+                self.lost(&listed, &removals).map_or(Ok(()), |it| Err(format!("{it:?} is lost")))
+            })
+            .await;
         }
+        let removals = logged_removals(cluster);
+        check_once(&removals);
+        self.check_locks();
+        self.check_reads(&removals);
+        self.check_not_early(&removals);
     }
 
     /// Checks that each holder of a lock got it after the previous holder released it, and with a
@@ -290,25 +297,13 @@ impl History {
         }
     }
 
-    /// Checks that a node lists every instance whose registration was acknowledged, unless it was
-    /// evicted or deregistered (invariant S7).
-    fn check_kept(&self, node: u64, listed: &[InstanceView], removals: &[Removal]) {
-        let present: BTreeSet<_> = listed
-            .iter()
-            .map(|i| Incarnation {
-                app: i.app.to_string(),
-                id: i.id.to_string(),
-                incarnation: i.incarnation.0,
-            })
-            .collect();
+    /// Returns an acknowledged registration that is not in `listed`, although it was neither evicted
+    /// nor deregistered (invariant S7).
+    fn lost(&self, listed: &[InstanceView], removals: &[Removal]) -> Option<Incarnation> {
         let removed: BTreeSet<_> = removals.iter().map(|removal| &removal.incarnation).collect();
+        let mut missing = self.missing(listed).into_iter();
         let inner = self.lock();
-        for (incarnation, known) in &inner.incarnations {
-            let kept = present.contains(incarnation)
-                || known.deregistering
-                || removed.contains(incarnation);
-            assert!(kept, "S7: node {node} lost the acknowledged registration {incarnation:?}");
-        }
+        missing.find(|it| !inner.incarnations[it].deregistering && !removed.contains(it))
     }
 
     /// Returns the instances whose registration was acknowledged, but that are not in `listed`.

@@ -2,6 +2,7 @@
 
 use std::future::poll_fn;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -14,6 +15,7 @@ use serde_json::json;
 use simulator::network::{Impairment, address, impair};
 use simulator::{apply, simulated};
 use tokio::io::{AsyncReadExt, ReadBuf};
+use tokio::sync::Notify;
 
 use scripted_node::{
     Action, HungServer, Scripted, client, endpoints, fast_options, listen, problem, unused_address,
@@ -215,6 +217,22 @@ async fn a_dead_node_is_not_reached_whether_it_refuses_or_closes_connections() {
         dead.join(", ")
     );
     assert_eq!(error.to_string(), expected);
+}
+
+/// A node without a leader says so only after its own timeout, which is longer than its share of a
+/// call's time.
+#[apply(simulated)]
+async fn the_only_node_that_is_left_gets_the_time_to_say_why_it_fails() {
+    let timed_out = Arc::new(Notify::new());
+    let refusal = Action::After(timed_out.clone(), Box::new(problem(503, "no-leader", "none")));
+    let node = Scripted::start([Action::Silence, refusal]).await;
+    let list = format!("{},{},{}", node.address, unused_address(), unused_address());
+    let client = Client::new(&list).expect("a client");
+    let (sent, ()) = tokio::join!(client.send(put()), async {
+        tokio::time::sleep(Duration::from_secs(8)).await;
+        timed_out.notify_one();
+    });
+    assert_eq!(sent.expect_err("there is no leader").code(), "no-leader");
 }
 
 #[apply(simulated)]
