@@ -226,9 +226,7 @@ async fn a_team_works_undisturbed_beside_one_that_tries_to_use_up_everything() {
     let holds = locks::holds(&decent.at(1), "b-lock", fencing_token).await;
     assert!(holds.expect("it is checked"), "the lock was lost");
     let refusals = hostile.refusals.lock().expect("not poisoned").clone();
-    let has_met = |quota: &str| refusals.contains(quota);
-    // On a busy machine, the watches run out of time for their filters before they are too many.
-    let has_met_all = ["objects", "connections", "bytes_in_flight"].into_iter().all(has_met)
-        && ["watches", "background_percent"].into_iter().any(has_met);
-    assert!(has_met_all, "the hostile team has met only {refusals:?}");
+    for quota in ["objects", "connections", "watches", "bytes_in_flight"] {
+        assert!(refusals.contains(quota), "the hostile team has met only {refusals:?}");
+    }
 }

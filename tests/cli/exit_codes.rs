@@ -187,7 +187,7 @@ async fn a_cluster_without_a_majority_gives_5_and_a_conflict_4() {
                 "(connection refused or closed)".into(),
             ];
             let is_reported = expected.iter().all(|part| ended.error.contains(part));
-            assert!(is_reported, "{command}: {ended:?}");
+            assert!(is_reported && ended.error.contains("no-leader"), "{command}: {ended:?}");
         }
     }
     let shown = ended(&["cluster", "show"], &cluster.nodes[2]).await;
