@@ -22,9 +22,10 @@ use tokio::time::{Instant, sleep, timeout};
 
 const HOSTILE_FOR: Duration = Duration::from_secs(120);
 
-/// The three tokens of the hostile team, and that of the other team.
+/// The four tokens of the hostile team, and that of the other team.
 const WRITER: &str = "rst_writer_hostile";
 const READER: &str = "rst_reader_hostile";
+const WATCHER: &str = "rst_watcher_hostile";
 const POWERLESS: &str = "rst_none_hostile";
 const DECENT: &str = "rst_b_decent";
 
@@ -114,6 +115,9 @@ impl Hostile {
         let (slowly, again) = (Duration::from_secs(20), Duration::from_secs(2));
         let watch = format!("/v1/watch?app=a-hot&filter={FILTER}");
         self.repeat((150, plain), (slowly, true), move |_| get(WRITER, &watch));
+        // On a slow machine, the quota of background threads refuses most filters first. These
+        // watches need none of those threads, so they always meet the quota of watches.
+        self.repeat((150, plain), (slowly, true), |_| get(WATCHER, "/v1/watch?app=a-hot"));
         self.repeat((1, plain), (again, false), |round| {
             send("PUT /v1/apps/a-hot/instances/one", &json!({"metadata": metadata(round)}))
         });
@@ -161,6 +165,7 @@ async fn start() -> (Cluster, Vec<SocketAddr>, Client) {
     for (name, text, grants) in [
         ("writer", WRITER, json!(["join a-*"])),
         ("reader", READER, json!(["read a-*"])),
+        ("watcher", WATCHER, json!(["read a-*"])),
         ("none", POWERLESS, json!([])),
         ("b", DECENT, json!(["join b-*"])),
     ] {

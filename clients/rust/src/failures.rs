@@ -47,6 +47,11 @@ impl Failures {
             && self.0.iter().enumerate().all(|(other, error)| other == at || is_gone(error))
     }
 
+    /// Returns whether the node accepted its last attempt but did not answer.
+    pub fn is_silent(&self, at: usize) -> bool {
+        matches!(self.0.get(at), Some(Some(error)) if kind(error) == FailureKind::Silent)
+    }
+
     /// Returns true if the client rejected the TLS certificate of every node. Retrying would not
     /// help.
     pub fn are_all_untrusted(&self) -> bool {

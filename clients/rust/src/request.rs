@@ -531,6 +531,8 @@ struct Failover<'a> {
     failures: Failures,
     /// True if an earlier attempt may have taken effect.
     unknown: bool,
+    /// The nodes whose latest attempt had only a share of the time.
+    hurried: Vec<usize>,
 }
 
 impl<'a> Failover<'a> {
@@ -544,6 +546,7 @@ impl<'a> Failover<'a> {
             backoff: Backoff::new(client.endpoints.node_count(), &client.options),
             failures: Failures::new(count),
             unknown: false,
+            hurried: Vec::new(),
         }
     }
 
@@ -558,7 +561,18 @@ impl<'a> Failover<'a> {
 
     /// Starts an attempt, and returns its timeout for the response headers.
     fn begin_attempt(&mut self) -> Duration {
-        self.retry_timeout.begin_attempt(Instant::now(), self.failures.is_alone(self.at))
+        let is_alone = self.failures.is_alone(self.at);
+        let limit = self.retry_timeout.begin_attempt(Instant::now(), is_alone);
+        self.hurried.retain(|at| *at != self.at);
+        self.hurried.extend((limit < self.timeouts.attempt).then_some(self.at));
+        limit
+    }
+
+    /// Returns the only reachable node, if it was silent for its share of the time. It is asked once
+    /// more before the call gives up, since it may need its whole time to say why it fails.
+    fn last_chance(&self) -> Option<usize> {
+        let is_owed = |at: &usize| self.failures.is_silent(*at) && self.failures.is_alone(*at);
+        self.hurried.iter().copied().find(is_owed)
     }
 
     /// Handles a failed attempt: moves to the next node after a pause, or gives up and returns an
@@ -577,13 +591,16 @@ impl<'a> Failover<'a> {
             endpoints.fail_over_from(self.at);
         }
         let pause = self.backoff.next(error.retry_after());
-        if may_retry
-            && !self.retry_timeout.is_over(Instant::now() + pause)
-            && !self.failures.are_all_untrusted()
-        {
-            sleep(pause).await;
-            self.at = endpoints.after(self.at);
-            return Ok(());
+        if may_retry && !self.failures.are_all_untrusted() {
+            if !self.retry_timeout.is_over(Instant::now() + pause) {
+                sleep(pause).await;
+                self.at = endpoints.after(self.at);
+                return Ok(());
+            }
+            if let Some(at) = self.last_chance() {
+                self.at = at;
+                return Ok(());
+            }
         }
         let error =
             if may_retry { self.failures.most_informative(endpoints, error) } else { error };

@@ -223,16 +223,20 @@ async fn a_dead_node_is_not_reached_whether_it_refuses_or_closes_connections() {
 /// call's time.
 #[apply(simulated)]
 async fn the_only_node_that_is_left_gets_the_time_to_say_why_it_fails() {
-    let timed_out = Arc::new(Notify::new());
-    let refusal = Action::After(timed_out.clone(), Box::new(problem(503, "no-leader", "none")));
-    let node = Scripted::start([Action::Silence, refusal]).await;
-    let list = format!("{},{},{}", node.address, unused_address(), unused_address());
-    let client = Client::new(&list).expect("a client");
-    let (sent, ()) = tokio::join!(client.send(put()), async {
-        tokio::time::sleep(Duration::from_secs(8)).await;
-        timed_out.notify_one();
-    });
-    assert_eq!(sent.expect_err("there is no leader").code(), "no-leader");
+    // With the shorter limit, the call's time is over before the other nodes were tried.
+    for retry_timeout in [Options::default().retry_timeout, Duration::from_secs(1)] {
+        let timed_out = Arc::new(Notify::new());
+        let refusal = Action::After(timed_out.clone(), Box::new(problem(503, "no-leader", "none")));
+        let node = Scripted::start([Action::Silence, refusal]).await;
+        let list = format!("{},{},{}", node.address, unused_address(), unused_address());
+        let options = Options { retry_timeout, ..Options::default() };
+        let client = Client::with(&list, options).expect("a client");
+        let (sent, ()) = tokio::join!(client.send(put()), async {
+            tokio::time::sleep(Duration::from_secs(8)).await;
+            timed_out.notify_one();
+        });
+        assert_eq!(sent.expect_err("there is no leader").code(), "no-leader", "{retry_timeout:?}");
+    }
 }
 
 #[apply(simulated)]
