@@ -253,8 +253,8 @@ function choices(instances) {
   const some = (...states) => instances.some(({ state }) => states.includes(state));
   return [
     some('draining', 'maintenance') && ['Resume', resume, 'Back into service'],
-    some('up', 'suspect') && ['Drain', drain, 'Its keys and shards move to others; it stays registered'],
-    some('up', 'suspect', 'draining') && ['Maintenance', maintenance, 'Out of service until the override ends, even if it restarts'],
+    some('up', 'suspect', 'starting', 'unhealthy') && ['Drain', drain, 'Its keys and shards move to others; it stays registered'],
+    some('up', 'suspect', 'starting', 'unhealthy', 'draining') && ['Maintenance', maintenance, 'Out of service until the override ends, even if it restarts'],
     ['Remove', removeInstances, 'Deletes the registration'],
   ].filter(Boolean);
 }

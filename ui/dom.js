@@ -200,7 +200,7 @@ export function duration(seconds) {
   return `${Math.round(seconds / 86400)} d`;
 }
 
-export const STATES = ['up', 'suspect', 'draining', 'maintenance'];
+export const STATES = ['up', 'suspect', 'starting', 'unhealthy', 'draining', 'maintenance'];
 
 /** Shows an instance's state as a word with a shape and a colour. */
 export function state(value) {

@@ -98,7 +98,7 @@ function details(event) {
  *  override) for its id earlier. Overrides outlive instances, and apply to the next one with the same id. */
 function earlierOverride({ revision, incarnation, value, detail }) {
   // If the event has a `detail`, that text already names the instance's state, so this note is not needed.
-  if (revision !== incarnation || detail || !['draining', 'maintenance'].includes(value.state)) return null;
+  if (revision !== incarnation || detail || !['draining', 'maintenance'].includes(value.state) || value.health?.status === value.state) return null;
   return [el('b', { class: 'reason reason-operator' }, value.state), ' because of an earlier override'];
 }
 

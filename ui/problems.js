@@ -108,12 +108,13 @@ export class RecentChanges {
     // probably no longer in use.
     const isDown = all > 0 ? app.counts.up === 0 : last?.reason === 'expired';
     const states = STATES.filter((each) => each !== 'up' && app.counts[each] > 0).map((each) => `${number(app.counts[each])} ${each === 'maintenance' ? 'in maintenance' : each}`);
+    const troubled = ['suspect', 'unhealthy'].filter((each) => app.counts[each] > 0);
     const problems = [
-      isDown ? ['none up', ...states].join(', ') : app.counts.suspect > 0 && `${number(app.counts.suspect)} suspect`,
+      isDown ? ['none up', ...states].join(', ') : troubled.map((each) => `${number(app.counts[each])} ${each}`).join(', '),
       lost > 0 && `${number(lost)} expired in the last 10 min${back > 0 ? `, ${back === lost ? 'all' : number(back)} back` : ''}`,
       unstable && `${escaped(unstable.id)} expired ${number(unstable.times)} times: its process stalls, or its TTL is too short`,
     ];
-    const severity = [lost > 0, lost > back, app.counts.suspect > 0, isDown].lastIndexOf(true) + 1;
+    const severity = [lost > 0, lost > back, troubled.length > 0, isDown].lastIndexOf(true) + 1;
     return { ...app, all, changedAt: last?.time, lost, severity, problem: problems.filter(Boolean).join('; ') || null };
   }
 }

@@ -178,7 +178,10 @@ impl Api {
         reading: ReadParams,
         paging: Paging,
     ) -> Result<Page, ApiError> {
-        let listed = ListId { caller: self.registry.caller_name(), ..listed };
+        let mut listed = ListId { caller: self.registry.caller_name(), ..listed };
+        if listed.app.is_none() && listed.set.is_none() {
+            listed.readable = self.registry.readable()?;
+        }
         if let Some(cursor) = paging.cursor() {
             self.registry.authorize(listed.subject())?;
             let restart_from = self.registry.response_header().applied;

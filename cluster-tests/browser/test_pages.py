@@ -50,7 +50,7 @@ def test_the_overview_shows_health_nodes_counts_and_the_last_events(cluster: Clu
         [f"Node {node} this node" if node == "1" else f"Node {node}", roles[node]] for node in NODES]
     assert browser.rows("Apps with problems") == []
     bar = browser.run("return document.querySelector('.bar').getAttribute('aria-label')")
-    assert bar == ", ".join(f"{status['counts'][state]} {state}" for state in ("up", "suspect", "draining", "maintenance"))
+    assert bar == ", ".join(f"{status['counts'][state]} {state}" for state in ("up", "suspect", "starting", "unhealthy", "draining", "maintenance"))
     shown = browser.rows("Last events")
     kinds = "instance,app,ring,lock,election,alarm,document"
     history = cluster.get(f"/v1/events?kind={kinds}&limit=15")["events"]

@@ -39,6 +39,7 @@ def click(browser: Browser, text: str) -> None:
 def test_the_page_asks_for_a_token_and_does_what_it_permits(cluster: Cluster, browser: Browser) -> None:
     browser.allow(r"/v1/.* status of 40[13]")
     cluster.register("pay", "pay-1")
+    cluster.register("cart", "cart-1")
     reader = create_token(cluster, "reader", "read pay")
     browser.driver.get(f"{cluster.base('1')}/ui/#/apps/pay")
     sign_in(browser, "rst_reader_wrong")
@@ -48,7 +49,7 @@ def test_the_page_asks_for_a_token_and_does_what_it_permits(cluster: Cluster, br
     actions = browser.find("[aria-label='Actions for pay-1']")
     assert not actions.is_enabled() and "operate pay" in actions.get_attribute("title")
     browser.open(cluster.base("1"), "apps")
-    assert 'needs the grant "read *"' in browser.text()
+    assert [row[0] for row in browser.rows("Apps")] == ["pay"]
     browser.open(cluster.base("1"), "cluster")
     browser.until("the nodes are shown", lambda: len(browser.rows("Nodes")) == 3)
     for change in ("Actions for node 2", "Change the number of voters"):

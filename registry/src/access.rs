@@ -144,6 +144,21 @@ impl fmt::Debug for Grant {
 #[serde(transparent)]
 pub struct Grants(pub Vec<Grant>);
 
+/// The names that a caller may read. Lists and watches that ask for no name show these. The default
+/// is all names.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Readable(Option<Arc<[Grant]>>);
+
+impl Readable {
+    pub fn is_all(&self) -> bool {
+        self.0.is_none()
+    }
+
+    pub fn covers(&self, name: &str) -> bool {
+        self.0.as_ref().is_none_or(|grants| grants.iter().any(|grant| grant.covers(name)))
+    }
+}
+
 /// The grant that a caller lacks.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Missing {
@@ -154,6 +169,8 @@ pub enum Missing {
     /// The caller needs a grant of this level, no matter for which name.
     #[error("it needs a grant of the level \"{}\"", .0.as_str())]
     ForSome(Level),
+    #[error("its grants have changed since the request began; ask again")]
+    Changed,
     #[error("only the leader may propose this command")]
     LeaderOnly,
 }
@@ -190,6 +207,20 @@ impl Grants {
         } else {
             Err(Missing::ForAll(level))
         }
+    }
+
+    /// Returns the names that these grants permit to read. Fails if there is none.
+    pub fn readable(&self) -> Result<Readable, Missing> {
+        self.require_for_some(Level::Read)?;
+        let is_all = self.require_for_all(Level::Read).is_ok();
+        let read = |grant: &Grant| Grant { level: Level::Read, ..grant.clone() };
+        Ok(Readable((!is_all).then(|| self.0.iter().map(read).collect())))
+    }
+
+    /// Requires that these grants permit to read exactly `names`. So a list or a watch ends when it
+    /// would show too much, and also when it would lack something.
+    pub fn require_readable(&self, names: &Readable) -> Result<(), Missing> {
+        if self.readable()? == *names { Ok(()) } else { Err(Missing::Changed) }
     }
 
     /// Requires a grant of at least this level, no matter for which name.

@@ -34,7 +34,7 @@ pub use restore::{Restore, Restorer};
 pub use store::Inconsistent;
 
 use crate::access::{Access, Author, LOCAL, SessionKey};
-use crate::command::{Command, LEVEL, Outcome, OverrideState, Refusal, ReleasedBy, Reply};
+use crate::command::{Command, LEVEL, Outcome, Refusal, ReleasedBy, Reply};
 use crate::events::{Address, Event};
 use crate::eviction::{EvictionMode, Scope, SelfPreservation, TtlScale};
 use crate::limits::{STATE_HASH_EVERY, STATE_HASHES_KEPT, TIMERS_PER_ENTRY_MAX};
@@ -44,8 +44,8 @@ use crate::names::{
     TokenName,
 };
 pub use crate::records::{
-    App, AppRecord, At, CachedResponse, Clock, Document, Instance, Override, Record, Session,
-    ShardSet, ShardSetRecord, State, StateHash, recomputed_hash,
+    App, AppRecord, At, CachedResponse, Clock, Counts, Document, Instance, Override, Record,
+    Session, ShardSet, ShardSetRecord, State, StateHash, recomputed_hash,
 };
 
 /// The replicated state. Cloning is cheap and gives an independent version.
@@ -474,12 +474,11 @@ impl Catalog {
     }
 
     /// Returns the state of an instance as clients see it: the state that an override sets, else
-    /// suspect or up. An unknown instance without an override counts as up.
+    /// that of its health, else suspect or up. An unknown instance without an override counts as up.
     pub fn state_of(&self, key: &InstanceKey) -> State {
         match self.overrides.get(key) {
             Some(value) => value.state.into(),
-            None if self.is_suspect(key) => State::Suspect,
-            None => State::Up,
+            None => self.instance(key).map_or(State::Up, |live| live.own_state(&self.suspects)),
         }
     }
 
@@ -490,53 +489,30 @@ impl Catalog {
 
     /// Counts an app's live instances by state.
     pub fn counts(&self, name: &AppName) -> Counts {
-        let (live, suspects) =
-            self.apps.get(name).map_or((0, 0), |app| (app.instances.len() as u64, app.suspects));
-        self.counted(live, suspects, self.overrides_of(name))
+        let own = self.apps.get(name).map(|app| app.counts).unwrap_or_default();
+        self.overridden(own, self.overrides_of(name))
     }
 
     /// Counts the live instances of all apps by state.
     pub fn total_counts(&self) -> Counts {
-        let suspects = if self.suspects.is_empty() {
-            0
-        } else {
-            self.apps.values().map(|app| app.suspects).sum()
-        };
-        self.counted(self.instances, suspects, self.overrides.iter())
+        let own = self.apps.values().flat_map(|app| State::ALL.map(|it| (it, app.counts[it])));
+        self.overridden(own.collect(), self.overrides.iter())
     }
 
-    /// Returns the numbers of instances by state. Starts from `live` instances, of which `suspect`
-    /// are suspect and the rest up, then moves each instance with an override to the state that the
-    /// override sets.
-    fn counted<'a>(
+    /// Moves each live instance with an override to the state that the override sets.
+    fn overridden<'a>(
         &self,
-        live: u64,
-        suspect: u64,
+        mut counts: Counts,
         overrides: impl Iterator<Item = (&'a InstanceKey, &'a Override)>,
     ) -> Counts {
-        let mut counts = Counts { up: live - suspect, suspect, ..Counts::default() };
-        for (key, value) in overrides.filter(|(key, _)| self.instance(key).is_some()) {
-            if self.is_suspect(key) {
-                counts.suspect -= 1;
-            } else {
-                counts.up -= 1;
-            }
-            match value.state {
-                OverrideState::Draining => counts.draining += 1,
-                OverrideState::Maintenance => counts.maintenance += 1,
+        for (key, value) in overrides {
+            if let Some(live) = self.instance(key) {
+                counts[live.own_state(&self.suspects)] -= 1;
+                counts[value.state.into()] += 1;
             }
         }
         counts
     }
-}
-
-/// Numbers of live instances by state.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Counts {
-    pub up: u64,
-    pub suspect: u64,
-    pub draining: u64,
-    pub maintenance: u64,
 }
 
 #[cfg(test)]

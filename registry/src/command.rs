@@ -14,6 +14,7 @@ use smol_str::SmolStr;
 
 use crate::access::{Author, Digest, Grants};
 use crate::eviction::{EvictionMode, Scope, TtlScale};
+use crate::health::Health;
 use crate::instance_profile::PackedProfile;
 pub use crate::instance_profile::Profile;
 use crate::limits::{COMMAND_BYTES_MAX, DOCUMENT_BYTES_COUNTED_MIN};
@@ -46,7 +47,7 @@ pub enum Command {
     /// Registers an instance. If its id is registered already, either updates that instance in
     /// place, or ends it and begins a new registration (a new incarnation).
     Register(Register),
-    /// Changes metadata, weight or payload of a live instance. Does not count as a heartbeat.
+    /// Changes metadata, weight, payload or health of a live instance. Does not count as a heartbeat.
     Patch(Patch),
     /// Removes an instance and its shard.
     Deregister(Deregister),
@@ -236,7 +237,7 @@ pub struct Register {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub session: Option<SessionId>,
     /// TTL in milliseconds, for an instance that has a session of its own instead of a shared one;
-    /// `None`: the app's default.
+    /// `None`: the app's default. With `TTL_MS_PERSISTENT`, the instance never expires.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl_ms: Option<u64>,
     /// True if the process has restarted. The registration then replaces the live instance by a new
@@ -264,6 +265,8 @@ pub struct Patch {
     pub metadata: MetadataPatch,
     pub weight: Option<u16>,
     pub payload: Option<serde_bytes::ByteBuf>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub health: Option<Health>,
     pub condition: Condition,
 }
 

@@ -12,7 +12,7 @@ use smol_str::SmolStr;
 
 pub use watch_cache::{Compacted, WatchCache, WatchCacheLimits};
 
-use crate::access::Grants;
+use crate::access::{Grants, Readable};
 use crate::command::AppPolicy;
 use crate::eviction::{Scope, SelfPreservation};
 use crate::instance_profile::PackedProfile;
@@ -67,8 +67,11 @@ pub enum Reason {
 }
 
 impl Reason {
-    /// All codes that [`Self::code`] returns.
-    pub const CODES: [&'static str; 8] = [
+    /// The code of a change of an instance's health, which ends nothing and so has no variant.
+    pub const HEALTH: &'static str = "health";
+
+    /// All codes that [`Self::code`] returns, and [`Self::HEALTH`].
+    pub const CODES: [&'static str; 9] = [
         "deregistered",
         "expired",
         "replaced",
@@ -77,6 +80,7 @@ impl Reason {
         "worker-left",
         "recovered",
         "evicted",
+        Self::HEALTH,
     ];
 
     /// Returns the reason for a removal by an operator. `why` is the operator's text and may be
@@ -754,6 +758,8 @@ pub struct EventFilter {
     pub id: Option<SmolStr>,
     /// Include only events that attach something to this session, detach it, or end the session.
     pub session: Option<SessionId>,
+    /// Include only events of apps, locks and elections with these names.
+    pub readable: Readable,
 }
 
 impl EventFilter {
@@ -778,7 +784,9 @@ impl EventFilter {
             Some(lock) => self.locks.as_ref().is_none_or(|locks| locks.contains(lock)),
             None => self.apps.as_ref().is_none_or(of_apps),
         };
+        let name = || event.lock().map(|it| it.name.as_str()).or(event.app().map(AppName::as_str));
         in_place
+            && (self.readable.is_all() || name().is_some_and(|name| self.readable.covers(name)))
             && self.id.as_ref().is_none_or(|id| event.id() == Some(id))
             && self.session.is_none_or(|session| event.affected_session() == Some(session))
             && self
@@ -793,6 +801,7 @@ impl EventFilter {
             || self.apps.is_some()
             || self.session.is_some()
             || self.locks.is_some()
+            || !self.readable.is_all()
     }
 
     /// Returns whether the filter selects by [`Self::id`]. The watch dispatcher indexes watchers by

@@ -18,6 +18,8 @@ use std::sync::Arc;
 use serde::{Serialize, Serializer};
 use smol_str::SmolStr;
 
+use crate::health::{Health, HealthStatus};
+
 /// Number of [`Shape`]s that an app remembers for sharing. An app needs one per combination of
 /// version, zone and metadata keys, so a few are enough. The oldest shape is forgotten first;
 /// profiles that already use it keep it.
@@ -42,6 +44,7 @@ pub struct Profile {
     pub metadata: Arc<BTreeMap<SmolStr, SmolStr>>,
     /// Opaque bytes, base64 in JSON.
     pub payload: Vec<u8>,
+    pub health: Health,
 }
 
 /// A [`Profile`] that takes little memory. Immutable.
@@ -50,17 +53,19 @@ pub struct PackedProfile {
     shape: Arc<Shape>,
     /// Port, weight, ip, hostname, then the metadata values in the order of their keys.
     own: Box<str>,
-    payload: Option<Box<Payload>>,
+    rare: Option<Box<Rare>>,
 }
 
 /// The part of a profile that many instances share: version, zone, then the metadata keys in order.
 #[derive(Debug, PartialEq, Eq)]
 struct Shape(Box<str>);
 
-/// The payload of an instance. Few instances have one, so [`PackedProfile`] spends only 8 bytes on
-/// it: a box of this wrapper is a thin pointer, while a boxed slice would take 16 bytes.
-#[derive(Clone, Debug, PartialEq)]
-struct Payload(Box<[u8]>);
+/// The parts that few instances have, so [`PackedProfile`] spends only a pointer on them.
+#[derive(Clone, Debug, Default, PartialEq)]
+struct Rare {
+    payload: Box<[u8]>,
+    health: Health,
+}
 
 impl PackedProfile {
     pub fn port(&self) -> u32 {
@@ -105,7 +110,18 @@ impl PackedProfile {
 
     /// Opaque bytes.
     pub fn payload(&self) -> &[u8] {
-        self.payload.as_ref().map_or(&[], |payload| &payload.0)
+        self.rare.as_ref().map_or(&[], |rare| &rare.payload)
+    }
+
+    pub fn health(&self) -> &Health {
+        static HEALTHY: Health =
+            Health { status: HealthStatus::Healthy, detail: SmolStr::new_static("") };
+        self.rare.as_ref().map_or(&HEALTHY, |rare| &rare.health)
+    }
+
+    /// Returns the health, unless it is the default.
+    pub fn reported_health(&self) -> Option<&Health> {
+        Some(self.health()).filter(|health| **health != Health::default())
     }
 
     /// Returns the two packed strings: the one that instances share (version, zone, metadata keys),
@@ -125,21 +141,17 @@ impl PackedProfile {
             weight: self.weight(),
             metadata: Arc::new(self.metadata().map(|(k, v)| (k.into(), v.into())).collect()),
             payload: self.payload().into(),
+            health: self.health().clone(),
         }
     }
 
     /// Returns the approximate size in bytes, including the texts shared with other profiles.
     pub fn memory_bytes(&self) -> usize {
-        self.shape.0.len() + self.own.len() + self.payload().len()
+        self.shape.0.len() + self.own.len() + self.payload().len() + self.health().detail.len()
     }
 
-    fn of(shape: Arc<Shape>, own: impl Into<Box<str>>, payload: impl Into<Box<[u8]>>) -> Self {
-        let payload = payload.into();
-        Self {
-            shape,
-            own: own.into(),
-            payload: (!payload.is_empty()).then(|| Box::new(Payload(payload))),
-        }
+    fn of(shape: Arc<Shape>, own: impl Into<Box<str>>, rare: Rare) -> Self {
+        Self { shape, own: own.into(), rare: (rare != Rare::default()).then(|| Box::new(rare)) }
     }
 
     fn own_texts(&self) -> Reader<'_> {
@@ -162,11 +174,13 @@ pub struct Fields<'a, M> {
     /// Keys and values, sorted by key, without duplicates.
     pub metadata: M,
     pub payload: &'a [u8],
+    pub health: Health,
 }
 
 impl<'a, M: Iterator<Item = (&'a str, &'a str)> + Clone> From<Fields<'a, M>> for PackedProfile {
     fn from(fields: Fields<'a, M>) -> Self {
-        let Fields { ip, port, hostname, version, zone, weight, metadata, payload } = fields;
+        let Fields { ip, port, hostname, version, zone, weight, metadata, payload, health } =
+            fields;
         let (mut entries, mut keys, mut values) = (0, 0, 0);
         for (key, value) in metadata.clone() {
             (entries, keys, values) = (entries + 1, keys + key.len(), values + value.len());
@@ -186,7 +200,7 @@ impl<'a, M: Iterator<Item = (&'a str, &'a str)> + Clone> From<Fields<'a, M>> for
             shape.text(key);
             own.text(value);
         }
-        Self::of(Arc::new(Shape(shape.0.into())), own.0, payload)
+        Self::of(Arc::new(Shape(shape.0.into())), own.0, Rare { payload: payload.into(), health })
     }
 }
 
@@ -201,6 +215,7 @@ impl From<&Profile> for PackedProfile {
             weight: profile.weight,
             metadata: profile.metadata.iter().map(|(k, v)| (k.as_str(), v.as_str())),
             payload: &profile.payload,
+            health: profile.health.clone(),
         })
     }
 }
@@ -381,8 +396,11 @@ mod tests {
         let texts = (text(), text(), text(), text());
         let metadata = proptest::collection::btree_map(text(), text(), 0..6);
         let payload = proptest::collection::vec(any::<u8>(), 0..9);
-        (texts, any::<u32>(), any::<u16>(), metadata, payload).prop_map(
-            |((ip, hostname, version, zone), port, weight, metadata, payload)| Profile {
+        let health = (proptest::sample::select(&HealthStatus::ALL), text());
+        let health =
+            proptest::option::of(health.prop_map(|(status, text)| Health::new(status, text)));
+        (texts, any::<u32>(), any::<u16>(), metadata, payload, health).prop_map(
+            |((ip, hostname, version, zone), port, weight, metadata, payload, health)| Profile {
                 ip,
                 port,
                 hostname,
@@ -391,6 +409,7 @@ mod tests {
                 weight,
                 metadata: Arc::new(metadata),
                 payload,
+                health: health.unwrap_or_default(),
             },
         )
     }

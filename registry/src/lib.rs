@@ -12,6 +12,7 @@ pub mod command;
 pub mod duration;
 pub mod events;
 pub mod eviction;
+pub mod health;
 pub mod histogram;
 pub mod instance_profile;
 pub mod limits;

@@ -41,6 +41,12 @@ pub const DOCUMENT_DEPTH_MAX: usize = 100;
 /// Maximum length of the reason that an operator gives for an action, such as draining an instance.
 pub const REASON_BYTES_MAX: usize = 1024;
 
+/// Maximum length of the text that goes with an instance's health.
+pub const HEALTH_DETAIL_BYTES_MAX: usize = 256;
+
+/// The TTL of a persistent instance, which needs no heartbeats and never expires.
+pub const TTL_MS_PERSISTENT: u64 = 0;
+
 /// The shortest TTL. With less, instances could expire during a single Raft election.
 pub const TTL_MS_MIN: u64 = 1_000;
 

@@ -2,9 +2,10 @@
 //! with their field names, except sessions and instances, whose fields are stored by position. A
 //! new field of those two types must therefore come last and have a default.
 
+use std::ops::{Index, IndexMut};
 use std::sync::Arc;
 
-use imbl::OrdMap;
+use imbl::{OrdMap, OrdSet};
 use serde::ser::SerializeStruct;
 use serde::{Deserialize, Serialize, Serializer};
 use smol_str::SmolStr;
@@ -14,7 +15,7 @@ use crate::access::{SessionKey, Token};
 use crate::command::{AppPolicy, FIRST_LEVEL, Outcome, OverrideState, ShardSetConfig, Stamp};
 use crate::eviction::{EvictionMode, Scope, SelfPreservation, TtlScale};
 use crate::instance_profile::{PackedProfile, Shapes};
-use crate::limits::{SESSION_ATTACHMENTS_MAX, TTL_MS_MAX};
+use crate::limits::{SESSION_ATTACHMENTS_MAX, TTL_MS_MAX, TTL_MS_PERSISTENT};
 use crate::lock::LockRequest;
 use crate::msgpack;
 use crate::names::{
@@ -52,14 +53,12 @@ pub struct App {
     pub instance_bytes: u64,
     /// Derived: the size of the ring as last counted for quotas.
     pub(crate) ring_usage: Usage,
-    /// The ring, if enabled. It contains the live instances, except those that an operator has set
-    /// to `draining` or `maintenance`.
+    /// The ring, if enabled. It contains the live instances that are in service.
     pub ring: Option<Arc<Ring>>,
     /// Derived: number of shard sets that use this app's instances as workers.
     pub worker_sets: u32,
-    /// Derived: number of instances that are suspect: their session has expired, but
-    /// self-preservation delays the eviction.
-    pub suspects: u64,
+    /// Derived: the numbers of instances by the state that they would have without overrides.
+    pub(crate) counts: Counts,
     /// Derived: the version, zone and metadata keys that the app's instances have in common, stored
     /// once to save memory.
     pub(crate) shapes: Shapes,
@@ -112,6 +111,14 @@ pub struct Instance {
     pub revision: Revision,
     /// The leader's wall clock at registration, milliseconds since 1970, for display.
     pub registered_at_ms: u64,
+}
+
+impl Instance {
+    /// Returns the state that the instance has unless an override hides it. `suspects` are the
+    /// sessions that are suspect.
+    pub(crate) fn own_state(&self, suspects: &OrdSet<SessionId>) -> State {
+        self.profile.health().status.state(suspects.contains(&self.session))
+    }
 }
 
 /// A session: the unit that heartbeats renew. The time of the last heartbeat is known to the leader
@@ -180,6 +187,11 @@ impl Session {
 
     pub fn set_ttl_ms(&mut self, ttl_ms: u64) {
         self.ttl_ms = u32::try_from(ttl_ms).unwrap_or(u32::MAX);
+    }
+
+    /// Returns true if the session is that of a persistent instance, and so never expires.
+    pub fn is_persistent(&self) -> bool {
+        self.ttl_ms() == TTL_MS_PERSISTENT
     }
 
     /// Returns the name for display; may be empty.
@@ -382,15 +394,27 @@ pub enum State {
     /// The instance misses heartbeats, but self-preservation delays its eviction. It keeps its
     /// place on rings, its shards and its locks, as it may still be running.
     Suspect,
+    /// The instance has not been healthy yet.
+    Starting,
+    Unhealthy,
 }
 
 impl State {
+    pub const ALL: [Self; 6] = [
+        Self::Up,
+        Self::Suspect,
+        Self::Starting,
+        Self::Unhealthy,
+        Self::Draining,
+        Self::Maintenance,
+    ];
+
     /// Returns true if the instance belongs on rings. An instance that only misses heartbeats stays
     /// in service.
     pub fn is_in_service(self) -> bool {
         match self {
             Self::Up | Self::Suspect => true,
-            Self::Draining | Self::Maintenance => false,
+            Self::Starting | Self::Unhealthy | Self::Draining | Self::Maintenance => false,
         }
     }
 
@@ -400,7 +424,35 @@ impl State {
             Self::Draining => "draining",
             Self::Maintenance => "maintenance",
             Self::Suspect => "suspect",
+            Self::Starting => "starting",
+            Self::Unhealthy => "unhealthy",
         }
+    }
+}
+
+/// Numbers of live instances by state.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Counts([u64; State::ALL.len()]);
+
+impl Index<State> for Counts {
+    type Output = u64;
+
+    fn index(&self, state: State) -> &u64 {
+        &self.0[state as usize]
+    }
+}
+
+impl IndexMut<State> for Counts {
+    fn index_mut(&mut self, state: State) -> &mut u64 {
+        &mut self.0[state as usize]
+    }
+}
+
+impl FromIterator<(State, u64)> for Counts {
+    fn from_iter<I: IntoIterator<Item = (State, u64)>>(parts: I) -> Self {
+        let mut counts = Self::default();
+        parts.into_iter().for_each(|(state, count)| counts[state] += count);
+        counts
     }
 }
 
@@ -673,6 +725,10 @@ fn hash_of_instance(key: &InstanceKey, value: &Instance) -> u64 {
             write_text(bytes, text);
         }
         bytes.extend_from_slice(profile.payload());
+        if let Some(health) = profile.reported_health() {
+            write_text(bytes, health.status.as_str());
+            write_text(bytes, &health.detail);
+        }
     })
 }
 

@@ -11,6 +11,7 @@ use roster_registry::command::{
     Register, Release, ReleaseLock, ReleasedBy, Request, ShardSetConfig, Stamp,
 };
 use roster_registry::events::{Address, Event, InstanceState, Reason, ShardHolder};
+use roster_registry::health::{Health, HealthStatus};
 use roster_registry::lock::{LockOwner, LockRequest, Mode};
 use roster_registry::names::{
     AppName, Incarnation, InstanceId, InstanceKey, LockKey, LockKind, Revision, SessionId, ShardId,
@@ -32,6 +33,7 @@ fn register() -> Register {
             weight: 2,
             metadata: Arc::new([("k".into(), "v".into())].into_iter().collect()),
             payload: vec![0, 255],
+            health: Health::default(),
         }
         .into(),
         session: None,
@@ -109,6 +111,7 @@ fn estimates_of_item_sizes_are_close_and_never_too_low() {
             weight: u16::MAX,
             metadata: Arc::new(metadata.collect()),
             payload: vec![0; length],
+            health: Health::new(HealthStatus::Maintenance, text.clone()),
         };
         let long = Register {
             profile: profile.into(),

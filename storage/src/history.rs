@@ -990,7 +990,8 @@ fn close(filling: &mut Builder, closed: &mut Vec<Block>, next: Revision, sizes: 
 /// can skip blocks that have none of them. Returns `None` if the filter accepts any app or any
 /// lock, so that no block can be skipped.
 fn marks(interest: &EventFilter) -> Option<Vec<Mark>> {
-    let EventFilter { apps, kinds, locks, id: _, session: _, lock_request: _ } = interest;
+    let EventFilter { apps, kinds, locks, id: _, session: _, lock_request: _, readable: _ } =
+        interest;
     let of_apps = kinds.has_app_scoped();
     let of_locks = kinds.intersects(Kinds::locks());
     let mut marks = Vec::new();

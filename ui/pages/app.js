@@ -18,7 +18,7 @@ const SLOW = 1_000;
 const INSTANCES_MAX = 1_000;
 
 /** States in the order of the rows: first those that need attention. */
-const ORDER = ['suspect', 'maintenance', 'draining', 'up'];
+const ORDER = ['suspect', 'unhealthy', 'maintenance', 'draining', 'starting', 'up'];
 
 /** Maximum number of metadata entries shown in a row. */
 const METADATA_MAX = 2;
@@ -34,8 +34,10 @@ function metadata(instance) {
   return el('span', { class: 'tags', title: all }, entries.slice(0, METADATA_MAX).map(([key, value]) => el('span', { class: 'tag' }, name(key), '=', name(value))), more);
 }
 
-/** Shows an instance's state. If an operator has overridden the state, also shows why, since when and until when. */
-function stateCell({ state: value, override }) {
+/** Shows an instance's state. If an operator has overridden the state, also shows why, since when and until when.
+ *  Otherwise it shows the text of a health check that does not pass. */
+function stateCell({ state: value, override, health }) {
+  if (!override && health?.detail && health.status !== 'healthy') return [state(value), el('span', { class: 'override' }, name(health.detail, { class: 'sentence' }))];
   return [state(value), override ? el('span', { class: 'override' },
     override.reason ? name(override.reason, { class: 'sentence' }) : null,
     el('span', { class: 'wide-only' }, override.reason ? ', since ' : 'since ', time(override.since)),
@@ -45,7 +47,7 @@ function stateCell({ state: value, override }) {
 const COLUMNS = [
   { head: 'Instance', kind: 'wide', sort: (instance) => instance.id, cell: (instance) => link(route('apps', instance.app, instance.id), name(instance.id)) },
   { head: 'State', kind: 'status', sort: (instance) => ORDER.indexOf(instance.state) + instance.state, cell: stateCell },
-  { head: 'Last heartbeat', quiet: true, sort: (instance) => -Date.parse(instance.last_heartbeat ?? 0), cell: (instance) => ago(instance.last_heartbeat) },
+  { head: 'Last heartbeat', quiet: true, sort: (instance) => -Date.parse(instance.last_heartbeat ?? 0), cell: (instance) => (instance.persistent ? el('span', { class: 'quiet' }, 'persistent') : ago(instance.last_heartbeat)) },
   { head: 'Address', cell: (instance) => (instance.ip ? name(addressOf(instance)) : el('span', { class: 'quiet' }, '–')) },
   { head: 'Version', kind: 'minor wide-only', sort: (instance) => instance.version, cell: (instance) => name(instance.version) },
   { head: 'Zone', kind: 'minor wider-only', sort: (instance) => instance.zone, cell: (instance) => name(instance.zone) },
@@ -193,6 +195,7 @@ function figures(app) {
   return el('dl', { class: 'figures' },
     STATES.map((each) => figure(state(each), number(app.counts[each]))),
     app.kind === 0 ? null : figure('Kind for Sentinel', app.kind),
+    figure('DNS label', app.dns_label ? name(app.dns_label) : 'none', app.dns_label ? null : 'its name is not a label'),
     figure('TTL', app.ttl ?? 'default', app.ttl_min || app.ttl_max ? `${app.ttl_min ?? 'any'} to ${app.ttl_max ?? 'any'}` : null),
     figure('Deleted when empty', app.remove_when_empty_after ? `after ${app.remove_when_empty_after}` : 'never'),
     app.self_preservation === null ? null : figure('Self-preservation', app.self_preservation ? 'on' : 'off'),

@@ -26,7 +26,7 @@ const APPS_MAX = 100;
 /** Kinds that are shown if none is selected. Shards are left out, because each changes together with its instance. */
 const KINDS = ['instance', 'app', 'document', 'ring', 'worker', 'lock', 'election', 'alarm'];
 
-const REASONS = ['expired', 'deregistered', 'operator', 'replaced', 'released', 'worker-left', 'evicted', 'recovered'];
+const REASONS = ['expired', 'deregistered', 'health', 'operator', 'replaced', 'released', 'worker-left', 'evicted', 'recovered'];
 
 export function title() {
   return ['Events'];

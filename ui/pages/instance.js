@@ -89,12 +89,13 @@ async function nullIfUnknown(answer) {
 }
 
 function showRecord(record, onChange) {
-  const { override } = record;
+  const { override, health } = record;
   const metadata = Object.entries(record.metadata);
   return [
     el('div', { class: 'headline' }, state(record.state), actions([record], onChange)),
     override ? el('p', { class: 'warning' }, el('b', null, `${record.state} by an operator`),
       override.reason ? [': ', name(override.reason, { class: 'sentence' })] : '', ', since ', time(override.since), override.expires ? [', until ', time(override.expires)] : ', until the override is removed') : null,
+    health ? el('p', { class: health.status === 'healthy' ? 'quiet' : 'warning' }, el('b', null, health.status), health.detail ? [': ', name(health.detail, { class: 'sentence' })] : '') : null,
     el('dl', { class: 'figures' },
       figure('Address', record.ip ? name(addressOf(record)) : '–'),
       figure('Host name', name(record.hostname || '–')),
@@ -102,7 +103,7 @@ function showRecord(record, onChange) {
       figure('Zone', name(record.zone || '–')),
       figure('Weight', number(record.weight)),
       figure('Last heartbeat', ago(record.last_heartbeat)),
-      figure('TTL', record.ttl),
+      figure('TTL', record.persistent ? 'none: persistent' : record.ttl),
       figure('Registered', time(record.registered_at)),
       figure('Incarnation', showRevision(record.incarnation)),
       figure('Session', link(route('sessions', record.session), showRevision(record.session))),

@@ -1,6 +1,6 @@
 //! Apps and their policies.
 
-use roster_registry::catalog::{App, Catalog, Counts};
+use roster_registry::catalog::{App, Catalog, Counts, State};
 use roster_registry::command::AppPolicy;
 use roster_registry::names::{AppName, Revision};
 use serde::{Deserialize, Serialize};
@@ -46,6 +46,9 @@ pub struct PolicyBody {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct AppView {
     pub app: String,
+    /// The first label of the app's name in DNS. Null if the app's name cannot be one.
+    #[schema(required)]
+    pub dns_label: Option<String>,
     pub kind: i32,
     #[schema(required)]
     pub ttl: Option<Millis>,
@@ -73,6 +76,7 @@ impl AppView {
     ) -> Self {
         Self {
             app: app.as_str().into(),
+            dns_label: dns_label(app.as_str()),
             kind: policy.kind,
             ttl: policy.ttl_ms.map(Millis),
             ttl_min: policy.ttl_min_ms.map(Millis),
@@ -91,24 +95,57 @@ impl AppView {
 pub struct CountsView {
     pub up: u64,
     pub suspect: u64,
+    pub starting: u64,
+    pub unhealthy: u64,
     pub draining: u64,
     pub maintenance: u64,
 }
 
 impl CountsView {
+    /// Returns each state with its number, in the order of [`State::ALL`].
+    pub fn by_state(self) -> [(State, u64); State::ALL.len()] {
+        State::ALL.map(|state| {
+            let count = match state {
+                State::Up => self.up,
+                State::Suspect => self.suspect,
+                State::Starting => self.starting,
+                State::Unhealthy => self.unhealthy,
+                State::Draining => self.draining,
+                State::Maintenance => self.maintenance,
+            };
+            (state, count)
+        })
+    }
+
     /// Returns the number of instances in all states.
     pub fn total(self) -> u64 {
-        [self.up, self.suspect, self.draining, self.maintenance]
-            .into_iter()
-            .fold(0, u64::saturating_add)
+        self.by_state().into_iter().fold(0, |sum, (_, count)| sum.saturating_add(count))
     }
 }
 
 impl From<Counts> for CountsView {
     fn from(counts: Counts) -> Self {
-        let Counts { up, suspect, draining, maintenance } = counts;
-        Self { up, suspect, draining, maintenance }
+        Self {
+            up: counts[State::Up],
+            suspect: counts[State::Suspect],
+            starting: counts[State::Starting],
+            unhealthy: counts[State::Unhealthy],
+            draining: counts[State::Draining],
+            maintenance: counts[State::Maintenance],
+        }
     }
+}
+
+/// Returns the label by which agents answer for an app in DNS: its name in lower case. Returns
+/// `None` unless the name has 1 to 63 ASCII letters, digits, `-` and `_`, and begins and ends with a
+/// letter or a digit.
+pub fn dns_label(app: &str) -> Option<String> {
+    let is_edge = |c: char| c.is_ascii_alphanumeric();
+    let is_label = app.len() <= 63
+        && app.starts_with(is_edge)
+        && app.ends_with(is_edge)
+        && app.chars().all(|c| is_edge(c) || matches!(c, '-' | '_'));
+    is_label.then(|| app.to_ascii_lowercase())
 }
 
 /// An app in a list.

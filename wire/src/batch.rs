@@ -6,7 +6,7 @@ use smol_str::SmolStr;
 use utoipa::ToSchema;
 
 use crate::error::{Code, Outcome};
-use crate::instance::{ChangedView, RegisteredView};
+use crate::instance::{ChangedView, HealthBody, RegisteredView};
 use crate::metadata::Metadata;
 use crate::scalar::{Integer, Millis};
 use crate::schemas::{Address, Name, Payload, Port, SessionText, ShortText, Weight};
@@ -81,6 +81,13 @@ pub struct ItemBody {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<SessionText>)]
     pub session: Option<SmolStr>,
+    /// If left out, the instance is healthy.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub health: Option<HealthBody>,
+    /// The instance needs no heartbeats, and stays until it is deregistered. Cannot be combined with
+    /// `ttl` or `session`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub persistent: Option<bool>,
 }
 
 impl ItemBody {
@@ -103,6 +110,8 @@ impl ItemBody {
             payload: None,
             ttl: None,
             session: None,
+            health: None,
+            persistent: None,
         }
     }
 }

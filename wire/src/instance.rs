@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use roster_registry::catalog::{Catalog, Instance, Override, State};
 use roster_registry::command::OverrideState;
-use roster_registry::limits::HEARTBEATS_PER_TTL;
+use roster_registry::health::{Health, HealthStatus};
+use roster_registry::limits::{HEARTBEATS_PER_TTL, TTL_MS_PERSISTENT};
 use roster_registry::names::{AppName, Incarnation, InstanceId, InstanceKey, Revision, SessionId};
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
@@ -13,8 +14,8 @@ use utoipa::ToSchema;
 use crate::metadata::Metadata;
 use crate::scalar::{Base64, Integer, Millis, Moment, Text, present};
 use crate::schemas::{
-    Address, Expires, InstanceState, MetadataText, Payload, Port, ReasonText, SessionText,
-    ShortText, Weight,
+    Address, Expires, HealthDetail, HealthWord, InstanceState, MetadataText, Payload, Port,
+    ReasonText, SessionText, ShortText, Weight,
 };
 
 /// The full record of an instance, for its registration.
@@ -59,6 +60,38 @@ pub struct InstanceBody {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<SessionText>)]
     pub session: Option<SmolStr>,
+    /// If left out, the instance is healthy.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub health: Option<HealthBody>,
+    /// The instance needs no heartbeats, and stays until it is deregistered. Cannot be combined with
+    /// `ttl` or `session`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub persistent: Option<bool>,
+}
+
+/// What an instance says about its own ability to serve. Only a healthy one gets calls, keys of a
+/// ring and shards.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(examples(json!({"status": "unhealthy", "detail": "GET /health: 503 Service Unavailable"})))]
+pub struct HealthBody {
+    #[schema(value_type = HealthWord)]
+    pub status: HealthStatus,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<HealthDetail>)]
+    pub detail: Option<SmolStr>,
+}
+
+impl From<&Health> for HealthBody {
+    fn from(health: &Health) -> Self {
+        Self { status: health.status, detail: Some(health.detail.clone()) }
+    }
+}
+
+impl From<HealthBody> for Health {
+    fn from(HealthBody { status, detail }: HealthBody) -> Self {
+        Self { status, detail: detail.unwrap_or_default() }
+    }
 }
 
 /// A JSON merge patch, in which null resets a field.
@@ -151,6 +184,12 @@ pub struct InstanceView {
     /// Always absent in events.
     #[serde(rename = "override", skip_serializing_if = "Option::is_none")]
     pub overridden: Option<SetOverrideView>,
+    /// Absent if the instance is healthy and has given no text.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub health: Option<HealthBody>,
+    /// Present, and true, if the instance needs no heartbeats. Its `ttl` is 0.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub persistent: bool,
     pub ttl: Millis,
     #[schema(value_type = SessionText)]
     pub session: Text<SessionId>,
@@ -198,6 +237,8 @@ impl InstanceView {
             payload: Base64(profile.payload().into()),
             state: state.as_str().into(),
             overridden: None,
+            health: profile.reported_health().map(HealthBody::from),
+            persistent: ttl_ms == TTL_MS_PERSISTENT,
             ttl: Millis(ttl_ms),
             session: Text(instance.session),
             registered_at: Moment(instance.registered_at_ms),
@@ -309,4 +350,15 @@ pub struct OverrideChanged {
     pub state: Option<OutOfServiceState>,
     #[schema(value_type = u64)]
     pub revision: Revision,
+}
+
+/// Returns the id of the instance for a service of an agent. Services have ids that are unique only
+/// within their agent, whose name is the instance's `hostname`.
+pub fn id_on_host(service_id: &str, hostname: &str) -> String {
+    format!("{service_id}@{hostname}")
+}
+
+/// Undoes [`id_on_host`]. Returns `None` for an instance that no agent has registered.
+pub fn service_id<'a>(id: &'a str, hostname: &str) -> Option<&'a str> {
+    id.strip_suffix(hostname).filter(|_| !hostname.is_empty())?.strip_suffix('@')
 }

@@ -2,10 +2,12 @@
 
 use roster_registry::catalog::State;
 use roster_registry::events::{Kind, Reason};
+use roster_registry::health::HealthStatus;
 use roster_registry::limits::{
-    CAMPAIGN_VALUE_BYTES_MAX, ID_BYTES_MAX, OWNER_BYTES_MAX, PAYLOAD_BYTES_MAX, REASON_BYTES_MAX,
-    RING_KEY_BYTES_MAX, RING_KEYS_MAX, RING_REPLICAS_MAX, RING_SEED_MAX, SHARD_COPIES_MAX,
-    SHARD_ID_BYTES_MAX, TEXT_BYTES_MAX, TOKEN_NAME_BYTES_MAX, WEIGHT_MAX,
+    CAMPAIGN_VALUE_BYTES_MAX, HEALTH_DETAIL_BYTES_MAX, ID_BYTES_MAX, OWNER_BYTES_MAX,
+    PAYLOAD_BYTES_MAX, REASON_BYTES_MAX, RING_KEY_BYTES_MAX, RING_KEYS_MAX, RING_REPLICAS_MAX,
+    RING_SEED_MAX, SHARD_COPIES_MAX, SHARD_ID_BYTES_MAX, TEXT_BYTES_MAX, TOKEN_NAME_BYTES_MAX,
+    WEIGHT_MAX,
 };
 use utoipa::openapi::schema::{ArrayBuilder, ObjectBuilder, Type};
 use utoipa::openapi::{RefOr, Schema};
@@ -28,9 +30,6 @@ const DURATION: &str = "^ *([0-9]+ *(ns|nsec|us|usec|ms|msec|s|sec|secs|second|s
 
 /// Maximum length of a duration in bytes.
 const DURATION_BYTES_MAX: usize = 64;
-
-/// All states in which an instance can be.
-pub const STATES: [State; 4] = [State::Up, State::Suspect, State::Draining, State::Maintenance];
 
 macro_rules! schemas {
     ($($(#[doc = $doc:literal])+ $name:ident as $schema_name:expr, $schema:expr;)*) => {$(
@@ -132,8 +131,13 @@ described! {
     /// A number from 0 to 4,294,967,295.
     Count = integer(0, u32::MAX.into());
     /// The state of an instance. `up` and `suspect` (expired, but not evicted yet) follow from its
-    /// heartbeats. `draining` and `maintenance` are set by an override, and take precedence.
-    InstanceState = words(STATES.map(State::as_str));
+    /// heartbeats. The others come from its health, or, for `draining` and `maintenance`, from an
+    /// override, which takes precedence.
+    InstanceState = words(State::ALL.map(State::as_str));
+    /// What an instance says about itself. `starting` is for one that has not been healthy yet.
+    HealthWord = words(HealthStatus::ALL.map(HealthStatus::as_str));
+    /// The result of a health check, at most 256 bytes.
+    HealthDetail = text_up_to(HEALTH_DETAIL_BYTES_MAX).examples(["GET /health: 200 OK"]);
     /// The kind of object that an event is about.
     EventKind = words(Kind::VISIBLE.map(Kind::as_str));
     /// The scope of self-preservation: all instances, those of one app, or those that send their
@@ -158,7 +162,7 @@ described! {
     /// A string of 1 to 1,024 bytes without control characters.
     AuthorText = text_up_to(TEXT_BYTES_MAX).min_length(Some(1)).pattern(Some(NO_CONTROLS));
     /// States of instances, separated by commas.
-    StateList = separated_by_commas(&STATES.map(State::as_str));
+    StateList = separated_by_commas(&State::ALL.map(State::as_str));
     /// Kinds of events, separated by commas.
     KindList = separated_by_commas(&Kind::VISIBLE.map(Kind::as_str));
     /// Reasons of events, separated by commas.

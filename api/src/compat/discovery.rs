@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use axum::body::Body;
 use bytes::Bytes;
+use roster_registry::access::Readable;
 use roster_registry::catalog::{App, Catalog, Instance, State};
 use roster_registry::names::{AppName, InstanceId, InstanceKey};
 use roster_registry::version::Version;
@@ -38,16 +39,6 @@ pub(crate) struct Member<'a> {
     pub endpoint: Endpoint<'a>,
 }
 
-/// The key in an instance's metadata for the status that a Eureka client reports for itself. The
-/// key is absent if that status is `UP`.
-pub(crate) const OWN_STATUS: &str = "eureka.status";
-
-/// Parses a status that a Eureka client can report for itself; `None` for `UP` and unknown words.
-pub(crate) fn own_status(text: &str) -> Option<&'static str> {
-    let known = ["DOWN", "OUT_OF_SERVICE", "STARTING", "UNKNOWN"];
-    known.into_iter().find(|status| *status == text)
-}
-
 impl<'a> Member<'a> {
     pub fn of(
         catalog: &Catalog,
@@ -58,13 +49,6 @@ impl<'a> Member<'a> {
         let endpoint = Endpoint::of(instance)?;
         let state = catalog.state_of(&InstanceKey::new(app.clone(), id.clone()));
         Some(Self { app, id, instance, state, endpoint })
-    }
-
-    /// Returns the status that the instance reported for itself, such as `STARTING`, or `None` if
-    /// it reported `UP` or nothing. Clients should not call an instance for which this returns
-    /// `Some`.
-    pub fn own_status(&self) -> Option<&'static str> {
-        self.instance.profile.metadata().get(OWN_STATUS).and_then(own_status)
     }
 }
 
@@ -94,16 +78,40 @@ impl fmt::Display for Endpoint<'_> {
     }
 }
 
-/// Returns the app `only`, or all apps if `only` is `None`. An unknown app yields an empty list
-/// instead of an error, because after an error clients would keep using their last list, with
-/// instances that are gone.
-pub(crate) fn apps<'a>(
-    catalog: &'a Catalog,
-    only: Option<&AppName>,
-) -> impl Iterator<Item = (&'a AppName, &'a Arc<App>)> + use<'a> {
-    let one = only.and_then(|name| catalog.app_entry(name));
-    let all = only.is_none().then(|| catalog.apps_after(None));
-    one.into_iter().chain(all.into_iter().flatten())
+/// The apps that a list is about.
+#[derive(Clone, Debug)]
+pub(crate) enum Apps {
+    One(AppName),
+    /// All that the caller may read.
+    Readable(Readable),
+}
+
+impl Apps {
+    pub fn readable(api: &Api) -> Result<Self, ApiError> {
+        api.registry.readable().map(Self::Readable)
+    }
+
+    pub fn subject(&self) -> Subject<'_> {
+        match self {
+            Self::One(app) => app.into(),
+            Self::Readable(names) => Subject::Readable(names),
+        }
+    }
+
+    /// Returns the apps. An unknown app yields an empty list instead of an error, because after an
+    /// error clients would keep using their last list, with instances that are gone.
+    pub fn of<'a>(
+        &'a self,
+        catalog: &'a Catalog,
+    ) -> impl Iterator<Item = (&'a AppName, &'a Arc<App>)> {
+        let (one, all) = match self {
+            Self::One(app) => (catalog.app_entry(app), None),
+            Self::Readable(names) => {
+                (None, Some(catalog.apps_after(None).filter(|(app, _)| names.covers(app.as_str()))))
+            }
+        };
+        one.into_iter().chain(all.into_iter().flatten())
+    }
 }
 
 /// Returns the number of an app's instances; 0 for an unknown app.
@@ -148,16 +156,12 @@ pub(crate) fn joined(
     Body::new(Frames::new(frames))
 }
 
-/// Returns the encoded instance list of the app `only`, or the lists of all apps. Lists that are
+/// Returns the encoded instance list of each app. Lists that are
 /// missing from the cache are encoded and added. Encoding has no time limit: even if this request's
 /// client gives up, later requests find the lists in the cache.
-pub(crate) async fn cached_lists(
-    cache: &ListCache,
-    catalog: &Catalog,
-    only: Option<&AppName>,
-) -> Vec<Bytes> {
+pub(crate) async fn cached_lists(cache: &ListCache, catalog: &Catalog, apps: &Apps) -> Vec<Bytes> {
     let (mut timer, mut lists) = (YieldTimer::within(Duration::MAX), Vec::new());
-    for (name, app) in apps(catalog, only) {
+    for (name, app) in apps.of(catalog) {
         let _ = timer.maybe_yield().await;
         lists.push(cache.encoded(catalog, name, app));
     }

@@ -116,6 +116,8 @@ fn into_item(body: ItemBody, session_ids: SessionIds) -> Result<BatchItem, ApiEr
                 payload: body.payload,
                 ttl: body.ttl,
                 session: body.session,
+                health: body.health,
+                persistent: body.persistent,
             };
             register(record, key, how, session_ids).map(BatchItem::Register)
         }

@@ -8,6 +8,7 @@ use roster_registry::catalog::State;
 use roster_registry::events::{
     Change, Event, InstanceState, Kind, Notification, NotificationPosition, Reason,
 };
+use roster_registry::health::Health;
 use roster_registry::names::{AppName, InstanceKey, Revision, TokenName};
 use roster_wire::app::AppView;
 use roster_wire::document::DocumentView;
@@ -62,7 +63,10 @@ fn event_view(
             let instance = InstanceView::from_parts(&key.app, &key.id, instance, *state, *ttl_ms);
             value = Some(EventValue::Instance(Box::new(instance)));
             let was = before.as_ref().map(|before| before.state).filter(|was| was != state);
-            view.detail = explain_state(*state, was, override_reason);
+            view.detail = match changed_health(now, before.as_ref()) {
+                Some(health) => Some(explain_health(health, *state, was)),
+                None => explain_state(*state, was, override_reason),
+            };
         }
         Event::InstanceDeleted { last, .. } => {
             view.incarnation = Some(last.instance.incarnation);
@@ -144,6 +148,24 @@ fn explain_state(state: State, was: Option<State>, override_reason: &str) -> Opt
     Some(format!("{}{was_suffix}{override_reason}", state.as_str()))
 }
 
+/// Returns an instance's health if an event has changed it.
+fn changed_health<'a>(
+    now: &'a InstanceState,
+    before: Option<&InstanceState>,
+) -> Option<&'a Health> {
+    let was = before?.instance.profile.health();
+    Some(now.instance.profile.health()).filter(|health| *health != was)
+}
+
+/// Like [`explain_state`], for a change of health. An override may hide it, so that `state` stays.
+fn explain_health(health: &Health, state: State, was: Option<State>) -> String {
+    let change = match was {
+        Some(was) => format!("{}, was {}", state.as_str(), was.as_str()),
+        None => health.status.as_str().to_owned(),
+    };
+    if health.detail.is_empty() { change } else { format!("{change}: {}", health.detail) }
+}
+
 fn action(event: &Event) -> Action {
     if reason(event).is_some() { Action::Delete } else { Action::Put }
 }
@@ -170,8 +192,8 @@ fn reason(event: &Event) -> Option<&Reason> {
     }
 }
 
-/// Returns the one-word reason that clients see in an event. Only deletions and an operator's
-/// changes to an instance's state have one.
+/// Returns the one-word reason that clients see in an event. Only deletions, changes of health and
+/// an operator's changes to an instance's state have one.
 pub(crate) fn reason_code(notification: Notification<'_>) -> Option<&'static str> {
     reason_code_of(notification.event, notification.kind())
 }
@@ -180,6 +202,9 @@ fn reason_code_of(event: &Event, kind: Kind) -> Option<&'static str> {
     let Event::InstancePut { now, before, override_reason, .. } = event else {
         return reason(event).map(Reason::code);
     };
+    if changed_health(now, before.as_ref()).is_some() {
+        return (kind == Kind::Instance).then_some(Reason::HEALTH);
+    }
     // Changes between `up` and `suspect` (expired but not evicted yet) are caused by heartbeats or
     // their absence. All other changes of state are made by operators.
     let by_heartbeats = |state| matches!(state, State::Up | State::Suspect);

@@ -6,11 +6,13 @@ use roster_registry::catalog::Catalog;
 use roster_registry::command::{
     Condition, MetadataPatch, Patch, PutOverride, Register, Registered,
 };
+use roster_registry::health::Health;
 use roster_registry::instance_profile::{Fields, PackedProfile};
-use roster_registry::limits::PAYLOAD_BYTES_MAX;
+use roster_registry::limits::{HEALTH_DETAIL_BYTES_MAX, PAYLOAD_BYTES_MAX, TTL_MS_PERSISTENT};
 use roster_registry::names::{Incarnation, InstanceKey, Revision};
 use roster_wire::instance::{
-    InstanceBody, InstanceView, OverrideBody, PatchBody, RegisteredView, heartbeat_interval,
+    HealthBody, InstanceBody, InstanceView, OverrideBody, PatchBody, RegisteredView,
+    heartbeat_interval,
 };
 use roster_wire::metadata::Metadata;
 use roster_wire::scalar::{Millis, Moment, parse_millis};
@@ -44,10 +46,15 @@ pub(crate) fn register(
             Invalid::new("ttl", "cannot be combined with session, which has its own TTL").into()
         );
     }
+    let is_persistent = body.persistent == Some(true);
+    if is_persistent && (session.is_some() || body.ttl.is_some()) {
+        let why = "cannot be combined with persistent, which means that the instance never expires";
+        return Err(Invalid::new(if session.is_some() { "session" } else { "ttl" }, why).into());
+    }
     Ok(Register {
         key,
         session,
-        ttl_ms: ttl("ttl", body.ttl)?,
+        ttl_ms: if is_persistent { Some(TTL_MS_PERSISTENT) } else { ttl("ttl", body.ttl)? },
         profile: packed(&body)?,
         takeover: how.takeover,
         create_app: how.create_app.then_some(0),
@@ -70,7 +77,18 @@ fn packed(body: &InstanceBody) -> Result<PackedProfile, Invalid> {
         weight: weight(body.weight)?,
         metadata: metadata.iter(),
         payload: &payload(body.payload.as_deref().unwrap_or_default())?,
+        health: body.health.clone().map(health).transpose()?.unwrap_or_default(),
     }))
+}
+
+pub(crate) fn health(body: HealthBody) -> Result<Health, Invalid> {
+    let health = Health::from(body);
+    let bytes = health.detail.len();
+    if bytes > HEALTH_DETAIL_BYTES_MAX {
+        let why = format!("has a detail of {bytes} bytes; the limit is {HEALTH_DETAIL_BYTES_MAX}");
+        return Err(Invalid::new("health", why));
+    }
+    Ok(health)
 }
 
 fn text(text: &Option<SmolStr>) -> &str {
@@ -108,6 +126,7 @@ pub(crate) fn patch(
             .payload
             .map(|to| payload(&to.unwrap_or_default()).map(serde_bytes::ByteBuf::from))
             .transpose()?,
+        health: None,
         condition,
     })
 }

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use roster_registry::catalog::{Catalog, Override};
+use roster_registry::catalog::{Catalog, Override, State};
 use roster_registry::command::PutEvictionOverride;
 use roster_registry::events::SELF_PRESERVATION;
 use roster_registry::eviction::{EvictionMode, Scope, SelfPreservation};
@@ -96,7 +96,7 @@ pub(crate) fn status(
     SelfPreservationStatus {
         settings: SettingsView::from(settings),
         preserved_scopes: view(catalog, settings),
-        suspect: catalog.total_counts().suspect,
+        suspect: catalog.total_counts()[State::Suspect],
         revision,
     }
 }
@@ -149,7 +149,7 @@ fn alarm(
     let only = if scope.app().is_some() { " --app APP" } else { "" };
     let command = "roster cluster evictions";
     let suspects = match scope {
-        Scope::App(app) => catalog.counts(app).suspect,
+        Scope::App(app) => catalog.counts(app)[State::Suspect],
         Scope::All | Scope::Node(_) => catalog.suspect_count() as u64,
     };
     let then = if is_suspended {

@@ -19,7 +19,7 @@ use bytes::Bytes;
 use http::header::{ACCEPT, AUTHORIZATION, HOST, HeaderName, ORIGIN, REFERER, USER_AGENT};
 use http::{Extensions, HeaderMap, HeaderValue};
 use roster_registry::access::{
-    Access, Author, Digest, Grants, LOCAL, Level, Missing, Secret, SessionKey, Token,
+    Access, Author, Digest, Grants, LOCAL, Level, Missing, Readable, Secret, SessionKey, Token,
 };
 use roster_registry::command::{Command, LeaveQueue, Outcome, Refusal};
 use roster_registry::events::{EventFilter, Kinds};
@@ -345,6 +345,9 @@ pub(crate) enum Subject<'a> {
     Name(&'a str),
     /// All apps, shard sets and locks. Reading them needs the grant `read *`.
     Everything,
+    /// Those apps, shard sets and locks that the caller may read, see
+    /// [`GuardedRegistry::readable`].
+    Readable(&'a Readable),
     /// The status of the node or of the cluster, which every caller may read.
     Node,
     /// The events that match a filter.
@@ -384,6 +387,7 @@ impl Subject<'_> {
         match self {
             Self::Name(name) => grants.require(Level::Read, name),
             Self::Everything => grants.require_for_all(Level::Read),
+            Self::Readable(names) => grants.require_readable(names),
             Self::Node => Ok(()),
             Self::Events(filter) => authorize_events(filter, grants),
             Self::Tokens | Self::Backup => grants.require_for_all(Level::Admin),
@@ -405,13 +409,13 @@ fn authorize_events(filter: &EventFilter, grants: &Grants) -> Result<(), Missing
     if filter.kinds.has_app_scoped() {
         match &filter.apps {
             Some(apps) => apps.iter().try_for_each(|app| read(app.as_str()))?,
-            None => return grants.require_for_all(Level::Read),
+            None => grants.require_readable(&filter.readable)?,
         }
     }
     if filter.kinds.intersects(Kinds::locks()) {
         match &filter.locks {
             Some(locks) => locks.iter().try_for_each(|lock| read(lock.name.as_str()))?,
-            None => return grants.require_for_all(Level::Read),
+            None => grants.require_readable(&filter.readable)?,
         }
     }
     Ok(())
@@ -469,6 +473,19 @@ impl GuardedRegistry {
         check: impl FnOnce(&Grants) -> Result<T, Missing>,
     ) -> Result<T, ApiError> {
         self.caller.check_grants(&self.access(), check)
+    }
+
+    /// Returns the names that the caller may read, for a list of all apps, shard sets or locks.
+    /// Fails if it may read none.
+    pub fn readable(&self) -> Result<Readable, ApiError> {
+        self.check_grants(Grants::readable)
+    }
+
+    /// Narrows a filter for all apps or all locks to those that the caller may read.
+    pub fn narrowed(&self, filter: EventFilter) -> Result<EventFilter, ApiError> {
+        let is_for_all = (filter.kinds.has_app_scoped() && filter.apps.is_none())
+            || (filter.kinds.intersects(Kinds::locks()) && filter.locks.is_none());
+        Ok(if is_for_all { EventFilter { readable: self.readable()?, ..filter } } else { filter })
     }
 
     /// Creates the error for a grant that is missing for an item of a batch.

@@ -19,7 +19,6 @@ use cel::{Context, Env, ParseError, ParseErrors, Value};
 use roster_registry::catalog::{Instance, State};
 use roster_registry::limits::METADATA_ENTRIES_MAX;
 use roster_registry::names::{AppName, InstanceId};
-use roster_wire::schemas::STATES;
 
 use crate::error::{ApiError, Invalid};
 use crate::state::Api;
@@ -82,8 +81,8 @@ const OPERATORS: [&str; 19] = [
 /// Parses `?state=`: states, separated by commas.
 pub(crate) fn states(text: &str) -> Result<Vec<State>, Invalid> {
     let named = |word: &str| {
-        STATES.into_iter().find(|state| state.as_str() == word).ok_or_else(|| {
-            let words = STATES.map(State::as_str).join(", ");
+        State::ALL.into_iter().find(|state| state.as_str() == word).ok_or_else(|| {
+            let words = State::ALL.map(State::as_str).join(", ");
             Invalid::new("state", format!("{word:?} is not known; there are {words}"))
         })
     };

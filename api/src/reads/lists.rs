@@ -15,6 +15,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use http_body::{Frame, SizeHint};
 use parking_lot::{Mutex, RwLock};
+use roster_registry::access::Readable;
 use roster_registry::catalog::{App, Catalog, Instance};
 use roster_registry::names::{
     AppName, InstanceId, InstanceKey, InvalidName, NodeId, Revision, ShardId, ShardSetName,
@@ -66,6 +67,8 @@ pub(crate) struct ListId {
     pub kind: &'static str,
     /// The token that asks for the list.
     pub caller: Option<TokenName>,
+    /// For a list that is about no app and no shard set: the names that the token may read.
+    pub readable: Readable,
     pub app: Option<AppName>,
     pub filter: Option<String>,
     pub search: Option<String>,
@@ -88,7 +91,7 @@ impl ListId {
         match (&self.set, &self.app) {
             (Some(set), _) => set.into(),
             (None, Some(app)) => app.into(),
-            (None, None) => Subject::Everything,
+            (None, None) => Subject::Readable(&self.readable),
         }
     }
 }
@@ -166,6 +169,11 @@ impl Page {
 
     pub fn catalog(&self) -> &Catalog {
         &self.version.catalog
+    }
+
+    /// Returns whether the list shows the app, shard set, lock or election of this name.
+    pub fn shows(&self, name: &str) -> bool {
+        self.listed.readable.covers(name)
     }
 
     /// Parses the key of the item after which this page starts; `None` for the first page.
@@ -372,7 +380,7 @@ impl Page {
         let mut last = None;
         let mut seen = 0;
         let started = Instant::now();
-        for (app, id, instance) in lines(self.catalog(), self.listed.app.as_ref(), after) {
+        for (app, id, instance) in lines(self.catalog(), &self.listed, after) {
             let key = InstanceKey::new(app.clone(), id.clone());
             seen += 1;
             let state = self.catalog().state_of(&key).as_str();
@@ -391,13 +399,14 @@ impl Page {
     }
 }
 
-/// Returns the instances of `app`, or of all apps if it is `None`, in key order and starting after
-/// the key `after`.
+/// Returns the instances of the list's app, or of all apps that it shows, in key order and starting
+/// after the key `after`.
 fn lines<'a>(
     catalog: &'a Catalog,
-    app: Option<&'a AppName>,
+    listed: &'a ListId,
     after: Option<&'a InstanceKey>,
 ) -> impl Iterator<Item = Line<'a>> {
+    let app = listed.app.as_ref();
     let first_app = app.or(after.map(|key| &key.app));
     let first = first_app.and_then(|name| catalog.app(name).map(|app| (name, app)));
     let rest = match (app, after) {
@@ -405,10 +414,13 @@ fn lines<'a>(
         (None, after) => Some(catalog.apps_after(after.map(|key| &key.app))),
     };
     let after_id = after.map(|key| &key.id);
+    let is_shown = |(name, _): &(&AppName, &Arc<App>)| listed.readable.covers(name.as_str());
+    let rest = rest.into_iter().flatten().filter(is_shown);
     first
+        .filter(is_shown)
         .into_iter()
         .flat_map(move |(name, app)| of_app(name, app, after_id))
-        .chain(rest.into_iter().flatten().flat_map(|(name, app)| of_app(name, app, None)))
+        .chain(rest.flat_map(|(name, app)| of_app(name, app, None)))
 }
 
 fn of_app<'a>(

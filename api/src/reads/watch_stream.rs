@@ -378,7 +378,8 @@ impl<'a> InitialState<'a> {
     fn next_app(&self) -> Option<(&'a AppName, &'a Arc<App>)> {
         let after = self.position.app.as_ref();
         let Some(apps) = &self.options.interest.apps else {
-            return self.catalog.apps_after(after).next();
+            let readable = &self.options.interest.readable;
+            return self.catalog.apps_after(after).find(|(name, _)| readable.covers(name.as_str()));
         };
         let from = after.map_or(Unbounded, Excluded);
         // Apps of the filter that do not exist are skipped.
@@ -509,6 +510,7 @@ impl<'a> InitialState<'a> {
         let interest = &self.options.interest;
         let found = |key: &LockKey| {
             let wanted = interest.kinds.has(key.kind.into())
+                && interest.readable.covers(key.name.as_str())
                 && interest.id.as_ref().is_none_or(|id| *id == key.name.as_str());
             (wanted && self.catalog.lock(key).is_some()).then(|| key.clone())
         };

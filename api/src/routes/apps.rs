@@ -1,6 +1,6 @@
 //! `/v1/apps`
 
-use roster_registry::catalog::{Catalog, Counts, State};
+use roster_registry::catalog::{Catalog, State};
 use roster_registry::command::{Command, DeleteApp, PutApp, Refusal, Reply};
 use roster_registry::events::Kind;
 use roster_registry::names::AppName;
@@ -53,7 +53,11 @@ async fn list(
     let listed = ListId { search, state, ..ListId::new("apps", None) };
     let page = api.page(listed, reading, paging).await?;
     let count = page.catalog().app_count();
-    let looked_at = if wanted.is_all() { count.min(page.limit) } else { count };
+    let looked_at = if wanted.is_all() && page.listed.readable.is_all() {
+        count.min(page.limit)
+    } else {
+        count
+    };
     if looked_at <= INLINE_ITEMS_MAX {
         return render(&page, &wanted);
     }
@@ -81,23 +85,15 @@ impl Wanted {
     fn matches(&self, catalog: &Catalog, name: &AppName) -> bool {
         let in_name = |text: &String| name.as_str().to_lowercase().contains(text);
         let counts = catalog.counts(name);
-        let has_one = |states: &Vec<State>| states.iter().any(|one| count_of(&counts, *one) > 0);
+        let has_one = |states: &Vec<State>| states.iter().any(|one| counts[*one] > 0);
         self.text.as_ref().is_none_or(in_name) && self.states.as_ref().is_none_or(has_one)
-    }
-}
-
-fn count_of(counts: &Counts, state: State) -> u64 {
-    match state {
-        State::Up => counts.up,
-        State::Suspect => counts.suspect,
-        State::Draining => counts.draining,
-        State::Maintenance => counts.maintenance,
     }
 }
 
 fn render(page: &Page, wanted: &Wanted) -> HandlerResult {
     let (catalog, after) = (page.catalog(), page.after(AppName::new)?);
-    let apps = catalog.apps_after(after.as_ref()).filter(|(name, _)| wanted.matches(catalog, name));
+    let apps = catalog.apps_after(after.as_ref());
+    let apps = apps.filter(|(name, _)| page.shows(name.as_str()) && wanted.matches(catalog, name));
     let (apps, next_cursor) = page.take(apps, |(name, _)| name.as_str());
     let apps = apps.into_iter().map(|(name, app)| AppLine::of(catalog, name, app));
     Ok(page.answer(AppList::new, apps, next_cursor))

@@ -55,7 +55,7 @@ async fn changes(
     api: Api,
     Query((mut reading, events, params)): Query<(ReadParams, EventFilterParams, ChangesParams)>,
 ) -> HandlerResult {
-    let interest = event_filter(events)?;
+    let interest = api.registry.narrowed(event_filter(events)?)?;
     let index = params.index.ok_or_else(|| {
         Invalid::new("index", "is missing: give the revision after which the changes are wanted")
     })?;

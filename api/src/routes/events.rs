@@ -63,7 +63,7 @@ async fn events(
 ) -> HandlerResult {
     let HistoryParams { instance, since, until, by, reason, order } = params;
     let paging = Paging::new(paging)?;
-    let interest = interest(events, instance)?;
+    let interest = api.registry.narrowed(interest(events, instance)?)?;
     let (reasons, newest_first) = (reasons(&reason)?, order == Order::Desc);
     let since = since.map(|text| bound("since", &text)).transpose()?;
     let until = until.map(|text| bound("until", &text)).transpose()?;

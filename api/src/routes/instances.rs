@@ -2,12 +2,17 @@
 
 use std::sync::Arc;
 
+use roster_registry::access::Level;
 use roster_registry::catalog::{App as AppEntry, Catalog, Instance};
-use roster_registry::command::{Command, Deregister, Refusal, Reply};
+use roster_registry::command::{
+    Command, Condition, Deregister, MetadataPatch, Patch, Refusal, Reply,
+};
 use roster_registry::events::Kind;
 use roster_registry::names::{AppName, InstanceKey};
 use roster_registry::version::Version;
-use roster_wire::instance::{ChangedView, InstanceBody, InstanceView, PatchBody, RegisteredView};
+use roster_wire::instance::{
+    ChangedView, HealthBody, InstanceBody, InstanceView, PatchBody, RegisteredView,
+};
 use roster_wire::list::InstanceList;
 use roster_wire::query::{
     AfterParams, DeregisterParams, IncarnationParams, PageParams, PollParams, ReadParams,
@@ -19,7 +24,7 @@ use crate::convert::instance::{self, RegisterHow, registered_view, with_last_hea
 use crate::convert::scalar::reason;
 use crate::error::{ApiError, decided_with_session};
 use crate::http::answer::{Answer, HandlerResult};
-use crate::http::extract::{App, Content, Key, When};
+use crate::http::extract::{App, Content, Key, LINEARIZABLE_READ, Unconditional, When};
 use crate::http::query::Query;
 use crate::openapi::refusals::{
     BODY, INSTANCE_EXISTS, LIST, PRECONDITION_FAILED, READ, Refused, STALE_INCARNATION,
@@ -38,6 +43,7 @@ pub(super) fn router() -> ApiRouter {
     ApiRouter::new()
         .routes(routes!(list))
         .routes(routes!(register, read, patch, deregister))
+        .routes(routes!(put_health))
         .routes(routes!(search))
 }
 
@@ -201,6 +207,54 @@ async fn patch(
     let Reply::Patched { incarnation } = reply else { return Err(ApiError::unexpected(&reply)) };
     let view = ChangedView::new(&key, incarnation, revision);
     Ok(Answer::json(&view).at(revision).etag(revision))
+}
+
+/// Sets the health of an instance, or drains it. Does not count as a heartbeat.
+///
+/// Only a change is written, so a health check may report every result. The health ends with the
+/// instance's incarnation, and needs only the grant `join`.
+#[utoipa::path(
+    put,
+    path = "/v1/apps/{app}/instances/{id}/health",
+    operation_id = "putHealth",
+    tag = "instances",
+    params(Key, IncarnationParams),
+    request_body = HealthBody,
+    responses(
+        (status = 200, description = "The instance has this health.", body = ChangedView),
+        Refused::<{ READ | WRITE | BODY | UNKNOWN_APP | UNKNOWN_INSTANCE | STALE_INCARNATION }>,
+    ),
+)]
+async fn put_health(
+    api: Api,
+    Key(key): Key,
+    _: Unconditional,
+    Query(IncarnationParams { incarnation }): Query<IncarnationParams>,
+    content: Content,
+) -> HandlerResult {
+    let health = instance::health(content.json()?)?;
+    api.registry.check_grants(|grants| grants.require(Level::Join, key.app.as_str()))?;
+    let version = api.registry.read(&key, LINEARIZABLE_READ).await?;
+    let unchanged = version.catalog.instance(&key).filter(|live| {
+        *live.profile.health() == health && incarnation.is_none_or(|it| it == live.incarnation)
+    });
+    if let Some(live) = unchanged {
+        let view = ChangedView::new(&key, live.incarnation, live.revision);
+        return Ok(Answer::json(&view).at(version.revision()));
+    }
+    drop(version);
+    let patch = Patch {
+        key: key.clone(),
+        incarnation,
+        metadata: MetadataPatch::default(),
+        weight: None,
+        payload: None,
+        health: Some(health),
+        condition: Condition::Any,
+    };
+    let (revision, reply) = api.propose(Command::Patch(patch)).await?;
+    let Reply::Patched { incarnation } = reply else { return Err(ApiError::unexpected(&reply)) };
+    Ok(Answer::json(&ChangedView::new(&key, incarnation, revision)).at(revision))
 }
 
 /// Deregisters an instance, which also deletes its shard.

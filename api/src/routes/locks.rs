@@ -71,11 +71,16 @@ macro_rules! common_routes {
         ) -> HandlerResult {
             let paging = Paging::new(paging)?;
             let page = api.page(ListId::new($tag, None), reading, paging).await?;
-            let after = page.after(LockName::new)?;
-            let locks = page.catalog().locks_after(LockKind::$kind, after.as_ref());
-            let (locks, next_cursor) = page.take(locks, |(name, _)| name.as_str());
-            let locks = locks.into_iter().map(|(name, lock)| $line(name, lock));
-            Ok(page.answer($page::new, locks, next_cursor))
+            let skips_none = page.listed.readable.is_all();
+            let render = async move {
+                let after = page.after(LockName::new)?;
+                let locks = page.catalog().locks_after(LockKind::$kind, after.as_ref());
+                let locks = locks.filter(|(name, _)| page.shows(name.as_str()));
+                let (locks, next_cursor) = page.take(locks, |(name, _)| name.as_str());
+                let locks = locks.into_iter().map(|(name, lock)| $line(name, lock));
+                Ok(page.answer($page::new, locks, next_cursor))
+            };
+            if skips_none { render.await } else { api.run_in_background(render).await? }
         }
 
         $(#[$read_doc])+

@@ -209,7 +209,7 @@ fn known<'a>(version: &'a Version, app: &AppName) -> Result<&'a Arc<Ring>, Refus
 fn left_out(catalog: &Catalog, app: &AppName, ring: &Ring) -> Vec<String> {
     let Some(known) = catalog.app(app) else { return Vec::new() };
     let counts = catalog.counts(app);
-    if counts.up + counts.suspect == ring.len() as u64 {
+    if counts[Seen::Up] + counts[Seen::Suspect] == ring.len() as u64 {
         return Vec::new();
     }
     let missing = known.instances.keys().filter(|id| ring.weight_of(id).is_none());

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use roster_registry::access::Level;
+use roster_registry::access::{Level, Missing};
 use roster_registry::catalog::Catalog;
 use roster_registry::command::{CloseSession, Command, Refusal, Reply};
 use roster_registry::names::{Revision, SessionId};
@@ -78,6 +78,10 @@ async fn list(
 ) -> HandlerResult {
     let paging = Paging::new(paging)?;
     let page = api.page(ListId::new("sessions", None), reading, paging).await?;
+    // Grants are for names, which sessions lack.
+    if !page.listed.readable.is_all() {
+        return Err(api.registry.forbidden(&Missing::ForAll(Level::Read)));
+    }
     // Even a short page can be slow: it may have to skip a million private sessions (those of a
     // single instance), which are not listed. So decide by the total number of sessions whether to
     // run in the background.

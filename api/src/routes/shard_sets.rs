@@ -56,6 +56,7 @@ async fn list(
     let after = page.after(ShardSetName::new)?;
     let sets = page.catalog().shard_sets();
     let sets = sets.filter(|(name, _)| after.as_ref().is_none_or(|after| *name > after));
+    let sets = sets.filter(|(name, _)| page.shows(name.as_str()));
     let (sets, next_cursor) = page.take(sets, |(name, _)| name.as_str());
     let sets = sets.into_iter().map(|(name, set)| ShardSetView::new(name, set));
     Ok(page.answer(ShardSetList::new, sets, next_cursor))

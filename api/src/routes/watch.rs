@@ -94,7 +94,7 @@ async fn options(
         interest.kinds = kinds_with_ids(interest.kinds)?;
     }
     Ok(WatchOptions {
-        interest,
+        interest: api.registry.narrowed(interest)?,
         wanted: Wanted::parse(api, filter.as_deref(), None).await?,
         set,
         format: format(headers),

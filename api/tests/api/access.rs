@@ -166,7 +166,7 @@ async fn clients_of_other_registries_send_their_token_in_their_own_way() {
     for ((name, value), path, status) in [
         (&consul, "/v1/health/service/pay", 200),
         (&consul, "/v1/health/service/cart", 403),
-        (&consul, "/v1/catalog/services", 403),
+        (&consul, "/v1/catalog/services", 200),
         (&consul, "/v1/apps/pay", 401),
         (&eureka, "/eureka/apps/pay", 403),
         (&eureka, "/v1/apps/pay", 401),
@@ -190,7 +190,10 @@ async fn a_client_of_eureka_sets_its_own_status_and_finds_by_vip_only_what_it_ma
         (&service, "PUT /eureka/apps/PAY/a/status?value=DOWN", 200),
         (&reader, "PUT /eureka/apps/PAY/a/status?value=DOWN", 403),
         (&reader, "PUT /eureka/apps/PAY/a/metadata?a=b", 403),
-        (&reader, "GET /eureka/instances/a", 403),
+        (&service, "DELETE /eureka/apps/PAY/a", 200),
+        (&reader, "GET /eureka/instances/a", 404),
+        (&service, "GET /eureka/instances/a", 200),
+        (&service, "POST /eureka/apps/PAY", 204),
         (&reader, "GET /eureka/vips/cart", 403),
     ] {
         let reply = server.call_as(token, line, &body.to_string()).await;

@@ -134,8 +134,6 @@ async fn an_instance_lives_until_it_leaves_and_then_has_to_register_again() {
     assert_eq!(server.call(&heartbeat, "").await.status.as_u16(), 404);
 }
 
-/// Roster has no state that corresponds to Eureka statuses such as `STARTING`. Still, clients that
-/// look for instances to call must not get an instance with such a status.
 #[tokio::test(start_paused = true)]
 async fn an_instance_that_is_not_up_by_its_own_account_is_shown_so_everywhere() {
     let server = server();
@@ -148,7 +146,7 @@ async fn an_instance_that_is_not_up_by_its_own_account_is_shown_so_everywhere() 
     let passing = server.get("/v1/health/service/PAY?passing").await.json();
     assert_eq!(passing.as_array().map(Vec::len), Some(1));
     let label = &server.get("/v1/prometheus/targets").await.json()[0]["labels"];
-    assert_eq!(label["__meta_roster_metadata_eureka_status"], "STARTING");
+    assert_eq!(label["__meta_roster_state"], "starting");
     register(&server, "PAY", &instance("a", "UP")).await;
     assert_eq!(listed(&server, APPS).await.2[0], "a UP ADDED");
 }
@@ -263,7 +261,7 @@ async fn parameters_that_cannot_be_honoured_are_refused() {
         ("GET /eureka/apps/PAY?status=UP", "unknown-field"),
         ("PUT /eureka/apps/PAY/a?lastDirtyTimestamp=now", "invalid-lastDirtyTimestamp"),
         ("PUT /eureka/apps/PAY/a/status?value=SLEEPY", "invalid-value"),
-        ("PUT /eureka/apps/PAY/a/metadata?eureka.status=UP", "invalid-metadata"),
+        ("PUT /eureka/apps/PAY/a/metadata?eureka.override=UP", "invalid-metadata"),
     ] {
         assert_eq!(server.call(line, "").await.problem(), (400, code.into()), "{line}");
     }
@@ -318,7 +316,7 @@ async fn one_unusual_instance_does_not_break_the_list_for_clients() {
     let server = server();
     register(&server, "PAY", &instance("a", "UP")).await;
     let metadata =
-        json!({"@class": "java.lang.Runtime", "1 <b>": "\u{1}<&\">", "eureka.status": "strange"});
+        json!({"@class": "java.lang.Runtime", "1 <b>": "\u{1}<&\">", "eureka.override": "strange"});
     let payload = r#"{"securePort":"x","vipAddress":7,"other":{},"homePageUrl":"http://x/"}"#;
     let payload = STANDARD.encode(payload);
     let record = json!({"ip": "fd00::1", "port": 1, "metadata": metadata, "payload": payload});

@@ -8,6 +8,7 @@ mod consul;
 mod conventions;
 mod documents;
 mod eureka;
+mod health;
 mod locks;
 mod openapi;
 mod prometheus;

@@ -63,7 +63,10 @@ async fn transports_may_send_the_context_path_of_their_former_dashboard() {
         let form = format!("app=b&ip=10.0.0.1&port=1{port}");
         assert_eq!(server.call_with(&post, &[("content-type", FORM)], form).await.text(), SUCCESS);
     }
-    assert_eq!(server.registry.version().catalog.total_counts().up, 8);
+    assert_eq!(
+        server.registry.version().catalog.total_counts()[roster_registry::catalog::State::Up],
+        8
+    );
     for path in ["/v1/registry/machine", "/sentinel/registry/machines", "/sentinelregistry/machine"]
     {
         assert_eq!(server.get(path).await.problem(), (404, "unknown-route".into()), "{path}");

@@ -71,6 +71,17 @@ def test_an_instance_is_registered_renewed_read_and_deregistered(client: Client,
     assert raised.value.code == "unknown-instance"
 
 
+def test_a_persistent_instance_is_listed_for_callers_while_healthy(
+    client: Client, app: str
+) -> None:
+    starting = Registration(ip="10.0.0.1", port=1, persistent=True, health={"status": "starting"})
+    client.register(app, "db", starting)
+    assert client.instances(app, states=["up"]) == []
+    client.set_health(app, "db", "healthy", "connected")
+    [listed] = client.instances(app, states=["up"])
+    assert (listed["persistent"], listed["health"]["detail"]) == (True, "connected")
+
+
 def test_refusals_have_codes(client: Client, app: str) -> None:
     first = client.register(app, "a", instance_at(1))
     with pytest.raises(PreconditionFailed) as exists:

@@ -29,7 +29,8 @@ use roster_wire::event::{AssignmentView, EventView, MarkKind, MarkView, WatchLin
 /// - The deletion of a lock request or candidacy may also have `released`, even if it was only
 ///   waiting in the queue.
 /// - `unmatched` means that the object still exists but no longer matches this watch's filter.
-/// - A put has `operator` if an operator's override, such as draining, changed an instance's state.
+/// - A put has `operator` if an operator's override, such as draining, changed an instance's state,
+///   and `health` if the instance's health changed.
 #[derive(Clone, Debug)]
 pub struct Event {
     /// The parsed event.

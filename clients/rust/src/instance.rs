@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use roster_registry::health::Health;
 use roster_registry::names::{Incarnation, Revision};
 use roster_wire::heartbeat::RenewedView;
-use roster_wire::instance::InstanceBody;
+use roster_wire::instance::{HealthBody, InstanceBody};
 use roster_wire::list::InstanceList;
 use roster_wire::query::{
     DeregisterParams, HeartbeatParams, PageParams, RegisterParams, SearchParams,
@@ -18,7 +19,7 @@ use crate::timeouts::Timeouts;
 use crate::{Client, Instance, Registered};
 
 /// The data of an instance. Nodes refuse values over the limits below.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct Registration {
     /// The address that the instance listens on. Any text of at most 1,024 bytes; the same limit
     /// applies to `hostname`, `version` and `zone`.
@@ -37,6 +38,11 @@ pub struct Registration {
     pub metadata: BTreeMap<String, String>,
     /// Opaque data for clients, at most 64 KiB.
     pub payload: Vec<u8>,
+    /// Healthy by default. [`Client::set_health`] changes it later.
+    pub health: Health,
+    /// The instance needs no heartbeats, and stays until it is deregistered. Cannot be combined with
+    /// `ttl`, `session` or [`Client::keep_alive`].
+    pub persistent: bool,
     /// Time without a heartbeat after which the instance expires, 1 s to 24 h in whole
     /// milliseconds. Defaults to the app's TTL. Cannot be combined with `session`.
     pub ttl: Option<Duration>,
@@ -96,12 +102,14 @@ impl Registration {
             payload: Some(Base64(self.payload.clone()).to_string()),
             ttl: self.ttl.map(Millis::from),
             session: self.session.as_deref().map(Into::into),
+            health: (self.health != Health::default()).then(|| HealthBody::from(&self.health)),
+            persistent: self.persistent.then_some(true),
         }
     }
 
     /// Copies the address, metadata and other data from `record`, the instance as the cluster
     /// stores it. TTL, session and options stay as they are.
-    pub(super) fn update(&mut self, record: Instance) {
+    pub fn update(&mut self, record: Instance) {
         *self = Self {
             ip: record.ip.into(),
             // Only Sentinel's clients can register a larger number.
@@ -112,6 +120,7 @@ impl Registration {
             weight: Some(record.weight),
             metadata: record.metadata.iter().map(|(k, v)| (k.into(), v.into())).collect(),
             payload: record.payload.0,
+            health: record.health.map(Health::from).unwrap_or_default(),
             ..std::mem::take(self)
         };
     }
@@ -130,6 +139,15 @@ impl Client {
         registration: &Registration,
     ) -> Result<Registered, Error> {
         self.send(registration.call(app, id)?).await?.json()
+    }
+
+    /// Sets the health of a live instance. The cluster writes nothing if it is the same as before.
+    ///
+    /// # Errors
+    /// See [`Client::send`]. `unknown-instance` if the instance does not exist.
+    pub async fn set_health(&self, app: &str, id: &str, health: &Health) -> Result<(), Error> {
+        let call = Call::put(path(&["v1", "apps", app, "instances", id, "health"])?);
+        self.send(call.json(&HealthBody::from(health))?).await.map(drop)
     }
 
     /// Registers a new incarnation, which replaces a live one immediately. Each request has a

@@ -90,6 +90,7 @@ pub use registration::{Ended, KeepAlive, Status};
 pub use request::{Answer, Call, path};
 pub use ring::RingFollower;
 pub use ring_member::{RingMember, RingWork};
+pub use roster_registry::health::{Health, HealthStatus};
 pub use roster_registry::names::{Incarnation, Revision};
 pub use roster_registry::ring::{Description as RingDescription, View as RingView};
 pub use roster_wire as wire;
@@ -236,6 +237,13 @@ impl Client {
     #[must_use]
     pub fn stale(&self) -> Self {
         Self { is_stale: true, ..self.clone() }
+    }
+
+    /// Returns a client with another [`Options::retry_timeout`], which shares all else with this one.
+    #[must_use]
+    pub fn retrying_for(&self, retry_timeout: Duration) -> Self {
+        let options = Options { retry_timeout, ..Options::clone(&self.options) };
+        Self { options: Arc::new(options), ..self.clone() }
     }
 
     /// Returns the time limits of a call that may be retried on other nodes.

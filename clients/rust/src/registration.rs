@@ -105,6 +105,9 @@ impl Client {
         id: &str,
         registration: Registration,
     ) -> Result<KeepAlive, Error> {
+        if registration.persistent {
+            return Err(Error::Invalid("a persistent instance needs no heartbeats".into()));
+        }
         let sent = BootTime::now();
         let registered = if registration.only_if_absent {
             self.register(app, id, &registration).await?

@@ -272,6 +272,8 @@ pub struct Answer {
     pub status: u16,
     /// The revision in the `Roster-Revision` header, if any.
     pub revision: Option<Revision>,
+    /// All headers of the response.
+    pub headers: HeaderMap,
     /// The body as received, at most 256 MiB.
     pub body: Bytes,
     is_msgpack: bool,
@@ -344,6 +346,17 @@ impl Client {
             Err(error) if error.code() == unknown && error.outcome() == Outcome::Unknown => Ok(()),
             result => result.map(drop),
         }
+    }
+
+    /// Sends a read that a node may leave unanswered for up to `wait`, such as a long poll. After
+    /// `wait`, it gets the time of any other call.
+    ///
+    /// # Errors
+    /// See [`Client::send`].
+    pub async fn poll(&self, call: Call, wait: Duration) -> Result<Answer, Error> {
+        let Timeouts { failover, attempt, total } = self.timeouts();
+        let timeouts = Timeouts { failover: failover + wait, attempt: attempt + wait, total };
+        self.send(call.within(timeouts)).await
     }
 
     /// Sends a long poll: a call that a node may leave unanswered for up to `wait`.
@@ -443,13 +456,21 @@ impl Client {
     ) -> Result<Answer, Error> {
         let endpoint = &self.endpoints.get(at);
         let answered = async {
-            let response = self.open_within(begin, at, call).await?;
+            let mut response = self.open_within(begin, at, call).await?;
             let status = response.status().as_u16();
             let revision = number(response.headers(), REVISION.as_str()).map(Revision);
             let kind = response.headers().get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok());
             let is_msgpack = kind.is_some_and(|kind| kind.starts_with(MSGPACK));
+            let headers = std::mem::take(response.headers_mut());
             let body = read(endpoint, response, ANSWER_BYTES_MAX).await?;
-            Ok(Answer { status, revision, body, is_msgpack, endpoint: endpoint.to_string() })
+            Ok(Answer {
+                status,
+                revision,
+                headers,
+                body,
+                is_msgpack,
+                endpoint: endpoint.to_string(),
+            })
         };
         match timeout(limit, answered).await {
             Ok(result) => result,

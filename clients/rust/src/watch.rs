@@ -416,6 +416,10 @@ impl WatchConnection {
         let authorization = &self.client.authorization;
         authorization.read_again(authorization.header().as_ref());
         self.interrupted(self.endpoint(), "the token has lost its access".into());
+        if self.request.restart && self.request.apps.is_empty() {
+            // The watch is of all that the token may read, which may be other apps now.
+            self.state.start_over();
+        }
         Ok(())
     }
 

@@ -215,9 +215,8 @@ impl CatalogBuilder {
         if let Some(app) = app.filter(|_| !instances.is_empty()) {
             let app = Arc::make_mut(app);
             instances.iter_mut().for_each(|(_, instance)| share(app, instance));
-            let suspect =
-                |(_, live): &&(_, Arc<Instance>)| catalog.suspects.contains(&live.session);
-            app.suspects = instances.iter().filter(suspect).count() as u64;
+            let states = instances.iter().map(|(_, live)| (live.own_state(&catalog.suspects), 1));
+            app.counts = states.collect();
             let bytes = instances.iter().map(|(id, live)| Usage::of_instance(id, live).bytes);
             app.instance_bytes = bytes.sum();
             catalog.instances += instances.len() as u64;

@@ -44,8 +44,8 @@ impl Catalog {
     }
 
     /// Updates the shard sets and emits an event for every instance of a session that became
-    /// suspect or is no longer suspect. Emits none for instances whose state an operator has
-    /// overridden, such as with `draining`, since clients keep seeing that state.
+    /// suspect or is no longer suspect. Emits none for instances that are out of service,
+    /// such as `draining` ones, since clients keep seeing that state.
     pub(super) fn suspect_changed(
         &mut self,
         at: At,
@@ -56,7 +56,7 @@ impl Catalog {
         let keys: Vec<_> = self.instances_of_session(session).collect();
         for key in keys {
             self.update_in_shard_sets(&key);
-            if !self.overrides.contains_key(&key) {
+            if self.state_of(&key).is_in_service() {
                 self.emit_state_change(at, &key, was, "", events);
             }
         }

@@ -16,7 +16,7 @@ use crate::command::{
 use crate::events::{Event, InstanceState, Reason};
 use crate::limits::{
     METADATA_BYTES_MAX, METADATA_ENTRIES_MAX, SESSION_ATTACHMENTS_MAX, TTL_MS_DEFAULT, TTL_MS_MAX,
-    TTL_MS_MIN,
+    TTL_MS_MIN, TTL_MS_PERSISTENT,
 };
 use crate::names::{AppName, Incarnation, InstanceKey, SessionId};
 use crate::quota::Usage;
@@ -48,8 +48,16 @@ impl Catalog {
             id: c.key.id.clone(),
         })?;
         let ttl_ms = ttl_within(policy, c.ttl_ms)?;
+        // A session has a lease on the leader either for its whole life or never.
+        let keeps_kind = |live: &Instance| {
+            let is_persistent = self.session(live.session).is_some_and(Session::is_persistent);
+            is_persistent == (ttl_ms == TTL_MS_PERSISTENT)
+        };
         let stays = live.as_ref().filter(|live| {
-            !is_restored && !c.takeover && c.session.is_none_or(|s| s == live.session)
+            !is_restored
+                && !c.takeover
+                && c.session.is_none_or(|s| s == live.session)
+                && keeps_kind(live)
         });
         if stays.is_none() {
             live.as_ref().map_or(Ok(()), |old| may_end(at, old))?;
@@ -177,6 +185,9 @@ impl Catalog {
         if let Some(payload) = &c.payload {
             profile.payload = payload.to_vec();
         }
+        if let Some(health) = &c.health {
+            profile.health = health.clone();
+        }
         instance.profile = profile.into();
         instance.revision = at.revision;
         let incarnation = instance.incarnation;
@@ -279,6 +290,7 @@ impl Catalog {
         before: Option<Arc<Instance>>,
         events: &mut Vec<Event>,
     ) {
+        let before = before.map(|instance| InstanceState { instance, state: self.state_of(key) });
         let inserted = self.insert_instance(key, instance, |app| {
             app.members_changed = at.revision;
             app.empty_since_ms = None;
@@ -288,12 +300,10 @@ impl Catalog {
             self.update_ring_member(key);
         }
         if let Some(before) = &before {
-            self.change_shard(key, &before.profile, &instance.profile);
+            self.change_shard(key, &before.instance.profile, &instance.profile);
             self.update_in_shard_sets(key);
         }
-        let state = self.state_of(key);
-        let before = before.map(|instance| InstanceState { instance, state });
-        let now = InstanceState { instance, state };
+        let now = InstanceState { instance, state: self.state_of(key) };
         let override_reason = SmolStr::default();
         events.push(Event::InstancePut { key: key.clone(), now, ttl_ms, before, override_reason });
     }
@@ -406,13 +416,14 @@ fn may_end(at: At, live: &Instance) -> Result<(), Refusal> {
 }
 
 /// Returns the requested TTL if the app's policy allows it, or the app's default if none was
-/// requested.
+/// requested. An app with a longest TTL has no persistent instances.
 fn ttl_within(policy: &AppPolicy, requested: Option<u64>) -> Result<u64, Refusal> {
     let min_ms = policy.ttl_min_ms.unwrap_or(TTL_MS_MIN);
     let max_ms = policy.ttl_max_ms.unwrap_or(TTL_MS_MAX);
     match requested {
         // Avoid `clamp` here: it panics if the minimum is above the maximum.
         None => Ok(policy.ttl_ms.unwrap_or(TTL_MS_DEFAULT).max(min_ms).min(max_ms)),
+        Some(TTL_MS_PERSISTENT) if policy.ttl_max_ms.is_none() => Ok(TTL_MS_PERSISTENT),
         Some(ttl_ms) if (min_ms..=max_ms).contains(&ttl_ms) => Ok(ttl_ms),
         Some(_) => Err(Refusal::TtlOutOfBounds { min_ms, max_ms }),
     }

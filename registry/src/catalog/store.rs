@@ -7,8 +7,8 @@ use std::sync::Arc;
 use imbl::{OrdMap, OrdSet};
 
 use super::{
-    App, AppRecord, CachedResponse, Catalog, Clock, Document, Instance, Override, Record, Session,
-    ShardSet, ShardSetRecord, StateHash, Timer,
+    App, AppRecord, CachedResponse, Catalog, Clock, Counts, Document, Instance, Override, Record,
+    Session, ShardSet, ShardSetRecord, StateHash, Timer,
 };
 use crate::access::{Access, SessionKey, Token};
 use crate::command::ShardSetConfig;
@@ -45,7 +45,7 @@ impl Catalog {
             ring_usage: Usage::default(),
             ring: None,
             worker_sets: 0,
-            suspects: 0,
+            counts: Counts::default(),
             shapes: Shapes::default(),
         };
         self.move_timer(None, empty_app_timer(&app), || Timer::EmptyApp(name.clone()));
@@ -106,10 +106,10 @@ impl Catalog {
             app.shapes.share(&mut instance.profile);
             let instance = Arc::new(instance);
             hash.add_instance(key, &instance);
-            app.suspects += u64::from(suspects.contains(&session));
+            app.counts[instance.own_state(suspects)] += 1;
             let old = app.instances.insert(key.id.clone(), instance.clone());
             if let Some(old) = &old {
-                app.suspects -= u64::from(suspects.contains(&old.session));
+                app.counts[old.own_state(suspects)] -= 1;
                 hash.subtract_instance(key, old);
                 old_size = Usage::of_instance(&key.id, old);
             }
@@ -127,9 +127,7 @@ impl Catalog {
         Some(inserted)
     }
 
-    /// Attaches an instance to a shared session. The caller must renew the session first: renewing
-    /// an expired session decrements `App::suspects` for each attached instance, but the new
-    /// instance was never counted as a suspect.
+    /// Attaches an instance to a shared session.
     pub(super) fn attach_to_session(&mut self, session: SessionId, key: &InstanceKey) {
         self.held.insert((session, key.clone()));
     }
@@ -137,7 +135,7 @@ impl Catalog {
     pub(super) fn remove_instance(&mut self, key: &InstanceKey) -> Option<Arc<Instance>> {
         let app = Arc::make_mut(self.apps.get_mut(&key.app)?);
         let old = app.instances.remove(&key.id)?;
-        app.suspects -= u64::from(self.suspects.contains(&old.session));
+        app.counts[old.own_state(&self.suspects)] -= 1;
         let size = Usage::of_instance(&key.id, &old);
         app.instance_bytes -= size.bytes;
         app.shapes.keep_newest(app.instances.len());
@@ -320,13 +318,13 @@ impl Catalog {
         } else {
             self.suspects.remove(&id)
         };
-        let apps: Vec<_> = self.instances_of_session(id).map(|key| key.app).collect();
-        for app in apps {
-            if let Some(app) = self.apps.get_mut(&app) {
-                let by = if suspect { 1 } else { -1 };
-                let app = Arc::make_mut(app);
-                app.suspects = app.suspects.saturating_add_signed(by);
-            }
+        let keys: Vec<_> = self.instances_of_session(id).collect();
+        for key in keys {
+            let Some(app) = self.apps.get_mut(&key.app).map(Arc::make_mut) else { continue };
+            let Some(live) = app.instances.get(&key.id) else { continue };
+            let status = live.profile.health().status;
+            app.counts[status.state(!suspect)] -= 1;
+            app.counts[status.state(suspect)] += 1;
         }
     }
 

@@ -12,9 +12,10 @@ use imbl::OrdMap;
 use super::{App, CachedResponse, Catalog, Document, Instance, Override, Session, ShardSet};
 use crate::access::Level;
 use crate::command::{BatchItem, Command, Patch, Refusal, Register};
+use crate::instance_profile::PackedProfile;
 use crate::limits::{
     IDEMPOTENCY_BYTES_COUNTED_MIN, QUOTA_BYTES_DEFAULT, QUOTA_OBJECTS_DEFAULT,
-    QUOTA_SHARD_SETS_DEFAULT,
+    QUOTA_SHARD_SETS_DEFAULT, TTL_MS_PERSISTENT,
 };
 use crate::lock::LockRequest;
 use crate::names::{AppName, DocumentName, InstanceId, InstanceKey, LockKey, SessionId, TokenName};
@@ -309,12 +310,14 @@ impl Catalog {
         };
         let passes =
             author.is_some() && self.session(live.session).is_some_and(Session::is_private);
-        let stays = !c.takeover && !self.is_restored(live) && !passes;
+        let is_persistent = c.ttl_ms == Some(TTL_MS_PERSISTENT);
+        let stays = !c.takeover && !is_persistent && !self.is_restored(live) && !passes;
         let named = c.session.filter(|named| !passes || *named != live.session);
         let session = named.or(stays.then_some(live.session));
         let token = session.map_or(author, |session| self.token_of(session));
-        let is_larger = c.profile.memory_bytes() > live.profile.memory_bytes()
-            || c.profile.weight() > live.profile.weight();
+        let bytes = |it: &PackedProfile| it.memory_bytes() - it.health().detail.len();
+        let is_larger =
+            bytes(&c.profile) > bytes(&live.profile) || c.profile.weight() > live.profile.weight();
         Growth { session, app, ..Growth::of(token != self.token_of(live.session), is_larger) }
     }
 
@@ -352,7 +355,8 @@ impl Catalog {
     }
 }
 
-/// Returns whether a patch makes any part of an instance larger.
+/// Returns whether a patch makes any part of an instance larger. Its health does not count: a full
+/// quota must not keep a broken instance in service.
 fn enlarges(patch: &Patch, live: &Instance) -> bool {
     let profile = &live.profile;
     let mut entries = patch.metadata.entries.iter();

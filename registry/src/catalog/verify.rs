@@ -109,7 +109,7 @@ impl Catalog {
         Ok(())
     }
 
-    /// Checks an app's ring. Every instance that is neither draining nor in maintenance must be on
+    /// Checks an app's ring. Every instance that is in service must be on
     /// the ring with its weight, unless the ring is full.
     fn verify_ring(&self, name: &AppName, app: &App, ring: &Ring) -> Result<(), Inconsistent> {
         check(ring.fingerprint() == ring.recomputed_fingerprint(), || {
@@ -203,10 +203,10 @@ impl Catalog {
             self.sessions().filter(|(_, session)| session.suspect).map(|(id, _)| id).collect();
         check(self.suspects == suspects, || format!("{} sessions are suspect", suspects.len()))?;
         for (name, app) in &self.apps {
-            let count = app.instances.values().filter(|live| suspects.contains(&live.session));
-            let count = count.count() as u64;
-            check(app.suspects == count, || {
-                format!("app {name} has {count} suspects, not {}", app.suspects)
+            let counts =
+                app.instances.values().map(|live| (live.own_state(&suspects), 1)).collect();
+            check(app.counts == counts, || {
+                format!("app {name} has {counts:?}, not {:?}", app.counts)
             })?;
         }
         let scopes = self.preserved_scopes.keys().chain(self.eviction_overrides.keys());

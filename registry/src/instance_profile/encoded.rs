@@ -1,7 +1,7 @@
 //! Serialization of a [`PackedProfile`], the compact form of an instance's address, metadata and
 //! other data. The encoding is a tuple of the profile's two packed strings and its payload, exactly
-//! as in memory. Decoding validates the strings, and ignores extra tuple elements that a newer
-//! version of Roster may add.
+//! as in memory, and its health unless that is the default. Decoding validates the strings, and
+//! ignores extra tuple elements that a newer version of Roster may add.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -12,7 +12,8 @@ use serde::de::{DeserializeSeed, Error, IgnoredAny, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_bytes::{ByteBuf, Bytes};
 
-use super::{PackedProfile, Reader, Shape};
+use super::{PackedProfile, Rare, Reader, Shape};
+use crate::health::Health;
 
 /// Number of elements in an encoded profile: the strings `shape` and `own` of a [`PackedProfile`],
 /// and its payload.
@@ -21,7 +22,13 @@ const PARTS: usize = 3;
 impl Serialize for PackedProfile {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let [shape, own] = self.texts();
-        (shape, own, Bytes::new(self.payload())).serialize(serializer)
+        let payload = Bytes::new(self.payload());
+        match self.reported_health() {
+            Some(Health { status, detail }) => {
+                (shape, own, payload, (status, detail)).serialize(serializer)
+            }
+            None => (shape, own, payload).serialize(serializer),
+        }
     }
 }
 
@@ -45,9 +52,10 @@ impl<'de> Visitor<'de> for Parts {
         let shape = parts.next_element_seed(ShapeSeed)?.ok_or_else(|| missing(0))?;
         let own: Box<str> = parts.next_element()?.ok_or_else(|| missing(1))?;
         let payload: ByteBuf = parts.next_element()?.ok_or_else(|| missing(2))?;
+        let health = parts.next_element()?.unwrap_or_default();
         while parts.next_element::<IgnoredAny>()?.is_some() {}
         check(&shape.0, &own).ok_or_else(|| A::Error::custom("not a packed profile"))?;
-        Ok(PackedProfile::of(shape, own, payload.into_vec()))
+        Ok(PackedProfile::of(shape, own, Rare { payload: payload.into_vec().into(), health }))
     }
 }
 
@@ -139,7 +147,8 @@ mod tests {
 
     #[test]
     fn elements_that_a_later_version_appends_are_ignored() {
-        let read = read((SHAPE, OWN, Bytes::new(b"p"), "more", [1, 2])).expect("decodes");
+        let read = read((SHAPE, OWN, Bytes::new(b"p"), ("starting", ""), "more", [1, 2]))
+            .expect("decodes");
         assert_eq!((read.port(), read.weight(), read.ip(), read.version()), (80, 1, "i", "2"));
         assert_eq!(read.metadata().collect::<Vec<_>>(), [("a", "3"), ("b", "4")]);
         assert_eq!(read.payload(), b"p");

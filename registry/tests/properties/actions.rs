@@ -23,6 +23,7 @@ use roster_registry::command::{
     Suspect, SuspectChange,
 };
 use roster_registry::eviction::{EvictionMode, Scope};
+use roster_registry::health::{Health, HealthStatus};
 use roster_registry::instance_profile::PackedProfile;
 use roster_registry::limits::IDEMPOTENCY_MS;
 use roster_registry::lock::{LockOwner, LockRequest, Mode};
@@ -284,6 +285,13 @@ impl World {
                 metadata: MetadataPatch { clear, ..MetadataPatch::default() },
                 weight: Some(weight),
                 payload: None,
+                // Weights are random, so this visits every status.
+                health: clear.then(|| {
+                    Health::new(
+                        HealthStatus::ALL[usize::from(weight) % HealthStatus::ALL.len()],
+                        "",
+                    )
+                }),
                 key,
             }),
             Kind::PutOverride { key, expires_in_ms } => Command::PutOverride(PutOverride {

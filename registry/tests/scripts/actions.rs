@@ -68,6 +68,7 @@ use roster_registry::command::{
     SuspectChange,
 };
 use roster_registry::eviction::{EvictionMode, Scope};
+use roster_registry::health::{Health, HealthStatus};
 use roster_registry::lock::{LockOwner, Mode};
 use roster_registry::names::{AppName, DocumentName, InstanceKey, LockKey, LockKind, Revision};
 use roster_registry::quota::Quotas;
@@ -297,6 +298,7 @@ impl<'a> Words<'a> {
                 zone: self.value("zone").unwrap_or_default().into(),
                 weight: self.number("weight")?.unwrap_or(1),
                 metadata: Arc::new(metadata.collect()),
+                health: self.health()?.unwrap_or_default(),
                 ..Profile::default()
             }
             .into(),
@@ -312,6 +314,15 @@ impl<'a> Words<'a> {
         })
     }
 
+    fn health(&self) -> Result<Option<Health>, String> {
+        let Some(word) = self.value("health") else { return Ok(None) };
+        let status = HealthStatus::ALL.into_iter().find(|status| status.as_str() == word);
+        Ok(Some(Health::new(
+            status.ok_or("unknown health")?,
+            self.value("detail").unwrap_or_default(),
+        )))
+    }
+
     fn patch(&self) -> Result<Patch, String> {
         let entries: BTreeMap<_, _> = self.metadata().collect();
         Ok(Patch {
@@ -320,6 +331,7 @@ impl<'a> Words<'a> {
             metadata: MetadataPatch { clear: self.has("clear"), entries },
             weight: self.number("weight")?,
             payload: None,
+            health: self.health()?,
             condition: self.condition()?,
         })
     }

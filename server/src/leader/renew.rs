@@ -96,9 +96,13 @@ impl Renewer<'_> {
         // table, or just after the session was opened.
         if renewed == Err(NotRenewed::Unknown)
             && let Some(known) = version.catalog.session(session)
-            && table.fill(session, known.ttl_ms(), known.touched)
         {
-            renewed = renew();
+            if known.is_persistent() {
+                return Ok(known.ttl_ms());
+            }
+            if table.fill(session, known.ttl_ms(), known.touched) {
+                renewed = renew();
+            }
         }
         renewed.map_err(|(NotRenewed::Ending | NotRenewed::Unknown)| HeartbeatError::Ending)
     }

@@ -32,6 +32,7 @@ use roster_registry::catalog::{Catalog, Session};
 use roster_registry::events::{Change, Event};
 use roster_registry::eviction::scaled;
 use roster_registry::histogram::Histogram;
+use roster_registry::limits::TTL_MS_PERSISTENT;
 use roster_registry::names::{AppName, Revision, SessionId};
 use roster_registry::version::Version;
 use roster_storage::version::{Observer, Published};
@@ -241,7 +242,9 @@ pub(crate) fn fill<'a>(
 ) -> usize {
     let mut count = 0;
     for (id, session) in sessions {
-        table.fill(id, session.ttl_ms(), session.touched);
+        if !session.is_persistent() {
+            table.fill(id, session.ttl_ms(), session.touched);
+        }
         count += 1;
     }
     count
@@ -264,6 +267,8 @@ impl Observer for Leases {
                 });
                 for (revision, event) in events {
                     match event {
+                        Event::SessionPut { ttl_ms: TTL_MS_PERSISTENT, .. }
+                        | Event::InstancePut { ttl_ms: TTL_MS_PERSISTENT, .. } => {}
                         Event::SessionPut { session, ttl_ms, touched } => {
                             table.touch(*session, *ttl_ms, *touched, now);
                         }

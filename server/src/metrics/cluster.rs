@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt::Error;
 
 use openraft::async_runtime::WatchReceiver;
-use roster_registry::catalog::{Catalog, Counts};
+use roster_registry::catalog::{Catalog, Counts, State};
 use roster_registry::shards;
 use roster_registry::version::Version;
 
@@ -288,14 +288,13 @@ fn state(catalog: Option<&Catalog>, to: &mut Families<'_>) -> Result<(), Error> 
         ]
     });
     to.gauges(
-        family("shard_workers", "Workers of all shard sets: available, suspect, or leaving because they are draining or in maintenance."),
+        family("shard_workers", "Workers of all shard sets: available, suspect, or leaving because they are out of service."),
         workers.into_iter().flatten().map(|(s, count)| (vec![("state", s)], count as f64)),
     )
 }
 
-fn by_state(counts: Counts) -> [(&'static str, u64); 4] {
-    let Counts { up, suspect, draining, maintenance } = counts;
-    [("up", up), ("suspect", suspect), ("draining", draining), ("maintenance", maintenance)]
+fn by_state(counts: Counts) -> [(&'static str, u64); State::ALL.len()] {
+    State::ALL.map(|state| (state.as_str(), counts[state]))
 }
 
 /// Sums up the counts of all shard sets. Iterating over them is cheap, because there are few sets.

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 
 use parking_lot::Mutex;
 use roster_api::registry::{DesiredWorkers, Sample};
-use roster_registry::catalog::Catalog;
+use roster_registry::catalog::{self, Catalog};
 use roster_registry::names::ShardSetName;
 
 /// Maximum number of changes to a desired worker count that are kept, over all shard sets.
@@ -74,7 +74,8 @@ impl Samples {
     /// Records the instance counts of `catalog`, and any change in a shard set's desired number of
     /// workers. `heartbeats_per_second` is `None` without a leader.
     pub fn add(&self, at_ms: u64, catalog: &Catalog, heartbeats_per_second: Option<u64>) {
-        let (up, instances) = (catalog.total_counts().up, catalog.instance_count());
+        let (up, instances) =
+            (catalog.total_counts()[catalog::State::Up], catalog.instance_count());
         let sample = Sample { at_ms, up, instances, heartbeats_per_second };
         let State { recent, day, desired } = &mut *self.0.lock();
         recent.add_if_due(sample);

@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use roster_registry::catalog::{Catalog, State};
 use roster_registry::instance_profile::Metadata;
 use roster_registry::names::Revision;
+use roster_wire::instance::service_id;
 use serde::{Serialize, Serializer};
 use smol_str::{SmolStr, format_smolstr};
 use utoipa::ToSchema;
@@ -45,6 +46,9 @@ impl Indexes {
 #[derive(Clone, Copy)]
 pub(crate) struct Service<'a> {
     pub member: Member<'a>,
+    /// The name of the instance's agent, and its id there. Without an agent, both are its id.
+    pub node: &'a str,
+    id: &'a str,
     create_index: u64,
     modify_index: u64,
 }
@@ -53,7 +57,9 @@ impl<'a> Service<'a> {
     pub fn new(member: Member<'a>, indexes: Indexes) -> Self {
         let create_index = indexes.index(Revision(member.instance.incarnation.0));
         let modify_index = indexes.index(member.instance.revision);
-        Self { member, create_index, modify_index }
+        let (id, hostname) = (member.id.as_str(), member.instance.profile.hostname());
+        let (node, id) = service_id(id, hostname).map_or((id, id), |id| (hostname, id));
+        Self { member, node, id, create_index, modify_index }
     }
 }
 
@@ -89,10 +95,7 @@ impl Serialize for Tags<'_> {
 /// that the network failed and they are still alive. Most Consul clients skip instances with
 /// `warning`, and would overload the few that remain.
 pub(crate) fn status(member: &Member<'_>) -> &'static str {
-    match member.state {
-        State::Up | State::Suspect if member.own_status().is_none() => "passing",
-        _ => "critical",
-    }
+    if member.state.is_in_service() { "passing" } else { "critical" }
 }
 
 /// An instance as a service of Consul, with the node on which it runs and its check.
@@ -159,7 +162,7 @@ pub(crate) struct CheckEntry<'a> {
     name: &'a str,
     status: &'a str,
     notes: &'a str,
-    /// The state of the instance in Roster.
+    /// The text of the instance's health, or else its state in Roster.
     output: &'a str,
     #[serde(rename = "ServiceID")]
     service_id: &'a str,
@@ -203,10 +206,10 @@ pub(crate) struct CatalogEntry<'a> {
 }
 
 impl<'a> From<Service<'a>> for NodeEntry<'a> {
-    fn from(Service { member, create_index, modify_index }: Service<'a>) -> Self {
+    fn from(Service { member, node, create_index, modify_index, .. }: Service<'a>) -> Self {
         Self {
             id: "",
-            node: member.id.as_str(),
+            node,
             address: member.endpoint.host,
             datacenter: DATACENTER,
             tagged_addresses: Unset {},
@@ -219,12 +222,12 @@ impl<'a> From<Service<'a>> for NodeEntry<'a> {
 
 impl<'a> From<Service<'a>> for ServiceEntry<'a> {
     fn from(service: Service<'a>) -> Self {
-        let Member { app, id, instance, endpoint, .. } = service.member;
+        let Member { app, instance, endpoint, .. } = service.member;
         let (metadata, weight) = (instance.profile.metadata(), instance.profile.weight());
         Self {
             node: service.into(),
             service: ServiceDetail {
-                id: id.as_str(),
+                id: service.id,
                 service: app.as_str(),
                 address: endpoint.host,
                 port: endpoint.port,
@@ -243,18 +246,19 @@ impl<'a> From<Service<'a>> for ServiceEntry<'a> {
 }
 
 impl<'a> From<Service<'a>> for CheckEntry<'a> {
-    fn from(Service { member, create_index, modify_index }: Service<'a>) -> Self {
-        let Member { app, id, instance, state, .. } = member;
+    fn from(Service { member, node, id, create_index, modify_index }: Service<'a>) -> Self {
+        let Member { app, instance, state, .. } = member;
         // Clients recognize maintenance only by this prefix of the check's id.
         let kind = if state == State::Maintenance { "_service_maintenance" } else { "service" };
+        let detail = instance.profile.health().detail.as_str();
         Self {
-            node: id.as_str(),
+            node,
             check_id: format_smolstr!("{kind}:{id}"),
             name: "heartbeat",
             status: status(&member),
             notes: "",
-            output: member.own_status().unwrap_or(state.as_str()),
-            service_id: id.as_str(),
+            output: if detail.is_empty() { state.as_str() } else { detail },
+            service_id: id,
             service_name: app.as_str(),
             service_tags: Tags(instance.profile.metadata()),
             kind: "ttl",
@@ -266,18 +270,18 @@ impl<'a> From<Service<'a>> for CheckEntry<'a> {
 }
 
 impl<'a> From<Service<'a>> for CatalogEntry<'a> {
-    fn from(Service { member, create_index, modify_index }: Service<'a>) -> Self {
-        let Member { app, id, instance, endpoint, .. } = member;
+    fn from(Service { member, node, id, create_index, modify_index }: Service<'a>) -> Self {
+        let Member { app, instance, endpoint, .. } = member;
         let (metadata, weight) = (instance.profile.metadata(), instance.profile.weight());
         Self {
             id: "",
-            node: id.as_str(),
+            node,
             address: endpoint.host,
             datacenter: DATACENTER,
             tagged_addresses: Unset {},
             node_meta: Unset {},
             service_kind: "",
-            service_id: id.as_str(),
+            service_id: id,
             service_name: app.as_str(),
             service_address: endpoint.host,
             service_port: endpoint.port,

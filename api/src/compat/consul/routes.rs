@@ -31,7 +31,7 @@ use crate::compat::consul::messages::{
     status, tag,
 };
 use crate::compat::discovery::{
-    Endpoint, Member, apps, array, cached_lists, instance_count, object, push_item,
+    Apps, Endpoint, Member, array, cached_lists, instance_count, object, push_item,
 };
 use crate::compat::foreign_paths::is_consul_path;
 use crate::compat::sentinel::messages::is_machine;
@@ -482,32 +482,33 @@ async fn of_all(
     changes: fn(&Event) -> bool,
     whole: Whole,
 ) -> HandlerResult {
-    api.registry.authorize(Subject::Everything)?;
-    if let Some(poll) = query.poll(&api, Subject::Everything).await? {
+    let readable = api.registry.readable()?;
+    let apps = Apps::Readable(readable.clone());
+    if let Some(poll) = query.poll(&api, apps.subject()).await? {
         let earliest = Instant::now() + PAUSE;
         let kinds = [Kind::App, Kind::Instance].into_iter().collect();
-        let interest = EventFilter { kinds, ..EventFilter::default() };
+        let interest = EventFilter { kinds, readable, ..EventFilter::default() };
         api.await_change(poll, interest, changes, |_, _| None).await?;
         sleep_until(earliest).await;
     }
-    let version = query.read(&api, Subject::Everything).await?;
-    let question = Question::long(format!("consul {whole:?}"), query.compression);
+    let version = query.read(&api, apps.subject()).await?;
+    let question = Question::long(format!("consul {whole:?} {apps:?}"), query.compression);
     let answer = move |api: Api, version: Arc<Version>| async move {
         let (cache, catalog) = (api.cache::<ConsulLists>(), &version.catalog);
         let body = match whole {
-            Whole::Services => object(cached_lists(&cache.tags, catalog, None).await),
-            Whole::AllChecks => array(cached_lists(&cache.checks, catalog, None).await),
-            Whole::Checks(wanted) => array(encode_checks(catalog, &wanted).await),
-            Whole::Nodes => array(encode_nodes(catalog).await),
+            Whole::Services => object(cached_lists(&cache.tags, catalog, &apps).await),
+            Whole::AllChecks => array(cached_lists(&cache.checks, catalog, &apps).await),
+            Whole::Checks(wanted) => array(encode_checks(catalog, &apps, &wanted).await),
+            Whole::Nodes => array(encode_nodes(catalog, &apps).await),
         };
         Ok(indexed(&version, version.revision(), body))
     };
     Ok(dated(&api, api.shared_answer(question, version, answer).await?))
 }
 
-async fn encode_checks(catalog: &Catalog, wanted: &str) -> Vec<Bytes> {
+async fn encode_checks(catalog: &Catalog, apps: &Apps, wanted: &str) -> Vec<Bytes> {
     let (mut timer, mut lists) = (YieldTimer::within(Duration::MAX), Vec::new());
-    for (name, app) in apps(catalog, None) {
+    for (name, app) in apps.of(catalog) {
         let _ = timer.maybe_yield().await;
         let found = services_of(catalog, name, app).filter(|one| status(&one.member) == wanted);
         lists.push(list::<CheckEntry<'_>>(found));
@@ -515,13 +516,13 @@ async fn encode_checks(catalog: &Catalog, wanted: &str) -> Vec<Bytes> {
     lists
 }
 
-/// Encodes one node for each instance id. Of instances with the same id, the first app's counts.
-async fn encode_nodes(catalog: &Catalog) -> Vec<Bytes> {
+/// Encodes each node once. Of its instances, the first app's counts.
+async fn encode_nodes(catalog: &Catalog, apps: &Apps) -> Vec<Bytes> {
     let (mut timer, mut lists) = (YieldTimer::within(Duration::MAX), Vec::new());
     let mut seen = BTreeSet::new();
-    for (name, app) in apps(catalog, None) {
+    for (name, app) in apps.of(catalog) {
         let _ = timer.maybe_yield().await;
-        let new = services_of(catalog, name, app).filter(|one| seen.insert(one.member.id));
+        let new = services_of(catalog, name, app).filter(|one| seen.insert(one.node));
         lists.push(list::<NodeEntry<'_>>(new));
     }
     lists
@@ -664,7 +665,7 @@ pub(crate) fn refusal(path: &str) -> Option<Response> {
     is_consul_path(path).then(|| {
         let text = format!(
             "This is Roster, not Consul, and has no {path}. It answers reads of Consul's catalogue and \
-             health checks: see docs/discovery/consul.md, also for what to use instead.\n"
+             health checks, and `roster agent` takes registrations: see docs/from-consul.md.\n"
         );
         (StatusCode::INTERNAL_SERVER_ERROR, Answer::text(text)).into_response()
     })

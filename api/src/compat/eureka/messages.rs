@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use roster_registry::catalog::{Instance, State};
 use roster_registry::command::{MetadataPatch, Profile};
+use roster_registry::health::{Health, HealthStatus};
 use roster_registry::limits::{HEARTBEATS_PER_TTL, PAYLOAD_BYTES_MAX, TTL_MS_MAX, TTL_MS_MIN};
 use roster_registry::names::{AppName, InstanceId, InstanceKey};
 use roster_registry::vips::{DIRTY, vips_in};
@@ -15,7 +16,7 @@ use roxmltree::{Document, Node};
 use serde_json::{Map, Value, json};
 use smol_str::{SmolStr, ToSmolStr};
 
-use crate::compat::discovery::{Member, OWN_STATUS, own_status};
+use crate::compat::discovery::Member;
 use crate::convert::scalar::{address, is_wildcard, metadata_within, short_text};
 use crate::error::{ApiError, Invalid};
 
@@ -56,8 +57,8 @@ pub(crate) fn status_named(name: &str) -> Option<&'static str> {
     STATUSES.into_iter().find(|status| *status == name)
 }
 
-/// An instance's status in Eureka. It is stored in the instance's metadata, so it ends with the
-/// instance, and is independent of the override that an operator sets in Roster.
+/// An instance's status in Eureka. It is stored in the instance's health and metadata, so it ends
+/// with the instance, and is independent of the override that an operator sets in Roster.
 #[derive(Clone, Copy)]
 pub(crate) struct Standing {
     pub status: &'static str,
@@ -67,8 +68,29 @@ pub(crate) struct Standing {
 
 impl Standing {
     pub fn of(instance: &Instance) -> Self {
-        let stored = |key| instance.profile.metadata().get(key).and_then(status_named);
-        Self { status: stored(OWN_STATUS).unwrap_or("UP"), overridden: stored(OVERRIDE) }
+        let health = instance.profile.health();
+        let status = match health.status {
+            HealthStatus::Healthy => "UP",
+            HealthStatus::Starting => "STARTING",
+            HealthStatus::Unhealthy if health.detail == "UNKNOWN" => "UNKNOWN",
+            HealthStatus::Unhealthy => "DOWN",
+            HealthStatus::Draining | HealthStatus::Maintenance => "OUT_OF_SERVICE",
+        };
+        Self {
+            status,
+            overridden: instance.profile.metadata().get(OVERRIDE).and_then(status_named),
+        }
+    }
+
+    /// Returns the health that stores the status.
+    pub fn health(self) -> Health {
+        let status = match self.status {
+            "UP" => return Health::default(),
+            "STARTING" => HealthStatus::Starting,
+            "OUT_OF_SERVICE" => HealthStatus::Draining,
+            _ => HealthStatus::Unhealthy,
+        };
+        Health::new(status, self.status)
     }
 
     /// Returns the standing after a registration that claims `self`, by Eureka's rules: a service
@@ -81,19 +103,17 @@ impl Standing {
         Self { status: settled.filter(|_| works(&self.status)).unwrap_or(self.status), overridden }
     }
 
-    /// Returns the change of metadata that stores this standing.
+    /// Returns the change of metadata that stores the override.
     pub fn patch(self) -> MetadataPatch {
-        let entries = [(OWN_STATUS, own_status(self.status)), (OVERRIDE, self.overridden)];
-        let entries =
-            entries.map(|(key, value)| (SmolStr::new_static(key), value.map(SmolStr::new_static)));
-        MetadataPatch { clear: false, entries: entries.into() }
+        let entry = (SmolStr::new_static(OVERRIDE), self.overridden.map(SmolStr::new_static));
+        MetadataPatch { clear: false, entries: [entry].into() }
     }
 }
 
 /// Returns whether Eureka's clients may see and set a key of metadata. Java clients add an entry
 /// `@class` with the type of the map.
 pub(crate) fn is_plain_key(key: &str) -> bool {
-    !key.starts_with('@') && key != OWN_STATUS && key != OVERRIDE
+    !key.starts_with('@') && key != OVERRIDE
 }
 
 /// Returns the fields that a Eureka registration stored in the payload. Other instances may have
@@ -245,9 +265,9 @@ impl Registration {
     /// Returns the profile that replaces that of `live`. A registration without a time of its own
     /// counts as made at `now_ms`.
     pub fn profile(&self, live: Option<&Instance>, now_ms: u64) -> Result<Profile, Invalid> {
-        let standing = self.standing.after(live.map(Standing::of)).patch().entries;
+        let standing = self.standing.after(live.map(Standing::of));
         let mut metadata = BTreeMap::clone(&self.profile.metadata);
-        metadata.extend(standing.into_iter().filter_map(|(key, value)| Some((key, value?))));
+        metadata.extend(standing.overridden.map(|status| (OVERRIDE.into(), status.into())));
         metadata_within(metadata.iter().map(|(key, value)| (key.as_str(), value.as_str())))?;
         let mut kept = self.kept.clone();
         kept.insert(DIRTY.into(), self.dirty_ms.unwrap_or(now_ms).into());
@@ -257,7 +277,8 @@ impl Registration {
             let why = "has host names, VIP addresses or URLs that are too long in total";
             return Err(Invalid::new("instance", why));
         }
-        Ok(Profile { metadata: Arc::new(metadata), payload, ..self.profile.clone() })
+        let health = standing.health();
+        Ok(Profile { metadata: Arc::new(metadata), payload, health, ..self.profile.clone() })
     }
 }
 
@@ -265,7 +286,9 @@ impl Registration {
 pub(crate) fn status(member: &Member<'_>) -> &'static str {
     match member.state {
         State::Draining | State::Maintenance => "OUT_OF_SERVICE",
-        State::Up | State::Suspect => member.own_status().unwrap_or("UP"),
+        State::Up | State::Suspect | State::Starting | State::Unhealthy => {
+            Standing::of(member.instance).status
+        }
     }
 }
 

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use http::header::{ACCEPT, CONTENT_TYPE};
 use http::request::Parts;
 use http::{HeaderMap, Uri};
-use roster_registry::access::Level;
+use roster_registry::access::{Level, Readable};
 use roster_registry::catalog::{App as AppEntry, Catalog, Instance};
 use roster_registry::command::{
     Command, Condition, Deregister, MetadataPatch, Patch, Refusal, Register,
@@ -32,7 +32,7 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 use utoipa_axum::routes;
 
-use crate::compat::discovery::{Member, apps, cached_lists, instance_count, joined, push_item};
+use crate::compat::discovery::{Apps, Member, cached_lists, instance_count, joined, push_item};
 use crate::compat::eureka::messages::{
     Registration, STATUSES, Standing, dirty_ms, instance, is_plain_key, payload_dirtied, read_xml,
     status, status_named, vips, write_xml,
@@ -371,14 +371,15 @@ async fn list(
     Query(params): Query<RegionsParams>,
 ) -> Result<Answer, ApiError> {
     refuse_regions(params)?;
-    let version = api.read_even_without_leader(Subject::Everything).await?;
+    let apps = Apps::readable(&api)?;
+    let version = api.read_even_without_leader(apps.subject()).await?;
+    let question = Question::long(format!("eureka {format:?} {apps:?}"), compression);
     let answer = move |api: Api, version: Arc<Version>| async move {
         let cache = api.cache::<EurekaLists>();
-        let counts = cached_lists(&cache.counts, &version.catalog, None).await;
-        let apps = cached_lists(&cache.encoded(format).apps, &version.catalog, None).await;
+        let counts = cached_lists(&cache.counts, &version.catalog, &apps).await;
+        let apps = cached_lists(&cache.encoded(format).apps, &version.catalog, &apps).await;
         Ok(format.applications(version.revision(), &hash(&counts), apps))
     };
-    let question = Question::long(format!("eureka {format:?}"), compression);
     api.shared_answer(question, version, answer).await
 }
 
@@ -442,18 +443,17 @@ async fn with_vip(
     vip: AppName,
 ) -> Result<Answer, ApiError> {
     let reads_all = api.registry.authorize(Subject::Everything).is_ok();
-    let only = (!reads_all).then(|| upper(vip.clone())).transpose()?;
-    let subject = only.as_ref().map_or(Subject::Everything, Subject::from);
-    let version = api.read_even_without_leader(subject).await?;
-    let text = format!("eureka {format:?} {field} {vip:?} {only:?}");
+    let apps = if reads_all { Apps::readable(&api)? } else { Apps::One(upper(vip.clone())?) };
+    let version = api.read_even_without_leader(apps.subject()).await?;
+    let text = format!("eureka {format:?} {field} {vip:?} {apps:?}");
     let answer = move |api: Api, version: Arc<Version>| async move {
-        let (catalog, only) = (&version.catalog, only.as_ref());
-        let of_apps = cached_lists(&api.cache::<EurekaLists>().vips, catalog, only).await;
+        let catalog = &version.catalog;
+        let of_apps = cached_lists(&api.cache::<EurekaLists>().vips, catalog, &apps).await;
         let has_vip = |names: &[u8]| {
             names.split(|byte| *byte == b',').any(|name| name == vip.as_str().as_bytes())
         };
         let (mut counts, mut lists) = (Vec::new(), Vec::new());
-        for ((name, app), _) in apps(catalog, only).zip(of_apps).filter(|(_, all)| has_vip(all)) {
+        for ((name, app), _) in apps.of(catalog).zip(of_apps).filter(|(_, all)| has_vip(all)) {
             let found: Vec<_> = members(catalog, name, app)
                 .filter(|member| vips(member, field).is_some_and(|own| has_vip(own.as_bytes())))
                 .collect();
@@ -484,7 +484,11 @@ async fn delta(
     Query(params): Query<RegionsParams>,
 ) -> Result<Answer, ApiError> {
     refuse_regions(params)?;
-    api.registry.authorize(Subject::Everything)?;
+    if !api.registry.readable()?.is_all() {
+        // The delta is of all apps. This answer makes the client fetch the list of its own.
+        let revision = api.registry.newest().revision();
+        return Ok(format.applications(revision, NO_HASH, Vec::new()).at(revision));
+    }
     let Delta { revision, hash, apps, .. } = {
         let cache = api.cache::<EurekaLists>();
         let mut last = cache.encoded(format).delta.lock().await;
@@ -512,8 +516,8 @@ async fn read_delta(api: &Api, format: Format, last: Option<&Delta>) -> Result<D
     };
     let here = api.clone();
     let encode = async move {
-        let counts =
-            cached_lists(&here.cache::<EurekaLists>().counts, &version.catalog, None).await;
+        let (cache, all) = (here.cache::<EurekaLists>(), Apps::Readable(Readable::default()));
+        let counts = cached_lists(&cache.counts, &version.catalog, &all).await;
         (hash(&counts), encode_changes(format, &version.catalog, &changed))
     };
     let (hash, apps) = background::run(&*api.registry, encode, IfBusy::Refuse).await?;
@@ -615,7 +619,8 @@ async fn app(
     let question = Question::about(instance_count(&version.catalog, &name), text, compression);
     let render = move |api: Api, version: Arc<Version>| async move {
         let cache = api.cache::<EurekaLists>();
-        let found = cached_lists(&cache.encoded(format).apps, &version.catalog, Some(&name)).await;
+        let one = Apps::One(name.clone());
+        let found = cached_lists(&cache.encoded(format).apps, &version.catalog, &one).await;
         // In Eureka, an app exists only as long as it has instances.
         let app = found.into_iter().find(|app| !app.is_empty());
         Ok(format.one_application(app.ok_or(Refusal::UnknownApp(name))?))
@@ -667,9 +672,11 @@ async fn find(
     format: Format,
     _: Query<()>,
 ) -> Result<Answer, ApiError> {
-    let version = api.read_even_without_leader(Subject::Everything).await?;
+    let apps = Apps::readable(&api)?;
+    let version = api.read_even_without_leader(apps.subject()).await?;
     let catalog = &version.catalog;
-    let found = apps(catalog, None)
+    let found = apps
+        .of(catalog)
         .find_map(|(name, app)| member(catalog, name, &id, app.instances.get(&id)?));
     let found = found.ok_or_else(|| ApiError::in_no_app(&id))?;
     Ok(format.element("instance", described(catalog, &found)))
@@ -882,6 +889,7 @@ async fn set_standing(
             metadata: after.patch(),
             weight: None,
             payload: sent_ms.and_then(|sent| payload_dirtied(live, sent)).map(Into::into),
+            health: Some(after.health()),
             condition,
         })))
     };
@@ -917,6 +925,7 @@ async fn put_metadata(Eureka(api): Eureka, Key(key): Key, uri: Uri) -> Result<An
         metadata,
         weight: None,
         payload: None,
+        health: None,
         condition: Condition::Any,
     };
     let (revision, _) = api.propose(Command::Patch(patch)).await?;

@@ -10,10 +10,9 @@ use roster_wire::schemas::Name;
 use serde::Deserialize;
 use utoipa_axum::routes;
 
-use crate::compat::discovery::{Member, apps, array, cached_lists, instance_count, push_item};
+use crate::compat::discovery::{Apps, Member, array, cached_lists, instance_count, push_item};
 use crate::compat::prometheus::messages::TargetGroup;
 use crate::error::ApiError;
-use crate::http::access::Subject;
 use crate::http::answer::{Answer, HandlerResult};
 use crate::http::query::Query;
 use crate::openapi::refusals::{READ, Refused};
@@ -60,20 +59,22 @@ async fn targets(
     Query(TargetsParams { app, filter }): Query<TargetsParams>,
 ) -> HandlerResult {
     let wanted = Wanted::parse(&api, filter.as_deref(), None).await?;
-    let subject = app.as_ref().map_or(Subject::Everything, Subject::from);
-    let version = api.read_even_without_leader(subject).await?;
-    let text = format!("prometheus {app:?} {filter:?}");
-    let question = match app.as_ref().filter(|_| wanted.is_all()) {
-        Some(app) => Question::about(instance_count(&version.catalog, app), text, compression),
-        None => Question::long(text, compression),
+    let apps = app.map_or_else(|| Apps::readable(&api), |app| Ok(Apps::One(app)))?;
+    let version = api.read_even_without_leader(apps.subject()).await?;
+    let text = format!("prometheus {apps:?} {filter:?}");
+    let question = match &apps {
+        Apps::One(app) if wanted.is_all() => {
+            Question::about(instance_count(&version.catalog, app), text, compression)
+        }
+        Apps::One(_) | Apps::Readable(_) => Question::long(text, compression),
     };
     let answer = move |api: Api, version: Arc<Version>| async move {
         let lists = if wanted.is_all() {
-            cached_lists(&api.cache::<Targets>().0, &version.catalog, app.as_ref()).await
+            cached_lists(&api.cache::<Targets>().0, &version.catalog, &apps).await
         } else {
             let too_long =
                 |_| ApiError::overloaded("the filter takes too long; ask for one app: ?app=");
-            vec![matching(&version, app.as_ref(), &wanted).await.map_err(too_long)?]
+            vec![matching(&version, &apps, &wanted).await.map_err(too_long)?]
         };
         Ok(Answer::json_body(array(lists)))
     };
@@ -103,11 +104,11 @@ fn encode(catalog: &Catalog, name: &AppName, app: &App) -> Bytes {
 
 async fn matching(
     version: &Version,
-    only: Option<&AppName>,
+    apps: &Apps,
     wanted: &Wanted,
 ) -> Result<Bytes, TimeLimitExceeded> {
     let (mut timer, mut list) = (YieldTimer::new(), Vec::new());
-    for (name, app) in apps(&version.catalog, only) {
+    for (name, app) in apps.of(&version.catalog) {
         for (id, instance) in &app.instances {
             timer.maybe_yield().await?;
             let member = Member::of(&version.catalog, name, id, instance);

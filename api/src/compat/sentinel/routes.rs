@@ -19,6 +19,7 @@ use std::time::Duration;
 use axum::response::{IntoResponse, Response};
 use axum::routing::any;
 use http::{StatusCode, Uri};
+use roster_registry::access::Readable;
 use roster_registry::catalog::{App as AppEntry, Instance};
 use roster_registry::command::{
     Batch, BatchItem, Command, Condition, Deregister, Displace, Profile, Refusal, Register, Reply,
@@ -515,8 +516,12 @@ impl MachineHeartbeat {
 
 /// Returns the apps that the Sentinel API lists: those with an instance that a Sentinel client
 /// registered, and those without any instance.
-fn apps(version: &Version) -> impl Iterator<Item = (&AppName, &AppEntry)> {
+fn apps<'a>(
+    version: &'a Version,
+    readable: &'a Readable,
+) -> impl Iterator<Item = (&'a AppName, &'a AppEntry)> {
     let apps = version.catalog.apps_after(None).map(|(name, app)| (name, &**app));
+    let apps = apps.filter(|(name, _)| readable.covers(name.as_str()));
     apps.filter(|(_, app)| app.instances.is_empty() || machines_of(app).next().is_some())
 }
 
@@ -537,9 +542,10 @@ fn machines_of(app: &AppEntry) -> impl Iterator<Item = (&InstanceId, &Arc<Instan
     ),
 )]
 async fn names(api: Api) -> Result<Answer, ApiError> {
-    let version = api.read(Subject::Everything, LINEARIZABLE_READ).await?;
+    let readable = api.registry.readable()?;
+    let version = api.read(Subject::Readable(&readable), LINEARIZABLE_READ).await?;
     let render = async move {
-        let names: Vec<_> = apps(&version).map(|(name, _)| name.as_str()).collect();
+        let names: Vec<_> = apps(&version, &readable).map(|(name, _)| name.as_str()).collect();
         Answer::json(&Envelope::success(Some(names)))
     };
     api.run_in_background(render).await
@@ -558,26 +564,32 @@ async fn names(api: Api) -> Result<Answer, ApiError> {
     ),
 )]
 async fn briefs(api: Api) -> Result<Answer, ApiError> {
-    let version = api.read(Subject::Everything, LINEARIZABLE_READ).await?;
-    let there = version.clone();
-    let sessions = api.run_in_background(async move { sessions_of_all(&there) }).await?;
+    let readable = api.registry.readable()?;
+    let version = api.read(Subject::Readable(&readable), LINEARIZABLE_READ).await?;
+    let (there, names) = (version.clone(), readable.clone());
+    let sessions = api.run_in_background(async move { sessions_of_all(&there, &names) }).await?;
     let heard = fetch_last_heartbeats(&api, sessions).await?;
     let here = api.clone();
-    api.run_in_background(async move { render_briefs(&here, &version, heard) }).await
+    api.run_in_background(async move { render_briefs(&here, &version, &readable, heard) }).await
 }
 
-fn sessions_of_all(version: &Version) -> Vec<SessionId> {
-    let machines = apps(version).flat_map(|(_, app)| machines_of(app));
+fn sessions_of_all(version: &Version, readable: &Readable) -> Vec<SessionId> {
+    let machines = apps(version, readable).flat_map(|(_, app)| machines_of(app));
     machines.map(|(_, machine)| machine.session).collect()
 }
 
 /// Renders `briefinfos.json`. `heard` has the last heartbeat of each session from
 /// [`sessions_of_all`], in the same order.
-fn render_briefs(api: &Api, version: &Version, heard: Vec<Option<LastHeartbeat>>) -> Answer {
+fn render_briefs(
+    api: &Api,
+    version: &Version,
+    readable: &Readable,
+    heard: Vec<Option<LastHeartbeat>>,
+) -> Answer {
     let settings = &api.options.sentinel;
     let mut heard = heard.into_iter();
     let mut infos = Vec::new();
-    for (name, app) in apps(version) {
+    for (name, app) in apps(version, readable) {
         let kind = app.record.policy.kind;
         let machines = machines_of(app).map(|(_, instance)| {
             let heard = heard.next().flatten();

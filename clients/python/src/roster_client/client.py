@@ -150,6 +150,13 @@ class Client:
         )
         return models.parse(self.send(call), models.parse_renewed)
 
+    def set_health(self, app: str, instance: str, status: str, detail: str = "") -> None:
+        """Says whether an instance can serve: ``healthy``, ``starting``, ``unhealthy``,
+        ``draining`` or ``maintenance``, with a text of at most 256 bytes. Only a change is written.
+        This is no heartbeat. Fails with ``unknown-instance`` (:class:`NotFound`)."""
+        body = json_body({"status": status, "detail": detail})
+        self.send(Call("PUT", _instance_path(app, instance) + "/health", body=body, headers=_JSON))
+
     def deregister(self, app: str, instance: str, *, incarnation: Optional[int] = None) -> None:
         """Deregisters an instance, which also deletes its shard. With ``incarnation``, the number
         that :meth:`register` returned, ends only that registration and never a newer one of the

@@ -30,6 +30,10 @@ class Registration:
     from the app. Cannot be combined with ``session``."""
     session: Optional[str] = field(default=None, repr=False)
     """The session that keeps the instance alive; by default the instance gets one of its own."""
+    persistent: bool = False
+    """The instance needs no heartbeats. Cannot be combined with ``ttl`` or ``session``."""
+    health: Optional[Mapping[str, str]] = None
+    """``status`` and optionally ``detail``, as for :meth:`Client.set_health`; healthy by default."""
 
     def body(self) -> Dict[str, Any]:
         body: Dict[str, Any] = {
@@ -46,6 +50,10 @@ class Registration:
             body["ttl"] = format_duration(self.ttl)
         if self.session is not None:
             body["session"] = self.session
+        if self.persistent:
+            body["persistent"] = True
+        if self.health is not None:
+            body["health"] = dict(self.health)
         return body
 
     def updated(self, instance: Mapping[str, Any]) -> Registration:
@@ -53,7 +61,8 @@ class Registration:
         ``session`` stay as they are."""
         names = ("ip", "port", "hostname", "version", "zone", "weight", "metadata")
         payload = base64.b64decode(instance["payload"])
-        return replace(self, payload=payload, **{name: instance[name] for name in names})
+        fields = {name: instance[name] for name in names}
+        return replace(self, payload=payload, health=instance.get("health"), **fields)
 
 
 @dataclass(frozen=True)
