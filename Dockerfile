@@ -39,7 +39,7 @@ WORKDIR /var/lib/roster
 VOLUME /var/lib/roster
 
 # Nodes listen on loopback by default. To serve other machines, set ROSTER_LISTEN, ROSTER_PEER_LISTEN and ROSTER_CERTS when you
-# start the container. compose.yaml and deploy/kubernetes.yaml show all settings that a node needs.
+# start the container. compose.yaml and deploy/helm show all settings that a node needs.
 #
 # Client commands such as `docker exec … roster top` and `kubectl exec … roster token create …` call this node over the admin
 # socket in this folder, with all rights.

@@ -3,6 +3,7 @@
 //! CPU time is the sum over all nodes. It does not include the load generator, which may run on the
 //! same machine. `compare/` has the comparison with etcd and ZooKeeper, in Go for their clients.
 
+mod agents;
 mod basic;
 mod connection;
 mod load;
@@ -60,6 +61,8 @@ enum Suite {
     Lock(runner::Options),
     /// A million instances: memory, restarts, outages, evictions and backups
     Scale(scale::Options),
+    /// The agent: DNS and health checks beside those of Consul, and what idle agents cost a cluster
+    Agents(agents::Options),
     /// The cost of tokens and TLS, and heartbeats during a flood of TLS handshakes
     Secured(turns::Options),
     /// The CPU time of --program, compared with that of another build
@@ -93,6 +96,7 @@ async fn run(suite: Suite) -> Result<(), CommandError> {
         Suite::Ring { workers, options } => ring::run(&options.connect(stop).await?, workers).await,
         Suite::Lock(options) => lock::run(&options.connect(stop).await?).await,
         Suite::Scale(options) => Ok(scale::run(&options, &stop).await?),
+        Suite::Agents(options) => until(&stop, agents::run(&options)).await,
         Suite::Secured(options) => until(&stop, secured::run(&options)).await,
         Suite::Versus { baseline, options } => {
             until(&stop, turns::versus(&baseline, &options)).await

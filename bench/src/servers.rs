@@ -152,8 +152,13 @@ impl Servers {
 
     /// Returns a `roster` command that has no settings of this user, and ends with this process.
     pub fn roster(&self) -> Command {
+        self.command(&self.program)
+    }
+
+    /// Like [`Self::roster`], for any program.
+    pub fn command(&self, program: &Path) -> Command {
         let mut command = Command::new(&self.program);
-        command.args(["run-for", &std::process::id().to_string(), "--"]).arg(&self.program);
+        command.args(["run-for", &std::process::id().to_string(), "--"]).arg(program);
         let variables = std::env::vars_os().map(|(name, _)| name);
         for name in variables.filter(|name| name.as_encoded_bytes().starts_with(b"ROSTER_")) {
             command.env_remove(name);
@@ -299,7 +304,7 @@ pub async fn output_of(command: &mut Command) -> Result<String, String> {
 }
 
 /// Returns the user and system time of a process.
-fn cpu_seconds(pid: u32) -> Option<f64> {
+pub fn cpu_seconds(pid: u32) -> Option<f64> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     // The program's name is in parentheses and may contain anything. utime and stime are the 12th
     // and 13th fields after it.
@@ -310,7 +315,7 @@ fn cpu_seconds(pid: u32) -> Option<f64> {
 }
 
 /// Returns the resident memory of a process in bytes.
-fn memory(pid: u32) -> Option<u64> {
+pub fn memory(pid: u32) -> Option<u64> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
     let kib: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;

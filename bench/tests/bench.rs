@@ -178,3 +178,14 @@ async fn the_exit_code_is_5_without_a_leader_and_without_a_node() {
         assert_eq!(output.status.code(), Some(5), "{text}");
     }
 }
+
+#[tokio::test]
+async fn the_agents_suite_measures_every_figure() {
+    let run = bench(&["agents", "--agents", "3", "--duration", "200ms"]).output();
+    let output = tokio::time::timeout(LIMIT, run).await.expect("it ends").expect("it runs");
+    let text = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success(), "{text}{}", String::from_utf8_lossy(&output.stderr));
+    for figure in ["100 HTTP checks", "A of 10 ", "SRV of 1000 ", "reaches DNS", "3 idle agents"] {
+        assert!(text.contains(figure), "{figure}: {text}");
+    }
+}

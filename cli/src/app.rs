@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use roster_client::{Call, Error, Revision, WatchRequest, path};
 use roster_registry::duration::Span;
-use roster_wire::app::{AppDeleted, AppLine, AppView, CountsView, PolicyBody};
+use roster_wire::app::{AppDeleted, AppLine, AppView, CountsView, PolicyBody, dns_label};
 use roster_wire::document::{DocumentChanged, DocumentView};
 use roster_wire::list::{AppList, DocumentList};
 use roster_wire::query::{AuthorParams, DeleteAppParams, ListAppsParams};
@@ -214,13 +214,16 @@ impl App {
     }
 }
 
-const COLUMNS: [&str; 14] = [
+const COLUMNS: [&str; 17] = [
     "APP",
     ">INSTANCES",
     ">UP",
     ">SUSPECT",
+    ">STARTING",
+    ">UNHEALTHY",
     ">DRAINING",
     ">MAINTENANCE",
+    "DNS LABEL",
     "+>KIND",
     "+TTL",
     "+TTL MIN",
@@ -233,13 +236,40 @@ const COLUMNS: [&str; 14] = [
 
 /// Columns of `app list`. Policy settings such as the TTL are omitted, because the API's list of
 /// apps does not include them.
-const LISTED: [&str; 8] =
-    ["APP", ">INSTANCES", ">UP", ">SUSPECT", ">DRAINING", ">MAINTENANCE", "+>KIND", "+>REVISION"];
+const LISTED: [&str; 11] = [
+    "APP",
+    ">INSTANCES",
+    ">UP",
+    ">SUSPECT",
+    ">STARTING",
+    ">UNHEALTHY",
+    ">DRAINING",
+    ">MAINTENANCE",
+    "+DNS LABEL",
+    "+>KIND",
+    "+>REVISION",
+];
+
+/// Stands for the label of an app whose name cannot be one.
+const NO_LABEL: &str = "(not-a-label)";
 
 fn listed_row(table: &mut Table, line: &AppLine) {
     let AppLine { app, kind, counts, revision } = line;
-    let CountsView { up, suspect, draining, maintenance } = counts;
-    table.row(&[app, &counts.total(), up, suspect, draining, maintenance, kind, revision]);
+    let CountsView { up, suspect, starting, unhealthy, draining, maintenance } = counts;
+    let (all, label) = (counts.total(), dns_label(app).unwrap_or_else(|| NO_LABEL.into()));
+    table.row(&[
+        app,
+        &all,
+        up,
+        suspect,
+        starting,
+        unhealthy,
+        draining,
+        maintenance,
+        &label,
+        kind,
+        revision,
+    ]);
 }
 
 fn row(table: &mut Table, app: &AppView) {
@@ -249,8 +279,11 @@ fn row(table: &mut Table, app: &AppView) {
         &counts.total(),
         &counts.up,
         &counts.suspect,
+        &counts.starting,
+        &counts.unhealthy,
         &counts.draining,
         &counts.maintenance,
+        &app.dns_label.as_deref().unwrap_or(NO_LABEL),
         &app.kind,
         &or_dash(app.ttl),
         &or_dash(app.ttl_min),

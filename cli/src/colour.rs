@@ -10,8 +10,9 @@ pub(crate) fn state_style(text: &str) -> Style {
         "up" | "ok" | "leader" | "held" | "registered" | "deregistered" | "released" => {
             plain.green()
         }
-        "suspect" | "unassigned" | "unreachable" | "deleted" | "failed" | "expired" => plain.red(),
-        "draining" | "moving" | "candidate" | "standby" => plain.yellow(),
+        "suspect" | "unhealthy" | "unassigned" | "unreachable" | "deleted" | "failed"
+        | "expired" => plain.red(),
+        "starting" | "draining" | "moving" | "candidate" | "standby" => plain.yellow(),
         "maintenance" => plain.blue(),
         _ => plain,
     }

@@ -1,6 +1,7 @@
 //! `roster dev`: a cluster on this machine for trying Roster out. Each node is a separate `roster
 //! serve` process, so that single nodes can be killed.
 
+mod agent;
 mod ports;
 
 use std::ffi::OsString;
@@ -12,7 +13,7 @@ use std::process::Stdio;
 
 use futures::future::join_all;
 pub use ports::free_ports;
-use roster_client::{Call, Error};
+use roster_client::{Call, Error, Token};
 use roster_registry::names::NodeId;
 use roster_registry::quota::Quotas;
 use roster_wire::cluster::NodeView;
@@ -26,6 +27,7 @@ use tokio_util::sync::CancellationToken;
 use crate::cert;
 use crate::child_guard::{kill_and_wait, killed_with_parent};
 use crate::connection::{Connection, url};
+use crate::dev::agent::DevAgent;
 use crate::dev::ports::Ports;
 use crate::files::{self, PRIVATE};
 use crate::nodes::client_without_retries;
@@ -101,13 +103,22 @@ pub async fn run(dev: Dev) -> Result<(), CommandError> {
     };
     let result = match ready {
         Ok(true) => {
-            print_welcome(&cluster);
-            tokio::select! {
+            let agent = cluster
+                .start_agent()
+                .await
+                .inspect_err(|why| note(&format!("no agent runs: {why}")))
+                .ok();
+            print_welcome(&cluster, agent.as_ref());
+            let result = tokio::select! {
                 () = asked.stop.cancelled() => Ok(()),
                 () = all_ended(&mut cluster.nodes) => {
                     Err(CommandError::Failed("all nodes have exited".into()))
                 }
+            };
+            if let Some(agent) = agent {
+                asked.force.run_until_cancelled(agent.stop()).await;
             }
+            result
         }
         Ok(false) => Ok(()),
         Err(end) => Err(end),
@@ -225,6 +236,16 @@ impl LocalCluster {
         let call = Call::put("/v1/tokens/dev".into()).json(&body)?;
         admin_socket(&node_folder(self.folder.path(), 1_u16.into())).client()?.send(call).await?;
         Ok(files::write(&file, PRIVATE, &format!("{token}\n"), false)?)
+    }
+
+    /// Only the cluster on the default ports gives its agent the usual ones.
+    async fn start_agent(&self) -> Result<DevAgent, String> {
+        let mut connection = self.connection();
+        if self.dev.secure {
+            connection.ca_file = Some(self.folder.path().join(CERTS).join("ca.crt"));
+            connection.token = Some(Token::File(self.folder.path().join(TOKEN_FILE)));
+        }
+        DevAgent::start(&connection, self.dev.api_port == API_PORT).await
     }
 
     /// Returns a connection to all nodes.
@@ -452,7 +473,7 @@ async fn is_ready(connection: &Connection, folder: &Path) -> bool {
     answer.id == own.node_id.to_string() && cluster.is_some() && answer.cluster_id == cluster
 }
 
-fn print_welcome(LocalCluster { dev, nodes, folder }: &LocalCluster) {
+fn print_welcome(LocalCluster { dev, nodes, folder }: &LocalCluster, agent: Option<&DevAgent>) {
     let addresses: Vec<_> = (0..nodes.len()).map(|index| address(dev, index)).collect();
     let (first, last) = (url(&addresses[0]), url(&addresses[nodes.len() - 1]));
     let endpoints = addresses.join(",");
@@ -483,11 +504,13 @@ fn print_welcome(LocalCluster { dev, nodes, folder }: &LocalCluster) {
         let pid = node.process.id().unwrap_or_default();
         text += &format!("  node {}  {}   (pid {pid})\n", node.id, url(address));
     }
+    text.extend(agent.map(DevAgent::ports_text));
+    let dig = agent.map(DevAgent::dig_text).unwrap_or_default();
     text += &format!(
         "\nRegister an instance on one node and read it from another:\n\n  \
          {curl} -X PUT {first}/v1/apps/pay/instances/a \
          -d '{{\"ip\":\"10.0.0.1\",\"port\":8080,\"ttl\":\"30s\"}}'\n  \
-         {curl} {last}/v1/apps/pay/instances\n\n\
+         {curl} {last}/v1/apps/pay/instances\n{dig}\n\
          Data: {folder}. Stop with Ctrl-C.\n"
     );
     // Keep the cluster running even if standard output is closed.

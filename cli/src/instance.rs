@@ -7,11 +7,13 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 
 use roster_client::{
-    Action, Call, Client, Error, Event, EventsRequest, Incarnation, Item, WatchRequest, path,
+    Action, Call, Client, Error, Event, EventsRequest, HealthStatus, Incarnation, Item,
+    WatchRequest, path,
 };
 use roster_wire::heartbeat::RenewedView;
 use roster_wire::instance::{
-    ChangedView, InstanceView, OutOfServiceState, OverrideBody, OverrideChanged, PatchBody,
+    ChangedView, HealthBody, InstanceView, OutOfServiceState, OverrideBody, OverrideChanged,
+    PatchBody,
 };
 use roster_wire::list::InstanceList;
 use roster_wire::query::{ClearOverrideParams, HeartbeatParams, SearchParams};
@@ -74,6 +76,14 @@ enum InstanceCommand {
     /// Change the weight or metadata of an instance
     #[command(after_help = "Example: roster instance update pay a --weight 2 --metadata build=48")]
     Update(Update),
+    /// Report whether an instance can serve, as its health check would
+    ///
+    /// Only a healthy instance gets calls, hash ring keys and shards. The health ends with the
+    /// instance, and needs only the grant `join`. `roster run` and `roster agent` report it for you.
+    #[command(
+        after_help = "Example: roster instance health pay/a --status unhealthy --detail 'disk full'"
+    )]
+    Health(Report),
     /// Take an instance out of service, for example before you stop it
     ///
     /// The instance stays registered with the state `draining`, and must keep sending heartbeats.
@@ -142,8 +152,8 @@ struct List {
     /// Only instances with this text in their id, address or metadata
     #[arg(short, long = "search", value_name = "TEXT")]
     q: Option<String>,
-    /// Only instances in these states, separated by commas: up, draining, maintenance or suspect
-    /// (its heartbeats have stopped, but its removal is delayed)
+    /// Only instances in these states, separated by commas: up, starting, unhealthy, draining,
+    /// maintenance or suspect (its heartbeats have stopped, but its removal is delayed)
     #[arg(long, value_name = "STATES")]
     state: Option<String>,
     #[command(flatten)]
@@ -193,6 +203,27 @@ struct Update {
 }
 
 #[derive(Debug, clap::Args)]
+struct Report {
+    #[command(flatten)]
+    which: InstanceRef,
+    /// One of healthy, starting, unhealthy, draining and maintenance
+    #[arg(long, value_name = "STATUS", value_parser = health_status)]
+    status: HealthStatus,
+    /// Result of the check, at most 256 bytes
+    #[arg(long, default_value = "", value_name = "TEXT", hide_default_value = true)]
+    detail: String,
+    #[command(flatten)]
+    target: Target,
+}
+
+fn health_status(word: &str) -> Result<HealthStatus, String> {
+    let known = HealthStatus::ALL.into_iter().find(|status| status.as_str() == word);
+    known.ok_or_else(|| {
+        format!("must be one of {}", HealthStatus::ALL.map(HealthStatus::as_str).join(", "))
+    })
+}
+
+#[derive(Debug, clap::Args)]
 struct Override {
     #[command(flatten)]
     which: InstanceRef,
@@ -218,7 +249,7 @@ struct Resume {
     target: Target,
 }
 
-fn key_and_value(text: &str) -> Result<(String, String), String> {
+pub(crate) fn key_and_value(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((key, value)) if !key.is_empty() => Ok((key.into(), value.into())),
         Some(_) | None => Err("must be KEY=VALUE".into()),
@@ -234,6 +265,7 @@ impl Instance {
             InstanceCommand::Deregister(deregister) => deregister.run().await,
             InstanceCommand::Heartbeat(heartbeat) => heartbeat.run().await,
             InstanceCommand::Update(update) => update.run().await,
+            InstanceCommand::Health(report) => report.run().await,
             InstanceCommand::Drain(args) => args.set_override(OutOfServiceState::Draining).await,
             InstanceCommand::Maintenance(args) => {
                 args.set_override(OutOfServiceState::Maintenance).await
@@ -276,7 +308,7 @@ fn row(table: &mut Table, instance: &InstanceView) {
         &dash_if_empty(&instance.version),
         &instance.weight,
         &dash_if_empty(&instance.hostname),
-        &instance.ttl,
+        if instance.persistent { &"persistent" } else { &instance.ttl },
         &instance.session,
         &instance.incarnation,
         &instance.registered_at,
@@ -470,7 +502,7 @@ impl Show {
         source(&self.target, call).show_object(self.follow, request).await
     }
 
-    /// Shows the instance's row, its metadata, and any drain or maintenance that an operator set.
+    /// Shows the instance's row, its metadata, its health, and any drain or maintenance that an operator set.
     async fn describe(&self, client: &Client, call: Call) -> Result<(), CommandError> {
         let instance: InstanceView = client.send(call).await?.json()?;
         let mut table = self.target.table(&COLUMNS);
@@ -479,6 +511,11 @@ impl Show {
         if instance.metadata.iter().next().is_some() {
             let mut table = self.target.table(&["METADATA", "VALUE"]);
             instance.metadata.iter().for_each(|(key, value)| table.row(&[&key, &value]));
+            text += &format!("\n\n{}", table.text());
+        }
+        if let Some(health) = instance.health.clone().map(roster_client::Health::from) {
+            let mut table = self.target.table(&["HEALTH", "DETAIL"]);
+            table.row(&[&health.status.as_str(), &dash_if_empty(&health.detail)]);
             text += &format!("\n\n{}", table.text());
         }
         if let Some(set) = &instance.overridden {
@@ -519,6 +556,18 @@ impl Update {
         let name = self.which.name()?;
         let text = |ChangedView { revision, .. }| {
             format!("instance {} was updated at revision {revision}", escaped(&name))
+        };
+        self.target.send(call, &name, text).await
+    }
+}
+
+impl Report {
+    async fn run(self) -> Result<(), CommandError> {
+        let body = HealthBody { status: self.status, detail: Some(self.detail.into()) };
+        let call = Call::put(self.which.path(&["health"])?).json(&body)?;
+        let (name, status) = (self.which.name()?, self.status.as_str());
+        let text = |ChangedView { revision, .. }| {
+            format!("instance {} is {status} as of revision {revision}", escaped(&name))
         };
         self.target.send(call, &name, text).await
     }

@@ -2,6 +2,7 @@
 //!
 //! The package `roster` joins them with `roster serve` into one program.
 
+mod agent;
 mod app;
 pub mod cert;
 pub mod child_guard;
@@ -24,11 +25,13 @@ mod login;
 mod node;
 pub mod nodes;
 pub mod output;
+mod process;
 mod program;
 pub mod progress;
 mod quotas;
 mod ring;
 mod run_locked;
+mod run_service;
 #[cfg(test)]
 mod samples;
 mod service;
@@ -49,7 +52,7 @@ use crate::output::{CommandError, exit};
 pub enum Command {
     /// Run a cluster on this machine for trying Roster out
     ///
-    /// Starts the nodes, prints their addresses, and runs until Ctrl-C. Other commands use the
+    /// Starts the nodes and an agent with DNS, prints their addresses, and runs until Ctrl-C. Other commands use the
     /// default ports of this cluster, unless --endpoint, the environment or `roster login` selects
     /// another cluster.
     Dev(dev::Dev),
@@ -62,6 +65,24 @@ pub enum Command {
     /// The demo uses the same cluster as other commands (see --endpoint). If none is configured and
     /// `roster dev` is not running, it starts a temporary cluster.
     Demo(demo::Demo),
+    /// Run a program, and keep it registered with the result of its health checks
+    ///
+    /// The service is registered as starting, and is healthy once its checks pass. On SIGTERM or
+    /// Ctrl-C it is drained, gets the signal, and is deregistered when it has ended. The exit code
+    /// is that of the program. Without a program, this does the same for a service that runs already.
+    #[command(
+        after_help = "Example: roster run pay --port 8080 --check http://127.0.0.1:8080/health -- ./pay"
+    )]
+    Run(Box<run_service::RunService>),
+    /// Check and register the services of this host; serve Consul's clients and DNS
+    ///
+    /// Services come from --file, or register themselves as they would with Consul's agent. While
+    /// no node answers, the checks go on, and DNS and reads are answered from what the agent knew.
+    /// On SIGTERM or Ctrl-C, its services are deregistered.
+    #[command(
+        after_help = "Example: roster agent --file agent.toml --dns 127.0.0.1:8600 --dns-app '*'"
+    )]
+    Agent(Box<agent::AgentCommand>),
     /// Show, create and delete apps (services) and their JSON documents
     ///
     /// An app is a named group of instances, like a service in other registries. Its policy has
@@ -172,6 +193,8 @@ impl Command {
             Self::GuardGroup(guard) => run(Some(1), guard.run()),
             Self::Dev(dev) => run(None, dev::run(dev)),
             Self::Demo(demo) => run(None, demo::run(demo)),
+            Self::Run(service) => run(Some(1), service.run()),
+            Self::Agent(agent) => run(Some(1), agent.run()),
             Self::App(app) => run(None, app.run()),
             Self::Instance(instance) => run(None, instance.run()),
             Self::Session(session) => run(None, session.run()),

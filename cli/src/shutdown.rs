@@ -92,12 +92,21 @@ impl Signals {
         Self::catch(&all).map_err(CommandError::Signals)
     }
 
+    /// Catches the signals that stop a daemon, and SIGHUP, with which it reads its file again. That
+    /// is also wanted under `nohup`.
+    pub fn to_stop_or_reload() -> Result<Self, CommandError> {
+        Self::catch_all(&[Signal::HUP, Signal::INT, Signal::TERM]).map_err(CommandError::Signals)
+    }
+
     /// Catches these signals, except SIGHUP under `nohup`.
     fn catch(signals: &[Signal]) -> io::Result<Self> {
-        let catch = |one: &Signal| Ok((*one, signal(SignalKind::from_raw(one.as_raw()))?));
         let ignores_hangups = ignores_hangups();
-        let caught = signals.iter().filter(|one| **one != Signal::HUP || !ignores_hangups);
-        caught.map(catch).collect::<io::Result<_>>().map(Self)
+        Self::catch_all(signals.iter().filter(|one| **one != Signal::HUP || !ignores_hangups))
+    }
+
+    fn catch_all<'a>(signals: impl IntoIterator<Item = &'a Signal>) -> io::Result<Self> {
+        let catch = |one: &Signal| Ok((*one, signal(SignalKind::from_raw(one.as_raw()))?));
+        signals.into_iter().map(catch).collect::<io::Result<_>>().map(Self)
     }
 
     pub async fn next(&mut self) -> Signal {

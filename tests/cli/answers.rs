@@ -91,6 +91,8 @@ pub fn instance(fields: Value) -> Value {
         payload: Base64::default(),
         state: "up".into(),
         overridden: None,
+        health: None,
+        persistent: false,
         ttl: Millis(30_000),
         session: Text(SessionId(4)),
         registered_at: Moment(0),

@@ -130,7 +130,7 @@ async fn omitted_self_preservation_scopes_are_counted() {
 
 #[tokio::test]
 async fn deleting_an_app_with_instances_needs_yes_without_a_terminal() {
-    let counts = json!({"up": 3, "suspect": 0, "draining": 2, "maintenance": 0});
+    let counts = json!({"up": 3, "suspect": 0, "starting": 0, "unhealthy": 0, "draining": 2, "maintenance": 0});
     let app = json!({"app": "pay", "kind": 0, "metrics": false, "counts": counts, "revision": 5});
     let node = Scripted::start([Action::Answer(200, app)]).await;
     let refused = ended(&["app", "delete", "pay", "--cascade"], &endpoints(&[&node])).await;

@@ -20,7 +20,10 @@ async fn watched_lists_show_new_changed_and_deleted_objects() {
     out(&register, &endpoints).await;
     assert!(instances.line_with("10.0.0.1").await.contains("up"));
     let row = apps.line_with("pay").await;
-    assert_eq!(row.split_whitespace().collect::<Vec<_>>(), ["pay", "1", "1", "0", "0", "0"]);
+    assert_eq!(
+        row.split_whitespace().collect::<Vec<_>>(),
+        ["pay", "1", "1", "0", "0", "0", "0", "0"]
+    );
 
     out(&["instance", "drain", "pay/a", "--reason", "new disk"], &endpoints).await;
     instances.line_with("draining").await;

@@ -1,6 +1,7 @@
 //! The command line as users and scripts see it: its output and its exit codes. Most tests run the
 //! program against a server that gives prepared answers.
 
+mod agent;
 mod answers;
 mod certs;
 mod commands;

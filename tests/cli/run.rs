@@ -92,10 +92,14 @@ impl Running {
         next_with(&mut self.errors, text).await
     }
 
-    /// Sends a signal and returns the exit code.
-    pub async fn signal(self, signal: Signal) -> Option<i32> {
+    pub fn send(&self, signal: Signal) {
         let pid = Pid::from_raw(self.process.id().expect("it runs") as i32).expect("a pid");
         kill_process(pid, signal).expect("it gets the signal");
+    }
+
+    /// Sends a signal and returns the exit code.
+    pub async fn signal(self, signal: Signal) -> Option<i32> {
+        self.send(signal);
         self.code().await
     }
 

@@ -89,6 +89,10 @@ pub(super) struct Register {
     /// [default: a new session for this instance]
     #[arg(long, value_name = "ID")]
     session: Option<String>,
+    /// The instance needs no heartbeats and stays until it is deregistered, like a database or an
+    /// outside service
+    #[arg(long, conflicts_with_all = ["ttl", "session", "keep_alive", "file"])]
+    persistent: bool,
     /// If the id is registered already, end that registration instead of updating it. The process
     /// that registered it is told to stop
     #[arg(long, conflicts_with = "create_only")]
@@ -165,6 +169,7 @@ impl Register {
             metadata: self.metadata.iter().cloned().collect(),
             ttl: self.ttl.map(|Span(ttl)| ttl),
             session: self.session.clone(),
+            persistent: self.persistent,
             takeover: self.takeover,
             only_if_absent: self.create_only,
             only_in_known_app: self.no_create_app,
@@ -289,7 +294,11 @@ impl Register {
 
 fn description(registered: &Registered, was: &str) -> String {
     let Registered { app, id, incarnation, session, ttl, .. } = registered;
-    let (name, ttl) = (escaped(&qualified(app, id)), humantime::format_duration(ttl.duration()));
+    let name = escaped(&qualified(app, id));
+    if ttl.duration().is_zero() {
+        return format!("instance {name} is {was}: incarnation {incarnation}, persistent");
+    }
+    let ttl = humantime::format_duration(ttl.duration());
     let session = escaped(session);
     format!("instance {name} is {was}: incarnation {incarnation}, session {session}, TTL {ttl}")
 }

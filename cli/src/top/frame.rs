@@ -2,6 +2,7 @@
 
 use ratatui::style::{Style, Stylize};
 use ratatui::text::{Line, Span};
+use roster_registry::catalog::State;
 use roster_wire::app::CountsView;
 use roster_wire::cluster::{ClusterView, MemberView, Role};
 use roster_wire::self_preservation::PreservedScopeView;
@@ -218,13 +219,13 @@ impl Frame<'_> {
             Sort::Suspect => apps.sort_by_key(|app| std::cmp::Reverse(app.counts.suspect)),
         }
         let first = self.view.first(Part::Apps, apps.len(), rows);
-        let columns =
-            ["APP", ">INSTANCES", ">UP", ">SUSPECT", ">DRAINING", ">MAINTENANCE", ">CHANGES"];
+        let columns = ["APP", ">INSTANCES", ">UP", ">SUSPECT", ">UNHEALTHY", ">OTHER", ">CHANGES"];
         let mut table = Table::new(&columns);
         for app in apps.iter().skip(first).take(rows) {
-            let CountsView { up, suspect, draining, maintenance } = app.counts;
+            let CountsView { up, suspect, starting, unhealthy, draining, maintenance } = app.counts;
+            let other = starting.saturating_add(draining).saturating_add(maintenance);
             let (all, changes) = (app.counts.total(), app.changes);
-            table.row(&[&app.app, &all, &up, &suspect, &draining, &maintenance, &changes]);
+            table.row(&[&app.app, &all, &up, &suspect, &unhealthy, &other, &changes]);
         }
         let count = counted(apps.len(), self.reading.more_apps);
         let title = format!("Apps: {count}, by {}", self.view.sort.label());
@@ -277,11 +278,11 @@ fn counted(count: usize, more: bool) -> String {
 }
 
 fn instances(counts: CountsView) -> Line<'static> {
-    let CountsView { up, suspect, draining, maintenance } = counts;
     let mut line = Line::from(format!("instances {}: ", counts.total()));
-    for (state, count) in
-        [("up", up), ("suspect", suspect), ("draining", draining), ("maintenance", maintenance)]
-    {
+    // A line of 80 columns has no room for all states.
+    let is_shown = |(state, count): &(State, u64)| *count > 0 || state.is_in_service();
+    for (state, count) in counts.by_state().into_iter().filter(is_shown) {
+        let state = state.as_str();
         let style = if count > 0 { state_style(state) } else { Style::new() };
         line.extend([Span::styled(format!("{state} {count}"), style), Span::raw("   ")]);
     }

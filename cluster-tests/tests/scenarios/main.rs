@@ -4,6 +4,7 @@
 //! A failed test prints the last lines of its nodes' logs.
 
 mod advice;
+mod agents;
 mod backups;
 mod damaged_disks;
 mod distance;

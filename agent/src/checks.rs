@@ -1,0 +1,335 @@
+//! Health checks: their definitions, and the tasks that run them and apply their thresholds.
+
+mod command;
+mod grpc;
+mod http;
+mod transport;
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use roster_client::{Health, HealthStatus};
+use roster_registry::duration::Span;
+use roster_registry::limits::HEALTH_DETAIL_BYTES_MAX;
+use serde::de::value::MapAccessDeserializer;
+use serde::de::{Error, MapAccess, Visitor};
+use serde::{Deserialize, Deserializer, Serialize};
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio_util::task::AbortOnDropHandle;
+
+use transport::Address;
+
+const INTERVAL: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(2);
+const UNHEALTHY_AFTER: u32 = 2;
+
+/// The default jitter is the interval divided by this.
+const JITTER_PARTS: u32 = 10;
+
+/// Bounds of an interval, a timeout and a TTL.
+const TIMES: RangeInclusive<Duration> =
+    Duration::from_millis(10)..=Duration::from_secs(366 * 24 * 60 * 60);
+
+/// In its first minute, a check that has not passed yet runs at least every second.
+const STARTING_INTERVAL: Duration = Duration::from_secs(1);
+const STARTING_TIME: Duration = Duration::from_secs(60);
+
+/// A health check, with exactly one of `http`, `tcp`, `grpc`, `command` and `ttl`.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Check {
+    /// Unique within the agent. By default made from the id of its service.
+    pub id: Option<String>,
+    /// A URL that must answer with an expected status. No redirect is followed.
+    pub http: Option<String>,
+    /// `GET` by default.
+    pub method: Option<String>,
+    pub headers: BTreeMap<String, String>,
+    pub body: String,
+    /// The expected statuses; all from 200 to 299 if empty.
+    pub status: Vec<u16>,
+    /// A text that the body of the answer must have.
+    pub contains: Option<String>,
+    /// `HOST:PORT`, which must accept a connection.
+    pub tcp: Option<String>,
+    /// `HOST:PORT` or `HOST:PORT/SERVICE`, which must answer `SERVING` to `grpc.health.v1`.
+    pub grpc: Option<String>,
+    /// `tcp` and `grpc` use TLS.
+    pub tls: bool,
+    /// Any certificate is accepted.
+    pub tls_skip_verify: bool,
+    /// The name that the certificate must have; the host by default.
+    pub tls_server_name: Option<String>,
+    /// A program with its arguments, which must exit with 0.
+    pub command: Vec<String>,
+    /// The service reports by itself at the agent's port, and fails if it is silent for this long.
+    pub ttl: Option<Span>,
+    /// From the start of one run to that of the next; 5 s by default.
+    pub interval: Option<Span>,
+    /// The limit of a whole run; 2 s by default.
+    pub timeout: Option<Span>,
+    /// A random time up to this is added to each interval; a tenth of it by default.
+    pub jitter: Option<Span>,
+    /// Passes in a row that make the service healthy; 1 by default.
+    pub healthy_after: Option<u32>,
+    /// Failures in a row that make a healthy service unhealthy; 2 by default.
+    pub unhealthy_after: Option<u32>,
+    /// The check counts as passed until its first result.
+    pub starts_healthy: bool,
+    /// The service is removed once the check has not passed for this long, at least a minute.
+    pub deregister_after: Option<Span>,
+}
+
+/// Deserializes and validates checks. An error gets its position in a file only from within a visitor.
+pub(crate) fn valid<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Check>, D::Error> {
+    Ok(Vec::<Valid>::deserialize(deserializer)?.into_iter().map(|Valid(check)| check).collect())
+}
+
+struct Valid(Check);
+
+impl<'de> Deserialize<'de> for Valid {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_map(Validator)
+    }
+}
+
+struct Validator;
+
+impl<'de> Visitor<'de> for Validator {
+    type Value = Valid;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a check")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, fields: A) -> Result<Valid, A::Error> {
+        let check = Check::deserialize(MapAccessDeserializer::new(fields))?;
+        check.validate().map(|()| Valid(check)).map_err(A::Error::custom)
+    }
+}
+
+/// What a run of a check has found, as text for people.
+type Outcome = Result<String, String>;
+
+enum Kind {
+    Probe(Probe),
+    Ttl(Duration),
+}
+
+enum Probe {
+    Http(Box<http::Probe>),
+    Tcp(Address),
+    Grpc(grpc::Probe),
+    Command(Vec<String>),
+}
+
+impl Check {
+    pub(crate) fn validate(&self) -> Result<(), String> {
+        self.kind()?;
+        let jitter = self.jitter.filter(|Span(jitter)| jitter > TIMES.end());
+        let times = [
+            ("interval", self.interval),
+            ("timeout", self.timeout),
+            ("ttl", self.ttl),
+            ("jitter", jitter),
+        ];
+        if let Some((field, _)) =
+            times.iter().find(|(_, it)| it.is_some_and(|it| !TIMES.contains(&it.0)))
+        {
+            return Err(format!("the {field} of a check must be from 10ms to a year"));
+        }
+        if [self.healthy_after, self.unhealthy_after].contains(&Some(0)) {
+            return Err("healthy_after and unhealthy_after must be at least 1".into());
+        }
+        if self.http.is_none() && (self.contains.is_some() || !self.status.is_empty()) {
+            return Err("a status or a text can be expected only of an HTTP check".into());
+        }
+        Ok(())
+    }
+
+    fn kind(&self) -> Result<Kind, String> {
+        let probe = match (&self.http, &self.tcp, &self.grpc, &self.command[..], self.ttl) {
+            (Some(url), None, None, [], None) => {
+                Probe::Http(Box::new(http::Probe::new(url, self)?))
+            }
+            (None, Some(address), None, [], None) => Probe::Tcp(Address::parse(address, self)?),
+            (None, None, Some(target), [], None) => Probe::Grpc(grpc::Probe::new(target, self)?),
+            (None, None, None, [_, ..], None) => Probe::Command(self.command.clone()),
+            (None, None, None, [], Some(Span(ttl))) => return Ok(Kind::Ttl(ttl)),
+            _ => return Err("a check needs exactly one of http, tcp, grpc, command and ttl".into()),
+        };
+        Ok(Kind::Probe(probe))
+    }
+}
+
+impl Probe {
+    /// Runs the check once. The text begins with what was checked.
+    async fn run(&self, limit: Duration) -> Outcome {
+        let run = async {
+            match self {
+                Self::Http(probe) => probe.run().await,
+                Self::Tcp(address) => address.connect(&[]).await.map(|_| "connected".into()),
+                Self::Grpc(probe) => probe.run().await,
+                Self::Command(command) => command::run(command).await,
+            }
+        };
+        let late = |_| Err(format!("no answer within {}", String::from(Span(limit))));
+        let outcome = timeout(limit, run).await.unwrap_or_else(late);
+        let label = |text: String| match self {
+            Self::Http(probe) => format!("{probe}: {text}"),
+            Self::Tcp(address) => format!("TCP {address}: {text}"),
+            Self::Grpc(probe) => format!("gRPC {probe}: {text}"),
+            Self::Command(command) => format!("{}: {text}", command[0]),
+        };
+        outcome.map(label).map_err(label)
+    }
+}
+
+/// Returns a text as one line that fits an instance's health.
+pub(crate) fn short(text: &str) -> String {
+    let text = text.trim();
+    let text = &text[..text.floor_char_boundary(HEALTH_DETAIL_BYTES_MAX)];
+    text.replace(char::is_control, " ")
+}
+
+/// A running check. Dropping it ends the check.
+pub(crate) struct Monitor {
+    pub check: Check,
+    verdict: Arc<Verdict>,
+    _task: AbortOnDropHandle<()>,
+}
+
+/// The result of a check after its thresholds.
+struct Verdict {
+    tally: Mutex<Tally>,
+    /// Restarts the TTL.
+    reported: Notify,
+    changed: Arc<Notify>,
+}
+
+#[derive(Clone)]
+struct Tally {
+    health: Health,
+    /// The time since which the check is healthy, or is not.
+    since: Instant,
+    /// Number of results in a row that contradict `health`.
+    streak: u32,
+}
+
+impl Monitor {
+    /// Starts a check, which keeps the result of the one with its id until it has its own.
+    pub fn replacing(before: Option<Self>, check: &Check, changed: &Arc<Notify>) -> Self {
+        let tally = match before {
+            Some(before) if (Check { id: check.id.clone(), ..before.check.clone() }) == *check => {
+                return before;
+            }
+            Some(before) => before.verdict.tally.lock().clone(),
+            None => {
+                let status = if check.starts_healthy {
+                    HealthStatus::Healthy
+                } else {
+                    HealthStatus::Starting
+                };
+                Tally { health: Health::new(status, ""), since: Instant::now(), streak: 0 }
+            }
+        };
+        let verdict =
+            Verdict { tally: Mutex::new(tally), reported: Notify::new(), changed: changed.clone() };
+        let verdict = Arc::new(verdict);
+        let task = tokio::spawn(verdict.clone().follow(check.clone()));
+        Self { check: check.clone(), verdict, _task: AbortOnDropHandle::new(task) }
+    }
+
+    pub fn health(&self) -> Health {
+        self.verdict.tally.lock().health.clone()
+    }
+
+    /// Returns the time since which the check has not been healthy; `None` if it is.
+    pub fn failing_since(&self) -> Option<Instant> {
+        let tally = self.verdict.tally.lock();
+        (tally.health.status != HealthStatus::Healthy).then_some(tally.since)
+    }
+
+    /// Takes a service's report for its TTL check.
+    pub fn report(&self, passes: bool, text: &str) {
+        self.verdict
+            .set(if passes { HealthStatus::Healthy } else { HealthStatus::Unhealthy }, text);
+        self.verdict.reported.notify_one();
+    }
+}
+
+impl Verdict {
+    async fn follow(self: Arc<Self>, check: Check) {
+        match check.kind() {
+            Ok(Kind::Probe(probe)) => self.probe(&probe, &check).await,
+            Ok(Kind::Ttl(ttl)) => loop {
+                if timeout(ttl, self.reported.notified()).await.is_err() {
+                    let text = format!("no report within {}", String::from(Span(ttl)));
+                    self.set(HealthStatus::Unhealthy, &text);
+                    self.reported.notified().await;
+                }
+            },
+            Err(why) => self.set(HealthStatus::Unhealthy, &why),
+        }
+    }
+
+    async fn probe(&self, probe: &Probe, check: &Check) {
+        let or = |given: Option<Span>, default| given.map_or(default, |Span(given)| given);
+        let (interval, limit) = (or(check.interval, INTERVAL), or(check.timeout, TIMEOUT));
+        let jitter = or(check.jitter, interval / JITTER_PARTS);
+        let first = Instant::now();
+        // The checks of a file start together, and should not run together.
+        sleep(jitter.min(STARTING_INTERVAL).mul_f64(fastrand::f64())).await;
+        loop {
+            let began = Instant::now();
+            // Boxed, so that a check takes little memory between its runs.
+            let status = self.count(check, Box::pin(probe.run(limit)).await);
+            let mut pause = interval + jitter.mul_f64(fastrand::f64());
+            if status == HealthStatus::Starting && first.elapsed() < STARTING_TIME {
+                pause = pause.min(STARTING_INTERVAL);
+            }
+            sleep_until(began + pause).await;
+        }
+    }
+
+    /// Applies the thresholds to the outcome of a run, and returns the status after it.
+    fn count(&self, check: &Check, outcome: Outcome) -> HealthStatus {
+        let (next, needed) = match outcome {
+            Ok(_) => (HealthStatus::Healthy, check.healthy_after.unwrap_or(1)),
+            Err(_) => (HealthStatus::Unhealthy, check.unhealthy_after.unwrap_or(UNHEALTHY_AFTER)),
+        };
+        let status = {
+            let mut tally = self.tally.lock();
+            let status = tally.health.status;
+            tally.streak += 1;
+            if outcome.is_ok() == (status == HealthStatus::Healthy) {
+                status
+            } else if tally.streak >= needed {
+                next
+            } else {
+                return status;
+            }
+        };
+        let (Ok(text) | Err(text)) = outcome;
+        self.set(status, &text);
+        status
+    }
+
+    fn set(&self, status: HealthStatus, text: &str) {
+        let (mut tally, health) = (self.tally.lock(), Health::new(status, short(text)));
+        let [was_healthy, is_healthy] =
+            [tally.health.status, status].map(|it| it == HealthStatus::Healthy);
+        if was_healthy != is_healthy {
+            tally.since = Instant::now();
+        }
+        if tally.health != health && !(was_healthy && is_healthy) {
+            self.changed.notify_one();
+        }
+        (tally.health, tally.streak) = (health, 0);
+    }
+}

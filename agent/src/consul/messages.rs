@@ -1,0 +1,211 @@
+//! The bodies of Consul's agent API. As in Consul, the names of fields are matched in any case and
+//! with or without underscores, null counts as absent, and an unknown field is refused.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use roster_client::{Health, HealthStatus};
+use roster_registry::duration::Span;
+use serde::de::DeserializeOwned;
+use serde_json::{Map, Value, json};
+
+use crate::checks::Monitor;
+use crate::host::Entry;
+use crate::{Check, Service};
+
+/// Consul's timeout of a check.
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Fields of a service and of a check that are accepted and have no effect.
+const IGNORED_OF_SERVICE: [&str; 6] =
+    ["TaggedAddresses", "EnableTagOverride", "Locality", "Namespace", "Partition", "Token"];
+const IGNORED_OF_CHECK: [&str; 7] = [
+    "Name",
+    "Notes",
+    "DisableRedirects",
+    "FailuresBeforeWarning",
+    "Namespace",
+    "Partition",
+    "Token",
+];
+
+/// The fields of an object that are not taken yet, by their names in lower case.
+pub(super) struct Fields(BTreeMap<String, (String, Value)>);
+
+impl Fields {
+    pub fn parse(body: &[u8]) -> Result<Self, String> {
+        serde_json::from_slice(body)
+            .map(Self::of)
+            .map_err(|e| format!("the body is not a JSON object: {e}"))
+    }
+
+    /// Clients send the zero values of the fields that they do not use.
+    fn of(object: Map<String, Value>) -> Self {
+        let given = object.into_iter().filter(|(_, value)| !is_zero(value));
+        Self(
+            given
+                .map(|(name, value)| (name.to_lowercase().replace('_', ""), (name, value)))
+                .collect(),
+        )
+    }
+
+    pub fn take<T: DeserializeOwned>(&mut self, name: &str) -> Result<Option<T>, String> {
+        let value =
+            self.0.remove(&name.to_lowercase()).map(|(_, value)| serde_json::from_value(value));
+        value.transpose().map_err(|e| format!("{name}: {e}"))
+    }
+
+    /// Takes a duration of Go: a text such as `15.0s`, or nanoseconds.
+    fn duration(&mut self, name: &str) -> Result<Option<Span>, String> {
+        let span = match self.take(name)? {
+            Some(Value::String(text)) => text.parse().map_err(|why| format!("{name}: {why}"))?,
+            Some(other) => {
+                let nanos = other.as_u64().ok_or_else(|| format!("{name} is not a duration"))?;
+                Span(Duration::from_nanos(nanos))
+            }
+            None => return Ok(None),
+        };
+        Ok(Some(span).filter(|span| !span.0.is_zero()))
+    }
+
+    fn refuse(&self, names: &[&str], why: &str) -> Result<(), String> {
+        let given = names.iter().find(|name| self.0.contains_key(&name.to_lowercase()));
+        given.map_or(Ok(()), |name| Err(format!("{name}: {why}")))
+    }
+
+    pub fn end(mut self, ignored: &[&str]) -> Result<(), String> {
+        self.0.retain(|key, _| !ignored.iter().any(|name| name.eq_ignore_ascii_case(key)));
+        self.0
+            .into_values()
+            .next()
+            .map_or(Ok(()), |(name, _)| Err(format!("unknown field {name:?}")))
+    }
+}
+
+fn is_zero(value: &Value) -> bool {
+    match value {
+        Value::Null | Value::Bool(false) => true,
+        Value::Bool(true) => false,
+        Value::Number(number) => number.as_u64() == Some(0),
+        Value::String(text) => text.is_empty(),
+        Value::Array(items) => items.is_empty(),
+        Value::Object(fields) => fields.is_empty(),
+    }
+}
+
+/// Parses the body of `agent/service/register`.
+pub(super) fn service(mut fields: Fields) -> Result<Service, String> {
+    fields.refuse(&["Kind", "Connect", "Proxy"], "Roster has no service mesh")?;
+    let mut weights = Fields::of(fields.take("Weights")?.unwrap_or_default());
+    let one = fields.take::<Map<_, _>>("Check")?;
+    let more = fields.take::<Vec<Map<_, _>>>("Checks")?.unwrap_or_default();
+    let checks = one.into_iter().chain(more).map(Fields::of).filter(|check| !check.0.is_empty());
+    let service = Service {
+        name: fields.take("Name")?.ok_or("Name is missing")?,
+        id: fields.take("ID")?,
+        ip: fields.take("Address")?,
+        port: fields.take("Port")?.unwrap_or_default(),
+        weight: weights.take("Passing")?,
+        metadata: fields.take("Meta")?.unwrap_or_default(),
+        tags: fields.take("Tags")?.unwrap_or_default(),
+        checks: checks.map(check).collect::<Result<_, _>>()?,
+        ..Service::default()
+    };
+    fields.end(&IGNORED_OF_SERVICE)?;
+    service.validate()?;
+    Ok(service)
+}
+
+/// Parses the body of `agent/check/register` into the id of a service and its check.
+pub(super) fn check_of_service(mut fields: Fields) -> Result<(String, Check), String> {
+    let service = fields
+        .take("ServiceID")?
+        .ok_or("ServiceID is missing: Roster has no checks of a whole host")?;
+    let name = fields.take("Name")?;
+    let check = check(fields)?;
+    let id = check.id.clone().or(name).ok_or("Name is missing")?;
+    Ok((service, Check { id: Some(id), ..check }))
+}
+
+fn check(mut fields: Fields) -> Result<Check, String> {
+    let commands = ["Args", "ScriptArgs", "Script", "Shell", "DockerContainerID", "OSService"];
+    fields.refuse(&commands, "a check that runs a command can only be in the agent's file")?;
+    fields.refuse(
+        &["UDP", "H2PING", "AliasNode", "AliasService"],
+        "Roster has HTTP, TCP, GRPC and TTL",
+    )?;
+    let headers: BTreeMap<String, Vec<String>> = fields.take("Header")?.unwrap_or_default();
+    let check = Check {
+        id: fields.take("CheckID")?.or(fields.take("ID")?),
+        http: fields.take("HTTP")?,
+        method: fields.take("Method")?,
+        headers: headers.into_iter().map(|(name, values)| (name, values.join(", "))).collect(),
+        body: fields.take("Body")?.unwrap_or_default(),
+        tcp: fields.take("TCP")?,
+        grpc: fields.take("GRPC")?,
+        tls: fields.take("GRPCUseTLS")?.or(fields.take("TCPUseTLS")?).unwrap_or_default(),
+        tls_skip_verify: fields.take("TLSSkipVerify")?.unwrap_or_default(),
+        tls_server_name: fields.take("TLSServerName")?,
+        ttl: fields.duration("TTL")?,
+        interval: fields.duration("Interval")?,
+        timeout: Some(fields.duration("Timeout")?.unwrap_or(Span(TIMEOUT))),
+        healthy_after: fields.take("SuccessBeforePassing")?,
+        unhealthy_after: Some(fields.take("FailuresBeforeCritical")?.unwrap_or(1)),
+        starts_healthy: fields
+            .take::<String>("Status")?
+            .map_or(Ok(false), |status| passes(&status))?,
+        deregister_after: fields.duration("DeregisterCriticalServiceAfter")?,
+        ..Check::default()
+    };
+    fields.end(&IGNORED_OF_CHECK)?;
+    check.validate()?;
+    Ok(check)
+}
+
+/// Returns whether a status of Consul is healthy. A service with a warning stays in Consul's DNS.
+pub(super) fn passes(status: &str) -> Result<bool, String> {
+    match status {
+        "passing" | "warning" => Ok(true),
+        "critical" => Ok(false),
+        _ => Err(format!("Status {status:?} is not passing, warning or critical")),
+    }
+}
+
+/// Returns a service as `agent/services` lists it.
+pub(super) fn service_view(service: &Service) -> Value {
+    let weight = service.weight.unwrap_or(1);
+    json!({
+        "ID": service.id(),
+        "Service": service.name,
+        "Address": service.ip.as_deref().unwrap_or_default(),
+        "Port": service.port,
+        "Tags": service.tags,
+        "Meta": service.metadata,
+        "Weights": {"Passing": weight, "Warning": weight},
+        "EnableTagOverride": false,
+        "Datacenter": "dc1",
+    })
+}
+
+/// Returns the checks of a service by their ids, as `agent/checks` lists them.
+pub(super) fn check_views(entry: &Entry, node: &str) -> Vec<(String, Value)> {
+    let service = &entry.service;
+    let view = |(id, health): (String, Health)| {
+        let view = json!({
+            "Node": node,
+            "CheckID": id,
+            "Name": id,
+            "Status": if health.status == HealthStatus::Healthy { "passing" } else { "critical" },
+            "Notes": "",
+            "Output": health.detail,
+            "ServiceID": service.id(),
+            "ServiceName": service.name,
+            "ServiceTags": service.tags,
+        });
+        (id, view)
+    };
+    let checks = entry.monitors.iter().map(|(id, it)| (id.clone(), Monitor::health(it)));
+    let maintenance =
+        entry.forced.clone().map(|it| (format!("_service_maintenance:{}", service.id()), it));
+    checks.chain(maintenance).map(view).collect()
+}

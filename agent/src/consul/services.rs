@@ -1,0 +1,238 @@
+//! `/v1/agent/…`: the services and checks of this host. An id may have slashes, which clients do
+//! not escape.
+
+use axum::extract::{Path, State};
+use axum::routing::{get, put};
+use axum::{Json, Router};
+use bytes::Bytes;
+use http::{StatusCode, Uri};
+use roster_client::{Error, Health, HealthStatus};
+use serde_json::{Map, Value, json};
+
+use super::messages::{self, Fields, check_views, passes, service_view};
+use super::{Refusal, bad_request, parameter};
+use crate::host::{Host, Origin};
+use crate::{Agent, Check, Service};
+
+/// Maximum number of services of one agent.
+const SERVICES_MAX: usize = 10_000;
+
+pub(super) fn router(agent: &Agent) -> Router {
+    let report = |passes| {
+        put(move |State(agent), Path(id): Path<String>, uri: Uri| async move {
+            report(&agent, &id, passes, &parameter(&uri, "note").unwrap_or_default()).await
+        })
+    };
+    Router::new()
+        .route("/v1/agent/self", get(describe))
+        .route("/v1/agent/services", get(services))
+        .route("/v1/agent/service/{*id}", get(service))
+        .route("/v1/agent/service/register", put(register))
+        .route("/v1/agent/service/deregister/{*id}", put(deregister))
+        .route("/v1/agent/service/maintenance/{*id}", put(maintenance))
+        .route("/v1/agent/checks", get(checks))
+        .route("/v1/agent/check/register", put(register_check))
+        .route("/v1/agent/check/deregister/{*id}", put(deregister_check))
+        .route("/v1/agent/check/update/{*id}", put(update))
+        .route("/v1/agent/check/pass/{*id}", report(true))
+        .route("/v1/agent/check/warn/{*id}", report(true))
+        .route("/v1/agent/check/fail/{*id}", report(false))
+        .with_state(agent.clone())
+}
+
+async fn describe(State(agent): State<Agent>) -> Json<Value> {
+    let host = &agent.0.settings;
+    Json(json!({
+        "Config": {"Datacenter": "dc1", "NodeName": host.name, "Server": false},
+        "Member": {"Name": host.name, "Addr": host.ip},
+    }))
+}
+
+/// Ignoring a filter would list what the client wants left out, and perhaps then removes.
+fn refuse_filter(uri: &Uri) -> Result<(), Refusal> {
+    let filter = parameter(uri, "filter").filter(|filter| !filter.is_empty());
+    filter.map_or(Ok(()), |_| Err(bad_request("filter is not supported")))
+}
+
+async fn services(
+    State(agent): State<Agent>,
+    uri: Uri,
+) -> Result<Json<Map<String, Value>>, Refusal> {
+    refuse_filter(&uri)?;
+    let host = agent.0.host.lock();
+    Ok(Json(host.services.iter().map(|(id, it)| (id.clone(), service_view(&it.service))).collect()))
+}
+
+async fn service(
+    State(agent): State<Agent>,
+    Path(id): Path<String>,
+) -> Result<Json<Value>, Refusal> {
+    let host = agent.0.host.lock();
+    Ok(Json(service_view(&host.services.get(&id).ok_or_else(|| unknown("service", &id))?.service)))
+}
+
+async fn checks(State(agent): State<Agent>, uri: Uri) -> Result<Json<Map<String, Value>>, Refusal> {
+    refuse_filter(&uri)?;
+    let host = agent.0.host.lock();
+    Ok(Json(
+        host.services.values().flat_map(|it| check_views(it, &agent.0.settings.name)).collect(),
+    ))
+}
+
+/// Spring Cloud Consul registers again if the text is this one.
+fn unknown(what: &str, id: &str) -> Refusal {
+    (
+        StatusCode::NOT_FOUND,
+        format!("Unknown {what} ID {id:?}. Register it with this agent first\n"),
+    )
+}
+
+/// Returns a service that a client may change, with an id in each of its checks.
+fn changeable(host: &Host, id: &str) -> Result<Option<Service>, Refusal> {
+    let Some(entry) = host.services.get(id) else { return Ok(None) };
+    if entry.origin == Origin::File {
+        let why = format!(
+            "the service {id:?} is in the agent's file; change it there, or use another id\n"
+        );
+        return Err((StatusCode::FORBIDDEN, why));
+    }
+    Ok(Some(with_check_ids(entry.service.clone())))
+}
+
+/// Without this, the ids of checks would change with their number.
+fn with_check_ids(service: Service) -> Service {
+    let checks = service.named_checks().map(|(id, check)| Check { id: Some(id), ..check.clone() });
+    Service { checks: checks.collect(), ..service }
+}
+
+fn put_service(host: &mut Host, service: Service) -> Result<(), Refusal> {
+    service.validate().map_err(bad_request)?;
+    for (id, _) in service.named_checks() {
+        if let Some(owner) =
+            host.owner_of(&id).map(|it| it.service.id()).filter(|it| *it != service.id())
+        {
+            return Err(bad_request(format!("the check {id:?} belongs to the service {owner:?}")));
+        }
+    }
+    if host.services.len() >= SERVICES_MAX && !host.services.contains_key(service.id()) {
+        return Err((
+            StatusCode::TOO_MANY_REQUESTS,
+            format!("an agent has at most {SERVICES_MAX} services\n"),
+        ));
+    }
+    host.put(Origin::Port, service);
+    Ok(())
+}
+
+/// Stores a change, and waits a moment for the cluster, so that the client's next read sees it.
+async fn settle(agent: &Agent, id: &str) -> Result<Option<Error>, Refusal> {
+    let (saved, refusal) = tokio::join!(agent.save(), agent.flush(id));
+    saved.map_err(|why| (StatusCode::INTERNAL_SERVER_ERROR, format!("{why}\n")))?;
+    Ok(refusal)
+}
+
+async fn register(State(agent): State<Agent>, uri: Uri, body: Bytes) -> Result<(), Refusal> {
+    let mut service =
+        with_check_ids(Fields::parse(&body).and_then(messages::service).map_err(bad_request)?);
+    let id = service.id().to_owned();
+    let replaces_checks =
+        parameter(&uri, "replace-existing-checks").is_some_and(|it| it != "false");
+    let before = agent.change(|host| {
+        let before = changeable(host, &id)?;
+        // As in Consul, a check stays unless the new registration has one with its id.
+        let old = before.iter().flat_map(|before| &before.checks).filter(|_| !replaces_checks);
+        let kept: Vec<_> =
+            old.filter(|old| service.checks.iter().all(|new| new.id != old.id)).cloned().collect();
+        service.checks.extend(kept);
+        put_service(host, service).map(|()| before)
+    })?;
+    let Some(Error::Refused(problem)) = settle(&agent, &id).await? else { return Ok(()) };
+    agent.change(|host| match before {
+        Some(before) => host.put(Origin::Port, before),
+        None => drop(host.services.remove(&id)),
+    });
+    settle(&agent, &id).await?;
+    Err((StatusCode::FORBIDDEN, format!("the cluster refuses the service: {}\n", problem.detail)))
+}
+
+async fn deregister(State(agent): State<Agent>, Path(id): Path<String>) -> Result<(), Refusal> {
+    agent.change(|host| changeable(host, &id).map(|_| drop(host.services.remove(&id))))?;
+    settle(&agent, &id).await.map(drop)
+}
+
+async fn maintenance(
+    State(agent): State<Agent>,
+    Path(id): Path<String>,
+    uri: Uri,
+) -> Result<(), Refusal> {
+    let reason = parameter(&uri, "reason").unwrap_or_default();
+    let health = match parameter(&uri, "enable").unwrap_or_default().to_lowercase().as_str() {
+        "true" | "t" | "1" => Some(Health::new(HealthStatus::Maintenance, reason)),
+        "false" | "f" | "0" => None,
+        _ => return Err(bad_request("enable must be true or false")),
+    };
+    if !agent.change(|host| host.force(&id, health)) {
+        return Err(unknown("service", &id));
+    }
+    settle(&agent, &id).await.map(drop)
+}
+
+async fn register_check(State(agent): State<Agent>, body: Bytes) -> Result<(), Refusal> {
+    let (id, check) =
+        Fields::parse(&body).and_then(messages::check_of_service).map_err(bad_request)?;
+    agent.change(|host| {
+        let mut service = changeable(host, &id)?.ok_or_else(|| unknown("service", &id))?;
+        service.checks.retain(|old| old.id != check.id);
+        service.checks.push(check);
+        put_service(host, service)
+    })?;
+    settle(&agent, &id).await.map(drop)
+}
+
+async fn deregister_check(
+    State(agent): State<Agent>,
+    Path(check): Path<String>,
+) -> Result<(), Refusal> {
+    let id = agent.change(|host| {
+        let id =
+            host.owner_of(&check).ok_or_else(|| unknown("check", &check))?.service.id().to_owned();
+        let mut service = changeable(host, &id)?.ok_or_else(|| unknown("service", &id))?;
+        service.checks.retain(|old| old.id.as_ref() != Some(&check));
+        put_service(host, service).map(|()| id)
+    })?;
+    settle(&agent, &id).await.map(drop)
+}
+
+async fn update(
+    State(agent): State<Agent>,
+    Path(id): Path<String>,
+    body: Bytes,
+) -> Result<(), Refusal> {
+    let parse = || {
+        let mut fields = Fields::parse(&body)?;
+        let is_passing = passes(&fields.take::<String>("Status")?.unwrap_or_default())?;
+        Ok::<_, String>((is_passing, fields.take::<String>("Output")?.unwrap_or_default()))
+    };
+    let (is_passing, output) = parse().map_err(bad_request)?;
+    report(&agent, &id, is_passing, &output).await
+}
+
+/// Takes a report for a TTL check. Only one that changes its status waits for the cluster.
+async fn report(agent: &Agent, check: &str, passes: bool, text: &str) -> Result<(), Refusal> {
+    let changed = {
+        let mut host = agent.0.host.lock();
+        let entry = host.owner_of(check).ok_or_else(|| unknown("check", check))?;
+        let monitor = &entry.monitors[check];
+        if monitor.check.ttl.is_none() {
+            return Err(bad_request(format!("the check {check:?} has no TTL: the agent runs it")));
+        }
+        let before = monitor.health().status;
+        monitor.report(passes, text);
+        let changed = (monitor.health().status != before).then(|| entry.service.id().to_owned());
+        changed.inspect(|_| agent.pass_on(&mut host))
+    };
+    if let Some(id) = changed {
+        agent.flush(&id).await;
+    }
+    Ok(())
+}

@@ -1,0 +1,212 @@
+//! The services of this host with their running checks, and the instances that follow from them.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use roster_client::{Health, HealthStatus, Registration};
+use roster_wire::app::dns_label;
+use roster_wire::instance::id_on_host;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use crate::checks::{Monitor, short};
+use crate::store::Stored;
+use crate::{Service, Settings};
+
+/// An instance may change its health this often in quick succession, and from then on once per
+/// [`CHANGE_EVERY`]. Leaving service is never held back, so a flapping instance stays out.
+const CHANGES_AT_ONCE: u32 = 8;
+const CHANGE_EVERY: Duration = Duration::from_secs(30);
+
+/// Minimum time before a new text replaces that of an instance that is still not healthy.
+const DETAIL_EVERY: Duration = Duration::from_secs(60);
+
+/// Shortest time of failing after which a service is removed, as in Consul.
+const DEREGISTER_AFTER_MIN: Duration = Duration::from_secs(60);
+
+/// The app and the id of an instance.
+pub(crate) type Key = (String, String);
+
+/// What the cluster should know of this host.
+#[derive(Debug, Default)]
+pub(crate) struct Wanted {
+    /// Grows with every change.
+    pub number: u64,
+    pub instances: BTreeMap<Key, Arc<Registration>>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Origin {
+    /// The file or the command line.
+    File,
+    /// A client of Consul.
+    Port,
+}
+
+pub(crate) struct Host {
+    settings: Settings,
+    changed: Arc<Notify>,
+    pub services: BTreeMap<String, Entry>,
+}
+
+pub(crate) struct Entry {
+    pub service: Service,
+    pub origin: Origin,
+    /// The running checks by their ids.
+    pub monitors: BTreeMap<String, Monitor>,
+    /// A health that hides those of the checks, such as maintenance.
+    pub forced: Option<Health>,
+    /// The instance with the health that was last let through.
+    record: Arc<Registration>,
+    changed_at: Instant,
+    /// The time at which all of [`CHANGES_AT_ONCE`] are available again.
+    rested_at: Instant,
+}
+
+impl Host {
+    /// `changed` is notified whenever the result of a check changes.
+    pub fn new(settings: Settings, changed: Arc<Notify>) -> Self {
+        Self { settings, changed, services: BTreeMap::new() }
+    }
+
+    /// Adds a service, or replaces the one with its id.
+    pub fn put(&mut self, origin: Origin, service: Service) {
+        let id = service.id().to_owned();
+        let mut old = self.services.remove(&id);
+        if old.is_none() && dns_label(&service.name).is_none() {
+            tracing::warn!(
+                app = service.name,
+                "this name is no DNS label, so DNS leaves the app out"
+            );
+        }
+        let monitors = service.named_checks().map(|(id, check)| {
+            let before = old.as_mut().and_then(|old| old.monitors.remove(&id));
+            (id, Monitor::replacing(before, check, &self.changed))
+        });
+        let monitors = monitors.collect();
+        let forced = old.as_ref().and_then(|old| old.forced.clone());
+        let (health, changed_at, rested_at) = match old {
+            Some(old) => (old.record.health.clone(), old.changed_at, old.rested_at),
+            None => (health_of(&monitors), Instant::now(), Instant::now()),
+        };
+        let record = Arc::new(Registration { health, ..service.registration(&self.settings) });
+        let entry = Entry { service, origin, monitors, forced, record, changed_at, rested_at };
+        self.services.insert(id, entry);
+    }
+
+    pub fn replace_all(&mut self, origin: Origin, services: Vec<Service>) {
+        let stays = |id: &str| services.iter().any(|service| service.id() == id);
+        self.services.retain(|id, entry| entry.origin != origin || stays(id));
+        services.into_iter().for_each(|service| self.put(origin, service));
+    }
+
+    pub fn clear(&mut self) {
+        self.services.clear();
+    }
+
+    /// Sets or ends the health that hides a service's checks. Returns false for an unknown service.
+    pub fn force(&mut self, id: &str, health: Option<Health>) -> bool {
+        let health = health.map(|health| Health::new(health.status, short(&health.detail)));
+        self.services.get_mut(id).map(|entry| entry.forced = health).is_some()
+    }
+
+    /// Returns the service that has the check with this id.
+    pub fn owner_of(&self, check: &str) -> Option<&Entry> {
+        self.services.values().find(|entry| entry.monitors.contains_key(check))
+    }
+
+    pub fn restore(&mut self, stored: Vec<Stored>) {
+        for Stored { service, forced } in stored {
+            let id = service.id().to_owned();
+            self.put(Origin::Port, service);
+            self.force(&id, forced);
+        }
+    }
+
+    pub fn to_store(&self) -> Vec<Stored> {
+        let entries = self.services.values().filter(|entry| entry.origin == Origin::Port);
+        entries
+            .map(|it| Stored { service: it.service.clone(), forced: it.forced.clone() })
+            .collect()
+    }
+
+    /// Removes the services whose checks have failed for as long as they allow. Returns whether
+    /// there were any.
+    pub fn remove_failed(&mut self, now: Instant) -> bool {
+        let failed =
+            self.services.extract_if(.., |_, it| it.removal_due().is_some_and(|at| at <= now));
+        let failed: Vec<_> = failed.map(|(id, _)| id).collect();
+        for service in &failed {
+            tracing::info!(service, "removed: its check has failed for too long");
+        }
+        !failed.is_empty()
+    }
+
+    /// Returns the instances, with those changes of their health that the limits let through.
+    pub fn instances(&mut self) -> BTreeMap<Key, Arc<Registration>> {
+        let (now, name) = (Instant::now(), &self.settings.name);
+        let instance = |(id, entry): (&String, &mut Entry)| {
+            entry.take_health(now);
+            ((entry.service.name.clone(), id_on_host(id, name)), entry.record.clone())
+        };
+        self.services.iter_mut().map(instance).collect()
+    }
+
+    /// Returns the next time at which the instances change without a new result of a check.
+    pub fn next_due(&self) -> Option<Instant> {
+        let times = |entry: &Entry| [entry.change_due(&entry.health()), entry.removal_due()];
+        self.services.values().flat_map(times).flatten().min()
+    }
+}
+
+/// Returns the health of the worst check.
+fn health_of(monitors: &BTreeMap<String, Monitor>) -> Health {
+    let rank = |health: &Health| match health.status {
+        HealthStatus::Healthy => 2,
+        HealthStatus::Starting => 1,
+        _ => 0,
+    };
+    monitors.values().map(Monitor::health).min_by_key(rank).unwrap_or_default()
+}
+
+impl Entry {
+    fn health(&self) -> Health {
+        self.forced.clone().unwrap_or_else(|| health_of(&self.monitors))
+    }
+
+    /// Returns the time from which `health` may replace that of the record; `None` if it need not.
+    fn change_due(&self, health: &Health) -> Option<Instant> {
+        let known = &self.record.health;
+        let within_limit = self.rested_at.checked_sub(CHANGE_EVERY * (CHANGES_AT_ONCE - 1));
+        let within_limit = within_limit.unwrap_or(self.changed_at);
+        match (known.status, health.status) {
+            (HealthStatus::Healthy, HealthStatus::Healthy) => None,
+            _ if known == health => None,
+            (HealthStatus::Healthy, _) => Some(self.changed_at),
+            (was, is) if was != is || known.detail.is_empty() || self.forced.is_some() => {
+                Some(within_limit)
+            }
+            _ => Some(within_limit.max(self.changed_at + DETAIL_EVERY)),
+        }
+    }
+
+    fn take_health(&mut self, now: Instant) {
+        let health = self.health();
+        if self.change_due(&health).is_none_or(|due| now < due) {
+            return;
+        }
+        let (service, status) = (self.service.id(), health.status.as_str());
+        tracing::info!(service, detail = health.detail.as_str(), "{status}");
+        (self.changed_at, self.rested_at) = (now, self.rested_at.max(now) + CHANGE_EVERY);
+        Arc::make_mut(&mut self.record).health = health;
+    }
+
+    fn removal_due(&self) -> Option<Instant> {
+        let due = |monitor: &Monitor| {
+            let after = monitor.check.deregister_after?.0.max(DEREGISTER_AFTER_MIN);
+            monitor.failing_since()?.checked_add(after)
+        };
+        self.monitors.values().filter_map(due).min()
+    }
+}

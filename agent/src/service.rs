@@ -1,0 +1,169 @@
+//! The definition of a service, from the file, the command line or a client of Consul.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use roster_client::Registration;
+use roster_registry::limits::{
+    METADATA_BYTES_MAX, METADATA_ENTRIES_MAX, TEXT_BYTES_MAX, WEIGHT_MAX,
+};
+use roster_registry::names::{AppName, InstanceId};
+use roster_wire::app::dns_label;
+use serde::{Deserialize, Serialize};
+
+use crate::Settings;
+use crate::checks::{self, Check};
+
+/// Maximum length of an agent's name, and of a service's id. Together they fit an instance's id.
+const NAME_BYTES_MAX: usize = 255;
+const ID_BYTES_MAX: usize = 512;
+
+/// Maximum number of checks of one service.
+const CHECKS_MAX: usize = 32;
+
+/// A service on the agent's host, which becomes one instance. It is healthy while all its checks
+/// pass, and so also without any.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Service {
+    /// The app.
+    pub name: String,
+    /// Unique within the agent; the name by default.
+    pub id: Option<String>,
+    /// An IP address or a host name; that of the agent by default.
+    pub ip: Option<String>,
+    /// 0 for none.
+    #[serde(default)]
+    pub port: u16,
+    #[serde(default)]
+    pub version: String,
+    #[serde(default)]
+    pub zone: String,
+    /// 1 to 1,024; 1 by default.
+    pub weight: Option<u16>,
+    #[serde(default)]
+    pub metadata: BTreeMap<String, String>,
+    /// Consul's tags. `key=value` and `key` become entries of the instance's metadata.
+    #[serde(default)]
+    pub tags: Vec<String>,
+    #[serde(default, rename = "check", deserialize_with = "checks::valid")]
+    pub checks: Vec<Check>,
+}
+
+impl Service {
+    pub fn id(&self) -> &str {
+        self.id.as_deref().unwrap_or(&self.name)
+    }
+
+    /// Checks the service against the cluster's limits.
+    ///
+    /// # Errors
+    /// A text that names the wrong field.
+    pub fn validate(&self) -> Result<(), String> {
+        AppName::check(&self.name).map_err(|why| format!("name {why}"))?;
+        validate_id("id", self.id(), ID_BYTES_MAX)?;
+        self.ip.as_deref().map_or(Ok(()), validate_ip)?;
+        for (field, text) in [("version", &self.version), ("zone", &self.zone)] {
+            if text.len() > TEXT_BYTES_MAX || text.contains(char::is_control) {
+                return Err(format!("{field} must be one line of at most {TEXT_BYTES_MAX} bytes"));
+            }
+        }
+        if self.weight.is_some_and(|weight| !(1..=WEIGHT_MAX).contains(&weight)) {
+            return Err(format!("weight must be 1 to {WEIGHT_MAX}"));
+        }
+        let metadata = self.metadata_with_tags();
+        let bytes: usize = metadata.iter().map(|(key, value)| key.len() + value.len()).sum();
+        if metadata.len() > METADATA_ENTRIES_MAX || bytes > METADATA_BYTES_MAX {
+            return Err(format!(
+                "metadata and tags may have {METADATA_ENTRIES_MAX} entries and {METADATA_BYTES_MAX} bytes together"
+            ));
+        }
+        if self.checks.len() > CHECKS_MAX {
+            return Err(format!("a service may have {CHECKS_MAX} checks"));
+        }
+        let mut ids = BTreeSet::new();
+        self.named_checks().try_for_each(|(id, check)| {
+            check.validate()?;
+            if ids.insert(id.clone()) {
+                Ok(())
+            } else {
+                Err(format!("two checks have the id {id:?}"))
+            }
+        })
+    }
+
+    /// Returns the checks with their ids. As in Consul, a single check is `service:ID`, and several
+    /// are `service:ID:1` and so on, unless they have ids of their own.
+    pub(crate) fn named_checks(&self) -> impl Iterator<Item = (String, &Check)> {
+        self.checks.iter().zip(1..).map(|(check, number)| {
+            let by_position = || match self.checks.len() {
+                1 => format!("service:{}", self.id()),
+                _ => format!("service:{}:{number}", self.id()),
+            };
+            (check.id.clone().unwrap_or_else(by_position), check)
+        })
+    }
+
+    /// The nodes show each entry of the metadata as a tag, so every tag comes back as it was given.
+    fn metadata_with_tags(&self) -> BTreeMap<String, String> {
+        let mut metadata = self.metadata.clone();
+        for tag in self.tags.iter().filter(|tag| !tag.is_empty()) {
+            let is_free = |(key, value): &(&str, &str)| {
+                !key.is_empty()
+                    && !value.is_empty()
+                    && metadata.get(*key).is_none_or(|it| it == value)
+            };
+            let (key, value) = tag.split_once('=').filter(is_free).unwrap_or((tag, ""));
+            metadata.entry(key.into()).or_insert_with(|| value.into());
+        }
+        metadata
+    }
+
+    /// Returns the instance's record, without its health and its session.
+    pub(crate) fn registration(&self, host: &Settings) -> Registration {
+        Registration {
+            ip: self.ip.clone().unwrap_or_else(|| host.ip.clone()),
+            port: self.port,
+            hostname: host.name.clone(),
+            version: self.version.clone(),
+            zone: self.zone.clone(),
+            weight: Some(self.weight.unwrap_or(1)),
+            metadata: self.metadata_with_tags(),
+            ..Registration::default()
+        }
+    }
+}
+
+pub(crate) fn validate_host(settings: &Settings) -> Result<(), String> {
+    validate_id("the name of the agent", &settings.name, NAME_BYTES_MAX)?;
+    validate_ip(&settings.ip)
+}
+
+fn validate_id(what: &str, id: &str, bytes_max: usize) -> Result<(), String> {
+    InstanceId::check(id).map_err(|why| format!("{what} {why}"))?;
+    if id.len() > bytes_max {
+        return Err(format!("{what} has {} bytes; the limit is {bytes_max}", id.len()));
+    }
+    Ok(())
+}
+
+fn validate_ip(text: &str) -> Result<(), String> {
+    match text.parse::<IpAddr>() {
+        Ok(ip) if ip.is_unspecified() => {
+            Err(format!("ip {text} stands for all interfaces; give the one that others reach"))
+        }
+        Err(_) if !is_host_name(text) => {
+            Err(format!("ip {text:?} must be an IP address or a host name, without a port"))
+        }
+        Ok(_) | Err(_) => Ok(()),
+    }
+}
+
+/// Returns whether a text is a host name that every resolver accepts. Go's drops a target of only
+/// digits and dots, and returns the others with an error.
+pub(crate) fn is_host_name(text: &str) -> bool {
+    let name = text.strip_suffix('.').unwrap_or(text);
+    name.len() <= 253
+        && name.split('.').all(|label| dns_label(label).is_some())
+        && name.contains(|c: char| c.is_ascii_alphabetic())
+}

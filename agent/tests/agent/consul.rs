@@ -1,0 +1,135 @@
+//! Consul's agent API, with the bodies that its clients send.
+
+use std::time::Duration;
+
+use roster_agent::Settings;
+use serde_json::json;
+use simulator::{apply, simulated};
+use tokio::time::sleep;
+
+use crate::{Local, service, settings};
+
+#[apply(simulated)]
+async fn a_ttl_check_is_critical_until_its_report_and_after_its_ttl_which_removes_nothing() {
+    let local = Local::start();
+    let body = r#"{"name":"pay","ID":"pay:80","port":80,"Checks":null,"check":{"ttl":"15.0s","Notes":null}}"#;
+    local.put("service/register", body).await;
+    assert_eq!(local.check("service:pay:80").await, "critical ");
+    local.put("check/pass/service%3Apay%3A80?note=fine", "").await;
+    local.put("service/register", body).await;
+    assert_eq!(local.check("service:pay:80").await, "passing fine", "it keeps its status");
+    for _ in 0..3 {
+        sleep(Duration::from_secs(10)).await;
+        local.put("check/update/service:pay:80", r#"{"Status":"warning","Output":"slow"}"#).await;
+    }
+    sleep(Duration::from_secs(14)).await;
+    assert_eq!(local.check("service:pay:80").await, "passing slow");
+    sleep(Duration::from_secs(600)).await;
+    assert_eq!(local.check("service:pay:80").await, "critical no report within 15s");
+    local.put("check/pass/service:pay:80", "").await;
+    assert_eq!(local.check("service:pay:80").await, "passing ");
+    assert_eq!(local.call("PUT /v1/agent/check/pass/other", "").await.0, 404);
+}
+
+#[apply(simulated)]
+async fn a_critical_service_is_removed_if_it_has_asked_for_that_but_not_within_a_minute() {
+    let local = Local::start();
+    let check = json!({"TTL": "10s", "Status": "passing", "DeregisterCriticalServiceAfter": "5s"});
+    local.put("service/register", &json!({"Name": "pay", "Check": check}).to_string()).await;
+    sleep(Duration::from_secs(65)).await;
+    assert!(local.get("services").await["pay"].is_object());
+    sleep(Duration::from_secs(10)).await;
+    assert_eq!(local.get("services").await, json!({}));
+}
+
+#[apply(simulated)]
+async fn checks_stay_until_they_are_removed_and_an_id_may_have_a_slash() {
+    let local = Local::start();
+    let ids = async || {
+        Vec::from_iter(local.get("checks").await.as_object().expect("a map").keys().cloned())
+    };
+    local.put("service/deregister/db/one", "").await;
+    let body = r#"{"Name":"db","ID":"db/one","Checks":[{"TTL":"1m"},{"TTL":"1m"}],"enabletagoverride":true}"#;
+    local.put("service/register", body).await;
+    local
+        .put("check/register", r#"{"ID":"sealed","Name":"Sealed","ServiceID":"db/one","TTL":"5s"}"#)
+        .await;
+    local.put("service/register", r#"{"Name":"other","ID":"db/one"}"#).await;
+    assert_eq!(local.get("service/db/one").await["Service"], "other");
+    local.put("check/deregister/service:db/one:1", "").await;
+    local.put("service/maintenance/db/one?enable=true&reason=disk", "").await;
+    assert_eq!(ids().await, ["_service_maintenance:db/one", "sealed", "service:db/one:2"]);
+    local.put("service/maintenance/db/one?enable=false", "").await;
+    local.put("service/register?replace-existing-checks", r#"{"Name":"db","ID":"db/one"}"#).await;
+    assert!(ids().await.is_empty());
+    local.put("service/deregister/db/one", "").await;
+    assert_eq!(local.get("services").await, json!({}));
+}
+
+#[apply(simulated)]
+async fn wrong_requests_are_refused_with_their_reason_and_change_nothing() {
+    let local = Local::start();
+    local.agent.set_services(vec![service(json!({"name": "filed"}))]);
+    let register = "PUT /v1/agent/service/register";
+    for (line, body, status, text) in [
+        (register, "[", 400, "not a JSON object"),
+        (register, "{}", 400, "Name is missing"),
+        (register, r#"{"Name":"a","Prot":1}"#, 400, "unknown field \"Prot\""),
+        (register, r#"{"Name":"a","Port":65536}"#, 400, "Port"),
+        (register, r#"{"Name":"a","Address":"0.0.0.0"}"#, 400, "all interfaces"),
+        (register, r#"{"Name":"a","Check":{"TTL":"soon"}}"#, 400, "TTL"),
+        (register, r#"{"Name":"a","Check":{"HTTP":"a","Interval":"1s"}}"#, 400, "not a URL"),
+        (
+            register,
+            r#"{"Name":"a","Check":{"Args":["true"],"Interval":"1s"}}"#,
+            400,
+            "only be in the agent's file",
+        ),
+        (
+            register,
+            r#"{"Name":"a","Check":{"command":["true"]}}"#,
+            400,
+            "unknown field \"command\"",
+        ),
+        (register, r#"{"Name":"a","Kind":"connect-proxy"}"#, 400, "no service mesh"),
+        (register, r#"{"Name":"filed"}"#, 403, "in the agent's file"),
+        ("PUT /v1/agent/service/deregister/filed", "", 403, "in the agent's file"),
+        ("PUT /v1/agent/service/maintenance/a?enable=true", "", 404, "Unknown service"),
+        ("GET /v1/kv/config?recurse", "", 500, "no key-value store"),
+        ("PUT /v1/session/create", "", 500, "no sessions"),
+        ("GET /v1/tokens", "", 500, "does not serve this"),
+        ("GET /v1/health/service/pay", "", 500, "no node of Roster answers"),
+    ] {
+        let answer = local.call(line, body).await;
+        assert!(answer.0 == status && answer.1.contains(text), "{line} {body}: {answer:?}");
+    }
+    assert_eq!(local.get("services").await.as_object().map(|all| all.len()), Some(1));
+}
+
+#[apply(simulated)]
+async fn the_port_is_for_programs_on_this_host() {
+    let local = Local::start();
+    for (headers, status) in [
+        ("host: 127.0.0.1:8500", 200),
+        ("host: [::1]:8500", 200),
+        ("host: other.example:8500", 403),
+        ("host: localhost\r\norigin: http://other.example", 403),
+        ("host: localhost\r\nsec-fetch-site: cross-site", 403),
+    ] {
+        assert_eq!(local.call_with("GET /v1/agent/self", headers, "").await.0, status, "{headers}");
+    }
+    let everywhere = roster_agent::consul::serve(&local.agent, ([0, 0, 0, 0], 8500).into());
+    assert!(everywhere.expect_err("it is refused").contains("only for this host"));
+}
+
+#[apply(simulated)]
+async fn registrations_and_their_maintenance_outlast_a_restart() {
+    let settings = Settings { data_dir: Some(simulator::folder().join("agent")), ..settings() };
+    let local = Local::with(settings.clone());
+    local.put("service/register", r#"{"Name":"pay","Tags":["blue"],"Check":{"TTL":"1m"}}"#).await;
+    local.put("service/maintenance/pay?enable=true&reason=disk", "").await;
+    let before = (local.get("services").await, local.get("checks").await);
+    local.agent.stop().await;
+    let local = Local::with(settings);
+    assert_eq!((local.get("services").await, local.get("checks").await), before);
+}

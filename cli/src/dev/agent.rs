@@ -1,0 +1,51 @@
+//! The agent of `roster dev`, which runs in its process.
+
+use std::net::{Ipv4Addr, SocketAddr};
+
+use roster_agent::{Agent, Settings, consul, dns};
+
+use crate::connection::Connection;
+
+/// The ports that Consul has for its API and for DNS.
+const CONSUL_PORT: u16 = 8500;
+const DNS_PORT: u16 = 8600;
+
+pub(super) struct DevAgent {
+    agent: Agent,
+    dns: SocketAddr,
+    /// `None` in a secured cluster, whose token this port would lend to every local user.
+    consul: Option<SocketAddr>,
+}
+
+impl DevAgent {
+    /// Starts the agent. It takes free ports unless it `has_usual_ports` and those are available.
+    pub async fn start(connection: &Connection, has_usual_ports: bool) -> Result<Self, String> {
+        let settings =
+            Settings { name: "dev".into(), ip: Ipv4Addr::LOCALHOST.to_string(), data_dir: None };
+        let agent = Agent::start(connection.client().map_err(|e| e.to_string())?, settings)?;
+        let at =
+            |port| SocketAddr::from((Ipv4Addr::LOCALHOST, if has_usual_ports { port } else { 0 }));
+        let all = dns::Settings::of(vec!["*".into()]);
+        let dns = match dns::serve(&agent, at(DNS_PORT), all.clone()).await {
+            Ok(address) => address,
+            Err(_) => dns::serve(&agent, at(0), all).await?,
+        };
+        let consul =
+            || consul::serve(&agent, at(CONSUL_PORT)).or_else(|_| consul::serve(&agent, at(0)));
+        let consul = connection.token.is_none().then(consul).transpose()?;
+        Ok(Self { agent, dns, consul })
+    }
+
+    pub fn ports_text(&self) -> String {
+        let consul = self.consul.map(|address| format!(", Consul's API on {address}"));
+        format!("  agent   DNS on {}{}\n", self.dns, consul.unwrap_or_default())
+    }
+
+    pub fn dig_text(&self) -> String {
+        format!("  dig @{} -p {} +short pay.service.roster SRV\n", self.dns.ip(), self.dns.port())
+    }
+
+    pub async fn stop(self) {
+        self.agent.stop().await;
+    }
+}

@@ -1,0 +1,122 @@
+"""Programs that find instances by DNS."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+from collections.abc import Callable
+
+import pytest
+
+from cluster import Cluster, free_ports, wait_until
+from conftest import Agent, Programs, fetch
+
+NAME = "pay.service.roster"
+# Prometheus asks only the servers in /etc/resolv.conf, on port 53. So it gets a file of its own, which needs root.
+RESOLVER = "127.0.53.1"
+
+
+def by_go(agent: Agent) -> set[str]:
+    found = subprocess.run(["go-client", "resolve", agent.dns, NAME + "."], capture_output=True, text=True)
+    return {address.split(":")[0] for address in found.stdout.split()}
+
+
+def start_resolvers(programs: Programs, agent: Agent) -> dict[str, Callable[[], set[str]]]:
+    """Returns for each program a function that tells the addresses that it uses."""
+    nginx, haproxy, prometheus = free_ports(3)
+    dns = agent.dns
+    programs.start(*programs.nginx("front", f"""
+        resolver {dns};
+        resolver_timeout 2s;
+        upstream pay {{ zone pay 64k; server {NAME} service=http resolve; }}
+        server {{ listen 127.0.0.1:{nginx}; location / {{ proxy_pass http://pay; proxy_next_upstream off; }} }}
+    """))  # fmt: skip
+    programs.start("haproxy", "-db", "-f", programs.file("haproxy.cfg", f"""
+        defaults
+            mode http
+            timeout connect 2s
+            timeout client 10s
+            timeout server 10s
+        resolvers roster
+            nameserver agent {dns}
+            accepted_payload_size 1232
+        listen pay
+            bind 127.0.0.1:{haproxy}
+            server-template pay 8 _pay._tcp.service.roster resolvers roster init-addr none
+"""))  # fmt: skip
+    return {
+        "dig": lambda: agent.dig(NAME),
+        "dig by TCP": lambda: agent.dig(NAME, "+tcp"),
+        "Go": lambda: by_go(agent),
+        "nginx": lambda: {fetch(f"http://127.0.0.1:{nginx}/") for _ in range(16)},
+        "HAProxy": lambda: {fetch(f"http://127.0.0.1:{haproxy}/") for _ in range(16)},
+        "Prometheus": start_prometheus(programs, prometheus),
+    }
+
+
+def start_prometheus(programs: Programs, port: int) -> Callable[[], set[str]]:
+    job = {"job_name": "pay", "dns_sd_configs": [{"names": [NAME], "refresh_interval": "1s"}]}
+    resolv_conf = programs.file("resolv.conf", f"nameserver {RESOLVER}\n")
+    programs.start(
+        "unshare", "--mount", "sh", "-c", f'mount --bind {resolv_conf} /etc/resolv.conf && exec "$@"', "-",
+        "prometheus", f"--web.listen-address=127.0.0.1:{port}",
+        "--config.file", programs.file("prometheus.yml", json.dumps({"scrape_configs": [job]})),
+    )  # fmt: skip
+
+    def targets() -> set[str]:
+        answer = json.loads(fetch(f"http://127.0.0.1:{port}/api/v1/targets") or '{"data": {"activeTargets": []}}')
+        labels = [one["discoveredLabels"]["__address__"].split(".")[0] for one in answer["data"]["activeTargets"]]
+        return {".".join(map(str, bytes.fromhex(label))) for label in labels}
+
+    return targets
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="port 53 needs root")
+def test_resolvers_follow_a_rolling_restart_also_without_a_majority(cluster: Cluster, programs: Programs) -> None:
+    [port] = free_ports(1)
+
+    def backend(ip: str) -> list[object]:
+        return programs.nginx(ip, f"server {{ listen {ip}:{port}; return 200 {ip}; }}")
+
+    def start_elsewhere(ip: str) -> subprocess.Popen[bytes]:
+        options = [f"--hostname={ip}", f"--ip={ip}", f"--port={port}", f"--check=http://{ip}:{port}/"]
+        return programs.roster("run", "pay", *options, "--", *backend(ip))
+
+    # The agent checks two addresses of its own host, at which the service runs in turn.
+    here = ["127.0.1.1", "127.0.1.2"]
+    services = "".join(
+        f'[[service]]\nname = "pay"\nid = "{ip}"\nip = "{ip}"\nport = {port}\n'
+        f'check = [{{ http = "http://{ip}:{port}/", interval = "200ms" }}]\n'
+        for ip in here
+    )
+    agent = programs.agent("edge", "--file", programs.file("agent.toml", services), dns=f"{RESOLVER}:53")
+    running = {here[0]: programs.start(*backend(here[0]))} | {ip: start_elsewhere(ip) for ip in ("127.0.2.1", "127.0.3.1")}
+    resolvers = start_resolvers(programs, agent)
+
+    def all_follow() -> None:
+        for name, addresses in resolvers.items():
+            wait_until(f"{name} uses {sorted(running)}", lambda addresses=addresses: addresses() == set(running))
+
+    def replace(old: str, new: str, process: subprocess.Popen[bytes]) -> None:
+        running[new] = process
+        running.pop(old).send_signal(signal.SIGTERM)
+        all_follow()
+
+    all_follow()
+    replace("127.0.2.1", "127.0.2.2", start_elsewhere("127.0.2.2"))
+    replace("127.0.3.1", "127.0.3.2", start_elsewhere("127.0.3.2"))
+    cluster.kill("1")
+    cluster.kill("2")
+    replace(here[0], here[1], programs.start(*backend(here[1])))
+    cluster.kill("3")
+    replace(here[1], here[0], programs.start(*backend(here[0])))
+
+
+def test_a_thousand_instances_arrive_by_tcp_after_a_truncated_answer(cluster: Cluster, programs: Programs) -> None:
+    ips = {f"127.1.{number // 250}.{number % 250 + 1}" for number in range(1_000)}
+    cluster.register_all([{"app": "pay", "id": f"{ip}:80", "ip": ip, "port": 80} for ip in ips])
+    agent = programs.agent("edge")
+    wait_until("dig gets all", lambda: agent.dig(NAME) == ips)
+    assert by_go(agent) == ips

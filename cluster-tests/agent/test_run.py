@@ -1,0 +1,99 @@
+"""`roster run` with programs that know nothing of Roster."""
+
+from __future__ import annotations
+
+import os
+import signal
+from concurrent.futures import ThreadPoolExecutor
+
+import grpc
+from grpc_health.v1 import health, health_pb2, health_pb2_grpc
+
+from browser import running_browser
+from cluster import Cluster, free_ports, wait_until
+from conftest import Programs, fetch
+
+
+def test_nginx_leaves_and_returns_everywhere_when_it_is_frozen_killed_and_restarted(cluster: Cluster, programs: Programs) -> None:
+    agent = programs.agent("edge")
+    port, front, api = free_ports(3)
+    programs.start(
+        "traefik", f"--entrypoints.web.address=127.0.0.1:{front}", f"--entrypoints.traefik.address=127.0.0.1:{api}",
+        "--api.insecure", "--global.checknewversion=false", "--providers.providersthrottleduration=100ms",
+        f"--providers.consulcatalog.endpoint.address=127.0.0.1:{agent.port}", "--providers.consulcatalog.watch",
+    )  # fmt: skip
+    nginx = programs.nginx("web", f"server {{ listen 127.0.0.1:{port}; return 200 hello; }}")
+    run = [
+        "run", "web", "--hostname=one", f"--port={port}", f"--check=http://127.0.0.1:{port}/health", "--check-interval=500ms",
+        "--metadata=traefik.http.routers.web.rule=PathPrefix(`/`)", "--", *nginx,
+    ]  # fmt: skip
+    instance = f"web-{port}@one"
+
+    def group() -> int:
+        return os.getpgid(int((programs.folder / "web.pid").read_text()))
+
+    with running_browser() as browser:
+        cluster.call("PUT", "/v1/apps/web", {})
+        browser.open(cluster.base("1"), "apps", "web")
+
+        def is_everywhere(state: str | None) -> None:
+            def shown() -> bool:
+                row = browser.row("Instances of web", instance)
+                return row is None if state is None else row is not None and state in row[1]
+
+            is_up = state == "up"
+            browser.until(f"the dashboard shows {state}", shown)
+            wait_until("DNS follows", lambda: agent.dig("web.service.roster") == ({"127.0.0.1"} if is_up else set()))
+            wait_until("Traefik follows", lambda: (f":{port}" in fetch(f"http://127.0.0.1:{api}/api/http/services")) == is_up)
+            if is_up:
+                wait_until("Traefik passes calls on", lambda: fetch(f"http://127.0.0.1:{front}/") == "hello")
+
+        running = programs.roster(*run)
+        is_everywhere("up")
+        os.killpg(group(), signal.SIGSTOP)
+        is_everywhere("no answer within 2s")
+        os.killpg(group(), signal.SIGCONT)
+        is_everywhere("up")
+        os.kill(int((programs.folder / "web.pid").read_text()), signal.SIGKILL)
+        assert running.wait() == 128 + signal.SIGKILL
+        is_everywhere(None)
+        # The master's worker must be gone, too: it would keep the port.
+        running = programs.roster(*run)
+        is_everywhere("up")
+        running.terminate()
+        assert running.wait() == 0
+        is_everywhere(None)
+
+        browser.open(cluster.base("1"), "apps", "web", instance)
+        for text in (
+            f"unhealthy, was up: GET 127.0.0.1:{port}/health: no answer within 2s",
+            f"up, was unhealthy: GET 127.0.0.1:{port}/health: 200 OK",
+            "the program has ended, signal: 9",
+            "draining, was up: asked to stop",
+        ):
+            browser.until(f"the history has {text}", lambda text=text: text in str(browser.rows(f"History of {instance}")))
+
+
+def test_a_grpc_server_that_runs_already_is_asked_about_one_of_its_services(cluster: Cluster, programs: Programs) -> None:
+    server, states = grpc.server(ThreadPoolExecutor(2)), health.HealthServicer()
+    health_pb2_grpc.add_HealthServicer_to_server(states, server)
+    port = server.add_insecure_port("127.0.0.1:0")
+    server.start()
+    running = programs.roster("run", "pay", f"--check=grpc://127.0.0.1:{port}/pay.Payments", "--check-interval=200ms")
+
+    def until_listed(state: str, text: str) -> None:
+        def listed() -> bool:
+            found = cluster.get("/v1/instances")["instances"]
+            return any(one["state"] == state and one["health"]["detail"].endswith(text) for one in found)
+
+        wait_until(f"it is {state}: {text}", listed)
+
+    until_listed("starting", ": the server does not know this service")
+    states.set("pay.Payments", health_pb2.HealthCheckResponse.SERVING)
+    until_listed("up", ": SERVING")
+    states.set("pay.Payments", health_pb2.HealthCheckResponse.NOT_SERVING)
+    until_listed("unhealthy", ": NOT_SERVING")
+    running.terminate()
+    assert running.wait() == 0
+    wait_until("it is deregistered", lambda: not cluster.get("/v1/instances")["instances"])
+    server.stop(None)

@@ -1,0 +1,87 @@
+//! `roster run` and `roster agent`: their signals, files and exit codes.
+
+use rustix::process::Signal;
+
+use crate::run::{Cluster, Running, ended, out};
+
+async fn watch(endpoints: &str) -> Running {
+    out(&["app", "put", "pay"], endpoints).await;
+    let mut watch = Running::start(&["watch", "--app", "pay", "-o", "json"], endpoints);
+    watch.line_with("initial-state-end").await;
+    watch
+}
+
+#[tokio::test]
+async fn a_program_is_registered_drained_before_it_gets_the_signal_and_deregistered() {
+    let (cluster, folder) = (Cluster::start(1).await, tempfile::tempdir().expect("a folder"));
+    let (endpoints, ready) = (cluster.endpoints(), folder.path().join("ready"));
+    let mut watch = watch(&endpoints).await;
+    let program = format!(
+        "trap '{} instance list pay --state draining -o name; exit 7' TERM; echo runs; sleep 600 & wait",
+        env!("CARGO_BIN_EXE_roster")
+    );
+    let check = format!("test -e {}", ready.display());
+    let options = [
+        "run",
+        "pay",
+        "--port=80",
+        "--hostname=h",
+        "--drain-for=1s",
+        "--check-timeout=1m",
+        "--check-command",
+        &check,
+    ];
+    let mut run =
+        Running::start(&[&options[..], &["--", "sh", "-c", &program]].concat(), &endpoints);
+    run.line_with("runs").await;
+    watch.line_with(r#""state":"starting""#).await;
+    std::fs::write(ready, "").expect("it is written");
+    watch.line_with("up, was starting").await;
+    run.send(Signal::TERM);
+    run.line_with("pay/pay-80@h").await;
+    assert_eq!(run.code().await, Some(7));
+    watch.line_with(r#""reason":"deregistered""#).await;
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn a_program_runs_without_a_cluster_but_not_with_a_wrong_check() {
+    let run = async |check| {
+        ended(
+            &["run", "pay", "--check", check, "--", "sh", "-c", "echo ran; exit 3"],
+            "127.0.0.1:1",
+        )
+        .await
+    };
+    let (right, wrong) = tokio::join!(run("tcp://127.0.0.1:1"), run("127.0.0.1:1"));
+    assert_eq!((right.code, right.out.as_str()), (Some(3), "ran\n"), "{right:?}");
+    assert_eq!((wrong.code, wrong.out.as_str()), (Some(2), ""), "{wrong:?}");
+}
+
+#[tokio::test]
+async fn an_agent_reads_its_file_again_and_keeps_the_old_one_if_the_new_one_is_wrong() {
+    let (cluster, folder) = (Cluster::start(1).await, tempfile::tempdir().expect("a folder"));
+    let (endpoints, file) = (cluster.endpoints(), folder.path().join("agent.toml"));
+    let write = |text: &str| std::fs::write(&file, text).expect("it is written");
+    let command = ["agent", "--no-listen", "--hostname=h", "--file", file.to_str().expect("text")];
+    let mut watch = watch(&endpoints).await;
+    write("service = [{ name = 'pay', id = 'a' }, { name = 'pay', id = 'b' }]");
+    let mut agent = Running::start(&command, &endpoints);
+    for _ in ["a", "b"] {
+        watch.line_with(r#""kind":"instance""#).await;
+    }
+    assert_eq!(out(&["session", "list", "-o", "name"], &endpoints).await.lines().count(), 1);
+
+    write("[[service]]\nname = 'pay'\nprot = 80");
+    agent.send(Signal::HUP);
+    agent.error_with("agent.toml:3: unknown field `prot`").await;
+    assert_eq!(out(&["instance", "list", "-o", "name"], &endpoints).await, "pay/a@h\npay/b@h\n");
+    assert_eq!(ended(&command, &endpoints).await.code, Some(2));
+
+    write("service = [{ name = 'pay', id = 'b' }]");
+    agent.send(Signal::HUP);
+    assert!(watch.line_with(r#""event":"delete""#).await.contains("a@h"));
+    assert_eq!(agent.signal(Signal::TERM).await, Some(0));
+    watch.line_with("b@h").await;
+    cluster.stop().await;
+}
