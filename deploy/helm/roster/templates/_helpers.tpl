@@ -1,0 +1,64 @@
+{{/* The labels of a component's pods. Takes (list . COMPONENT). */}}
+{{- define "roster.labels" -}}
+{ app.kubernetes.io/name: roster, app.kubernetes.io/instance: {{ (first .).Release.Name | quote }}, app.kubernetes.io/component: {{ last . }} }
+{{- end }}
+
+{{- define "roster.scheme" }}{{ ternary "https" "http" .Values.tls.enabled }}{{ end }}
+
+{{- define "roster.secret" }}{{ .Values.tls.secretName | default (printf "%s-certs" .Release.Name) }}{{ end }}
+
+{{/* The addresses of the founders, separated by commas. Takes (list . PREFIX PORT). */}}
+{{- define "roster.addresses" }}
+{{- $name := (first .).Release.Name }}
+{{- range $id := until (int (first .).Values.founders) }}{{ if $id }},{{ end }}{{ index $ 1 }}{{ $name }}-{{ $id }}.{{ $name }}-nodes:{{ last $ }}{{ end }}
+{{- end }}
+
+{{- define "roster.pod" -}}
+automountServiceAccountToken: false
+# Kubernetes would add environment variables for its services. Their names begin with ROSTER_, as those of Roster's
+# settings do.
+enableServiceLinks: false
+{{- with .Values.image.pullSecrets }}
+imagePullSecrets: {{ toJson . }}
+{{- end }}
+securityContext:
+  runAsNonRoot: true
+  runAsUser: 65532
+  runAsGroup: 65532
+  fsGroup: 65532
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: { type: RuntimeDefault }
+{{- end }}
+
+{{- define "roster.container" -}}
+image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
+imagePullPolicy: {{ .Values.image.pullPolicy }}
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: { drop: [ALL] }
+{{- end }}
+
+{{/* The environment of a client of the nodes, whose volume `credentials` is roster.credentials. */}}
+{{- define "roster.client" -}}
+- name: ROSTER_ENDPOINT
+  value: {{ include "roster.addresses" (list . (printf "%s://" (include "roster.scheme" .)) 7400) | quote }}
+{{- if .Values.tls.enabled }}
+- { name: ROSTER_CA_FILE, value: /etc/roster/credentials/ca.crt }
+- { name: ROSTER_TOKEN_FILE, value: /etc/roster/credentials/token }
+{{- end }}
+{{- end }}
+
+{{/* A volume with the CA and a token. Takes (list . SECRET). */}}
+{{- define "roster.credentials" -}}
+- name: credentials
+{{- if (first .).Values.tls.enabled }}
+  projected:
+    defaultMode: 0440
+    sources:
+      - secret: { name: {{ include "roster.secret" (first .) }}, items: [{ key: ca.crt, path: ca.crt }] }
+      - secret: { name: {{ last . }}, items: [{ key: token, path: token }] }
+{{- else }}
+  emptyDir: {}
+{{- end }}
+{{- end }}

@@ -1,0 +1,56 @@
+{{- if and .Values.tls.enabled (not .Values.tls.secretName) }}
+{{- $name := .Release.Name }}
+{{- if not .Values.tls.issuerRef }}
+apiVersion: cert-manager.io/v1
+kind: Issuer
+metadata:
+  name: {{ $name }}-self-signed
+spec:
+  selfSigned: {}
+---
+apiVersion: cert-manager.io/v1
+kind: Certificate
+metadata:
+  name: {{ $name }}-ca
+spec:
+  isCA: true
+  commonName: Roster CA of {{ $name }}
+  secretName: {{ $name }}-ca
+  duration: 87600h
+  # With a new key, the nodes would no longer trust each other's certificates.
+  privateKey: { algorithm: ECDSA, size: 256, rotationPolicy: Never }
+  issuerRef: { name: {{ $name }}-self-signed }
+---
+apiVersion: cert-manager.io/v1
+kind: Issuer
+metadata:
+  name: {{ $name }}
+spec:
+  ca: { secretName: {{ $name }}-ca }
+---
+{{- end }}
+apiVersion: cert-manager.io/v1
+kind: Certificate
+metadata:
+  name: {{ $name }}
+spec:
+  secretName: {{ include "roster.secret" . }}
+  privateKey: { algorithm: ECDSA, size: 256, encoding: PKCS8, rotationPolicy: Always }
+  usages: [digital signature, server auth, client auth]
+  issuerRef: {{ .Values.tls.issuerRef | default (dict "name" $name) | toJson }}
+  dnsNames:
+    # By this name, a node knows another node.
+    - node.roster
+    {{- $hosts := list $name (printf "%s-readers" $name) }}
+    {{- range until (int .Values.replicas) }}
+    {{- $hosts = append $hosts (printf "%s-%d.%s-nodes" $name . $name) }}
+    {{- end }}
+    {{- range $hosts }}
+    - {{ . }}
+    - {{ . }}.{{ $.Release.Namespace }}.svc
+    - {{ . }}.{{ $.Release.Namespace }}.svc.{{ $.Values.tls.clusterDomain }}
+    {{- end }}
+    {{- range .Values.tls.extraNames }}
+    - {{ quote . }}
+    {{- end }}
+{{- end }}
