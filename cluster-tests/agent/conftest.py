@@ -65,7 +65,7 @@ class Programs:
     def nginx(self, name: str, http: str) -> list[object]:
         """Returns the command that runs nginx with this content of its `http` block."""
         paths = "".join(f"{kind}_temp_path {self.folder};" for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
-        text = f"daemon off; pid {self.folder}/{name}.pid; events {{}} http {{ access_log off; {paths} {http} }}"
+        text = f"daemon off; user nobody nogroup; pid {self.folder}/{name}.pid; events {{}} http {{ access_log off; {paths} {http} }}"
         return ["nginx", "-e", "stderr", "-c", self.file(f"{name}.conf", text)]
 
 
