@@ -48,6 +48,9 @@ pub struct Settings {
     pub name: String,
     /// The address of the services that name none.
     pub ip: String,
+    /// The time after which the services of a dead host are evicted, 1 s to 24 h. `None` for the
+    /// cluster's default.
+    pub ttl: Option<Duration>,
     /// The folder in which the registrations of Consul's clients outlast a restart.
     pub data_dir: Option<PathBuf>,
 }
@@ -83,7 +86,7 @@ impl Agent {
         let (wanted, (progress_sender, progress)) =
             (watch::Sender::default(), watch::channel(Progress::default()));
         let (stop, tasks) = (CancellationToken::new(), TaskTracker::new());
-        let publisher = Publisher::new(client.clone(), &settings.name, progress_sender);
+        let publisher = Publisher::new(client.clone(), &settings, progress_sender);
         tasks.spawn(publisher.run(wanted.subscribe(), stop.clone()));
         let shared =
             Shared { client, settings, host, store, changed, wanted, progress, stop, tasks };

@@ -17,6 +17,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
+use crate::Settings;
 use crate::host::{Key, Wanted};
 
 /// Time between two comparisons with the cluster, in milliseconds. It is random, so that the agents
@@ -40,6 +41,7 @@ pub(crate) struct Progress {
 pub(crate) struct Publisher {
     client: Client,
     name: String,
+    ttl: Option<Duration>,
     session: Option<KeptSession>,
     sent: BTreeMap<Key, Sent>,
     progress: watch::Sender<Progress>,
@@ -55,8 +57,9 @@ struct Sent {
 }
 
 impl Publisher {
-    pub fn new(client: Client, name: &str, progress: watch::Sender<Progress>) -> Self {
-        Self { client, name: name.into(), session: None, sent: BTreeMap::new(), progress }
+    pub fn new(client: Client, settings: &Settings, progress: watch::Sender<Progress>) -> Self {
+        let (name, ttl) = (settings.name.clone(), settings.ttl);
+        Self { client, name, ttl, session: None, sent: BTreeMap::new(), progress }
     }
 
     pub async fn run(mut self, wanted: watch::Receiver<Arc<Wanted>>, stop: CancellationToken) {
@@ -132,7 +135,8 @@ impl Publisher {
         let session = match &self.session {
             Some(session) => session,
             None => {
-                let settings = SessionSettings { name: format!("agent {}", self.name), ttl: None };
+                let settings =
+                    SessionSettings { name: format!("agent {}", self.name), ttl: self.ttl };
                 self.session.insert(self.client.keep_session(&settings).await?)
             }
         };

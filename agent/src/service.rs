@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use roster_client::Registration;
 use roster_registry::limits::{
-    METADATA_BYTES_MAX, METADATA_ENTRIES_MAX, TEXT_BYTES_MAX, WEIGHT_MAX,
+    METADATA_BYTES_MAX, METADATA_ENTRIES_MAX, TEXT_BYTES_MAX, TTL_MS_MAX, TTL_MS_MIN, WEIGHT_MAX,
 };
 use roster_registry::names::{AppName, InstanceId};
 use roster_wire::app::dns_label;
@@ -136,6 +136,10 @@ impl Service {
 
 pub(crate) fn validate_host(settings: &Settings) -> Result<(), String> {
     validate_id("the name of the agent", &settings.name, NAME_BYTES_MAX)?;
+    let ttls = u128::from(TTL_MS_MIN)..=TTL_MS_MAX.into();
+    if settings.ttl.is_some_and(|ttl| !ttls.contains(&ttl.as_millis())) {
+        return Err("the TTL must be from 1s to 24h".into());
+    }
     validate_ip(&settings.ip)
 }
 

@@ -44,6 +44,9 @@ pub struct Options {
     /// Number of idle agents, each with a service and with DNS for all apps
     #[arg(long, default_value_t = 1_000, value_name = "COUNT")]
     agents: usize,
+    /// TTL of the idle agents [default: 15s]
+    #[arg(long, value_name = "DURATION")]
+    ttl: Option<Span>,
     /// Time for which checks and idle agents are measured; each DNS load takes a tenth of it
     #[arg(long, default_value = "60s", value_name = "DURATION")]
     duration: Span,
@@ -79,7 +82,7 @@ pub async fn run(options: &Options) -> Result<(), CommandError> {
     print(&delay(&servers, &sides[0]).await?)?;
     drop((sides, servers));
     let servers = Servers::start(&program, &folder, Security::Open).await?;
-    print(&idle(&servers, options.agents, time).await?)
+    print(&idle(&servers, options).await?)
 }
 
 fn ip(number: usize) -> String {
@@ -294,13 +297,14 @@ async fn delay(servers: &Servers, side: &Side) -> Result<String, String> {
     Ok(format!("a change reaches DNS after {median:.1} ms, or {p99:.1} ms at the 99th percentile"))
 }
 
-async fn idle(servers: &Servers, count: usize, time: Duration) -> Result<String, String> {
+async fn idle(servers: &Servers, options: &Options) -> Result<String, String> {
+    let (count, time, ttl) = (options.agents, options.duration.0, options.ttl.map(|ttl| ttl.0));
     let (mut agents, mut zones) = (Vec::new(), Vec::new());
     for number in 0..count {
         let client = Client::new(&endpoints(servers, number)).map_err(|e| e.to_string())?;
         let agent = Agent::start(
             client,
-            Settings { name: format!("host-{number}"), ip: ip(number), data_dir: None },
+            Settings { name: format!("host-{number}"), ip: ip(number), ttl, data_dir: None },
         )?;
         agent.set_services(vec![Service {
             name: format!("app-{}", number % 100),

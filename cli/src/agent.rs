@@ -62,6 +62,10 @@ pub(crate) struct HostOptions {
     /// Address at which others reach this host [default: the one with which it reaches the nodes]
     #[arg(long, value_name = "ADDRESS")]
     ip: Option<String>,
+    /// Time after which the services of this host are evicted if it dies. Three heartbeats are sent
+    /// in it [default: 15s]
+    #[arg(long, value_name = "DURATION")]
+    ttl: Option<Span>,
     #[command(flatten)]
     connection: ConnectionOptions,
 }
@@ -86,7 +90,12 @@ impl HostOptions {
         let log =
             tracing_subscriber::fmt().with_writer(io::stderr).with_ansi(io::stderr().is_terminal());
         drop(log.with_target(false).log_internal_errors(false).try_init());
-        let settings = Settings { name: name.clone(), ip: ip.clone(), data_dir };
+        let settings = Settings {
+            name: name.clone(),
+            ip: ip.clone(),
+            ttl: self.ttl.map(|Span(ttl)| ttl),
+            data_dir,
+        };
         let agent = Agent::start(connection.client()?, settings).map_err(CommandError::Usage)?;
         tracing::info!("this host is {name} at {ip}");
         Ok(agent)

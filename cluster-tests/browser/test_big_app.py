@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 
 from selenium.webdriver.common.keys import Keys
 
@@ -63,4 +64,6 @@ def test_large_numbers_have_separators_also_in_texts_from_the_node(cluster: Clus
     for page in pages:
         browser.open(cluster.base("1"), *page)
         assert many in browser.text()
-        assert str(INSTANCES) not in browser.text(), f"{page} has a number without separators"
+        # The markup keeps the numbers of neighbouring cells apart.
+        texts = re.sub("<[^>]*>", " ", browser.run("return document.querySelector('main').innerHTML"))
+        assert str(INSTANCES) not in texts, f"{page} has a number without separators"

@@ -91,7 +91,7 @@ def test_the_apps_page_lists_each_app_with_its_counts(cluster: Cluster, browser:
         [app["app"], str(sum(app["counts"].values())), *(str(app["counts"][state]) for state in app["counts"])]
         for app in cluster.get("/v1/apps")["apps"]
     ]
-    assert [row[:6] for row in browser.rows("Apps")] == expected
+    assert [row[:8] for row in browser.rows("Apps")] == expected
     assert [row[0] for row in expected] == ["cart", "fetchers", "pay"]
 
 

@@ -27,6 +27,7 @@ async fn a_program_is_registered_drained_before_it_gets_the_signal_and_deregiste
         "--port=80",
         "--hostname=h",
         "--drain-for=1s",
+        "--ttl=1m",
         "--check-timeout=1m",
         "--check-command",
         &check,
@@ -34,7 +35,7 @@ async fn a_program_is_registered_drained_before_it_gets_the_signal_and_deregiste
     let mut run =
         Running::start(&[&options[..], &["--", "sh", "-c", &program]].concat(), &endpoints);
     run.line_with("runs").await;
-    watch.line_with(r#""state":"starting""#).await;
+    assert!(watch.line_with(r#""state":"starting""#).await.contains(r#""ttl":"1m""#));
     std::fs::write(ready, "").expect("it is written");
     watch.line_with("up, was starting").await;
     run.send(Signal::TERM);

@@ -15,7 +15,7 @@ export function title() {
 
 const COUNT_COLUMNS = STATES.map((each) => ({
   head: each[0].toUpperCase() + each.slice(1),
-  kind: each === 'up' ? 'number' : 'number minor',
+  kind: { up: 'number', starting: 'number minor wide-only', maintenance: 'number minor wide-only' }[each] ?? 'number minor',
   sort: (app) => app.counts[each],
   cell: (app) => (app.counts[each] > 0 ? el('span', { class: `count count-${each}` }, number(app.counts[each])) : el('span', { class: 'quiet' }, '0')),
 }));

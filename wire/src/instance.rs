@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use roster_registry::catalog::{Catalog, Instance, Override, State};
 use roster_registry::command::OverrideState;
 use roster_registry::health::{Health, HealthStatus};
-use roster_registry::limits::{HEARTBEATS_PER_TTL, TTL_MS_PERSISTENT};
+use roster_registry::limits::{HEARTBEATS_PER_TTL, TTL_MS_MAX, TTL_MS_PERSISTENT};
 use roster_registry::names::{AppName, Incarnation, InstanceId, InstanceKey, Revision, SessionId};
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
@@ -134,6 +134,8 @@ pub struct RegisteredView {
 
 /// Returns the interval at which a client with this TTL should send heartbeats.
 pub fn heartbeat_interval(ttl_ms: u64) -> Millis {
+    // A client that sends heartbeats for a persistent instance must not send them without a pause.
+    let ttl_ms = if ttl_ms == TTL_MS_PERSISTENT { TTL_MS_MAX } else { ttl_ms };
     Millis(ttl_ms / HEARTBEATS_PER_TTL)
 }
 

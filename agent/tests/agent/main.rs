@@ -26,7 +26,7 @@ fn any_port() -> SocketAddr {
 }
 
 fn settings() -> Settings {
-    Settings { name: "host".into(), ip: "10.0.0.1".into(), data_dir: None }
+    Settings { name: "host".into(), ip: "10.0.0.1".into(), ttl: None, data_dir: None }
 }
 
 fn service(definition: Value) -> Service {

@@ -74,7 +74,8 @@ async fn a_token_that_may_join_may_drain_even_with_a_full_quota() {
 async fn a_persistent_instance_has_no_ttl() {
     let server = Server::new();
     let line = format!("PUT {INSTANCE}");
-    assert_eq!(server.call(&line, r#"{"persistent":true}"#).await.status, 201);
+    let registered = server.call(&line, r#"{"persistent":true}"#).await.json();
+    assert_eq!([&registered["ttl"], &registered["heartbeat_interval"]], ["0s", "8h"]);
     assert_eq!(server.get(INSTANCE).await.json()["persistent"], true);
     assert_eq!(server.call(&line, r#"{"persistent":true,"ttl":"5s"}"#).await.status, 400);
     assert_eq!(server.call(&line, r#"{"ttl":"0s"}"#).await.status, 400);

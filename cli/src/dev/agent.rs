@@ -20,8 +20,12 @@ pub(super) struct DevAgent {
 impl DevAgent {
     /// Starts the agent. It takes free ports unless it `has_usual_ports` and those are available.
     pub async fn start(connection: &Connection, has_usual_ports: bool) -> Result<Self, String> {
-        let settings =
-            Settings { name: "dev".into(), ip: Ipv4Addr::LOCALHOST.to_string(), data_dir: None };
+        let settings = Settings {
+            name: "dev".into(),
+            ip: Ipv4Addr::LOCALHOST.to_string(),
+            ttl: None,
+            data_dir: None,
+        };
         let agent = Agent::start(connection.client().map_err(|e| e.to_string())?, settings)?;
         let at =
             |port| SocketAddr::from((Ipv4Addr::LOCALHOST, if has_usual_ports { port } else { 0 }));

@@ -36,6 +36,7 @@ impl Host {
         let settings = Settings {
             name: format!("host-{number}"),
             ip: format!("10.0.0.{number}"),
+            ttl: None,
             data_dir: None,
         };
         let agent = Agent::start(client, settings).expect("it starts");
