@@ -53,6 +53,8 @@ struct Sent {
     /// The record that the cluster has stored or refused; `None` if it must be sent again.
     record: Option<Arc<Registration>>,
     incarnation: Option<Incarnation>,
+    /// The revision at which the cluster has stored the record.
+    revision: u64,
     refusal: Option<Error>,
 }
 
@@ -154,7 +156,10 @@ impl Publisher {
         while let Some((result, key, record)) = calls.next().await {
             let sent = self.sent.entry(key.clone()).or_default();
             match result {
-                Ok(done) => (sent.incarnation, sent.refusal) = (Some(done.incarnation), None),
+                Ok(done) => {
+                    (sent.incarnation, sent.refusal) = (Some(done.incarnation), None);
+                    sent.revision = done.revision.0;
+                }
                 Err(why) if may_pass(&why) || why.code() == "unknown-session" => return Err(why),
                 Err(why) => {
                     tracing::error!(
@@ -189,7 +194,7 @@ impl Publisher {
                 sent.record = None;
                 continue;
             };
-            let is_equal = match read(&self.client, app, id).await {
+            let is_equal = match read(&self.client, app, id, sent.revision).await {
                 Ok(live) => {
                     let is_own = live.session.to_string() == session_number(session.id());
                     let mut stored = Registration::clone(record);
@@ -211,8 +216,10 @@ impl Publisher {
     }
 }
 
-async fn read(client: &Client, app: &str, id: &str) -> Result<Instance, Error> {
-    client.send(Call::get(path(&["v1", "apps", app, "instances", id])?)).await?.json()
+/// Reads an instance from a node that has at least `revision`, which need not ask the leader.
+async fn read(client: &Client, app: &str, id: &str, revision: u64) -> Result<Instance, Error> {
+    let call = Call::get(path(&["v1", "apps", app, "instances", id])?);
+    client.send(call.query("consistency", "stale").query("min_revision", revision)).await?.json()
 }
 
 /// Returns whether a failure is of the cluster or the token, and not of the one instance.
