@@ -35,8 +35,7 @@ def test_coordinators_continue_with_the_next_token(tmp_path: Path) -> None:
             first.run_watchers()
             assert [event.member_id for event in joined] == [b"b"]
             assert second.get_leader(b"group").get() == b"a"
-            with pytest.raises(tooz.ToozError, match='needs the grant "read \\*"'):
-                first.get_groups().get()
+            assert list(first.get_groups().get()) == [b"group"]
             assert lock.is_still_owner() and first.stand_down_group_leader(b"group")
 
             # A revocation, unlike a rotation, ends the token's sessions, and with them its locks.
