@@ -160,13 +160,14 @@ impl Zone {
 
     async fn follow_cluster(&self, client: &Client) -> Result<std::convert::Infallible, Error> {
         let are_names = !self.settings.apps.iter().any(|app| app.ends_with('*'));
-        let mut watch = client.watch(WatchRequest {
+        let request = WatchRequest {
             apps: if are_names { self.settings.apps.clone() } else { Vec::new() },
             kinds: vec!["app".into(), "instance".into()],
             restart: true,
             stale: true,
             ..WatchRequest::default()
-        });
+        };
+        let mut watch = client.watch(request.clone());
         let is_shown = |event: &Event| event.app.as_deref().is_some_and(|app| self.shows(app));
         let (mut next, mut revision) = (Replica::default(), Vec::new());
         loop {
@@ -189,6 +190,7 @@ impl Zone {
                         self.apply(take(&mut revision));
                     }
                 }
+                item if item.is_change_of_access() => watch = client.watch(request.clone()),
                 _ => {}
             }
         }

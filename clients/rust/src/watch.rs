@@ -30,6 +30,8 @@ const WAIT: Duration = Duration::from_secs(5);
 /// reported once; beyond this limit, the watch keeps retrying silently.
 const REASONS_REPORTED_MAX: usize = 16;
 
+const LOST_ACCESS: &str = "the token has lost its access";
+
 /// Selects the objects to watch. The default is everything: the initial state, then every change.
 #[derive(Clone, Debug, Default)]
 pub struct WatchRequest {
@@ -117,6 +119,15 @@ pub enum Item {
         /// The revision after which the watch continues; `None` if the initial state comes first.
         from: Option<Revision>,
     },
+}
+
+impl Item {
+    /// Returns whether this is an interruption because the token was replaced or its grants have
+    /// changed. A watch that names no apps may be of other ones from now on; only a new watch has
+    /// their initial state.
+    pub fn is_change_of_access(&self) -> bool {
+        matches!(self, Self::Interrupted { why, .. } if why == LOST_ACCESS)
+    }
 }
 
 /// A watch: every change once and in order. It reconnects and resumes by itself, and ends when it
@@ -415,11 +426,7 @@ impl WatchConnection {
         }
         let authorization = &self.client.authorization;
         authorization.read_again(authorization.header().as_ref());
-        self.interrupted(self.endpoint(), "the token has lost its access".into());
-        if self.request.restart && self.request.apps.is_empty() {
-            // The watch is of all that the token may read, which may be other apps now.
-            self.state.start_over();
-        }
+        self.interrupted(self.endpoint(), LOST_ACCESS.into());
         Ok(())
     }
 
