@@ -129,10 +129,10 @@ export function route(...parts) {
   return `#/${parts.map(encodeURIComponent).join('/')}`;
 }
 
-/** Returns the address of the page of a shard's instance. */
-export function shardRoute(shard) {
+/** Shows a shard, as a link to its instance unless it is a static one. */
+export function shardLink(shard) {
   const [app, ...id] = shard.split('/');
-  return route('apps', app.replaceAll('%2F', '/').replaceAll('%25', '%'), id.join('/'));
+  return id.length === 0 ? name(shard) : link(route('apps', app.replaceAll('%2F', '/').replaceAll('%25', '%'), id.join('/')), name(shard));
 }
 
 const DIGITS = new Intl.NumberFormat('en');

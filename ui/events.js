@@ -1,6 +1,6 @@
 // Events as table rows, with links.
 
-import { addressOf, el, escaped, link, name, number, plural, route, shardRoute, showRevision, time } from './dom.js';
+import { addressOf, el, escaped, link, name, number, plural, route, shardLink, showRevision, time } from './dom.js';
 
 /** Returns a key that is unique among events. The revision alone is not, since one revision may have many events. */
 export function eventKey(event) {
@@ -14,7 +14,7 @@ function objectName(event) {
     case 'instance':
       return [app(), '/', link(route('apps', event.app, event.id), name(event.id))];
     case 'shard':
-      return link(shardRoute(event.id), name(event.id));
+      return shardLink(event.id);
     case 'app':
       return app();
     case 'ring':
@@ -75,7 +75,7 @@ function details(event) {
         parts.push(plural(value.workers?.length ?? 0, 'worker'));
         break;
       case 'worker':
-        parts.push(link(shardRoute(value.shard), name(value.shard)));
+        parts.push(shardLink(value.shard));
         break;
       case 'lock':
       case 'election':
@@ -90,7 +90,7 @@ function details(event) {
       default:
     }
   }
-  if (event.event === 'delete' && event.shard) parts.push(link(shardRoute(event.shard), name(event.shard)));
+  if (event.event === 'delete' && event.shard) parts.push(shardLink(event.shard));
   return parts.filter(Boolean).flatMap((part, index) => (index > 0 ? [' ', part] : [part]));
 }
 

@@ -17,6 +17,7 @@ import * as ring from './pages/ring.js';
 import * as search from './pages/search.js';
 import * as sessions from './pages/sessions.js';
 import * as shards from './pages/shards.js';
+import * as subscribers from './pages/subscribers.js';
 
 /** Page modules, indexed by the first segment of the route and then by the number of segments that follow: `#/apps/pay`
  *  opens `PAGES.apps[1]`. */
@@ -28,6 +29,7 @@ const PAGES = {
   locks: [locks, locks],
   elections: [elections, elections],
   sessions: [sessions, sessions],
+  subscribers: [apps, subscribers],
   documents: [documents, documents, documents],
   events: [events],
   cluster: [clusterPage],

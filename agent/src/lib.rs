@@ -27,7 +27,8 @@ use std::time::Duration;
 
 pub use checks::Check;
 use parking_lot::Mutex;
-use roster_client::{Client, Error, Health};
+use roster_client::{Client, DrainView, Error, Health, HealthStatus};
+use roster_wire::instance::id_on_host;
 pub use service::Service;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout, timeout_at};
@@ -113,6 +114,20 @@ impl Agent {
         let (number, mut progress) = (self.0.wanted.borrow().number, self.0.progress.clone());
         let reached = progress.wait_for(|progress| progress.number >= number);
         timeout(FLUSH_TIMEOUT, reached).await.ok()?.ok()?.refusals.get(id).cloned()
+    }
+
+    /// Takes the service `id` of `app` out of service, and waits until every subscriber of the app has
+    /// that change, but at most for `wait`.
+    ///
+    /// # Errors
+    /// See [`Client::drain`].
+    pub async fn drain(&self, app: &str, id: &str, wait: Duration) -> Result<DrainView, Error> {
+        let began = Instant::now();
+        self.force_health(id, Health::new(HealthStatus::Draining, "asked to stop"));
+        // No earlier health may be on its way when the wait begins.
+        self.flush(id).await;
+        let id = id_on_host(id, &self.0.settings.name);
+        self.0.client.drain(app, &id, None, wait.saturating_sub(began.elapsed())).await
     }
 
     /// Ends the checks, closes the ports and deregisters all services. If the cluster does not

@@ -8,7 +8,8 @@
 //! those for the protocols of other systems. `http` has the middleware and the extractors, `reads`
 //! the lists, filters, long polls and watches, and `openapi` completes the API's description.
 //! `convert` makes commands of the messages in `roster_wire`, and answers of what the node reports.
-//! `state` is what the handlers share, and `error` maps errors to status codes.
+//! `state` is what the handlers share, `subscribers` knows who follows which app, and `error` maps
+//! errors to status codes.
 
 mod compat;
 mod convert;
@@ -21,6 +22,7 @@ mod reads;
 pub mod registry;
 mod routes;
 mod state;
+pub mod subscribers;
 
 use std::sync::Arc;
 

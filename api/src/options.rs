@@ -4,6 +4,7 @@ use roster_registry::limits::SENTINEL_TTL_MS;
 use serde_json::{Map, Value};
 
 use crate::http::traffic::Traffic;
+use crate::subscribers::Subscribers;
 
 /// Maximum size of a request body: twice that of a batch of 5,000 typical registrations.
 const BODY_BYTES_MAX: usize = 4 * 1024 * 1024;
@@ -39,6 +40,8 @@ pub struct ApiOptions {
     pub version: String,
     /// The counters of requests.
     pub traffic: Traffic,
+    /// The clients that follow apps at this node.
+    pub subscribers: Subscribers,
     /// The node's settings by their names, for `roster diagnose`. None of the values is secret.
     pub settings: Map<String, Value>,
     /// Returns the last lines of the node's text log (not the Raft log), oldest first.
@@ -56,6 +59,7 @@ impl Default for ApiOptions {
             eureka: false,
             version: env!("CARGO_PKG_VERSION").to_owned(),
             traffic: Traffic::default(),
+            subscribers: Subscribers::default(),
             settings: Map::new(),
             log: Vec::new,
         }

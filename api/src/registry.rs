@@ -21,6 +21,8 @@ use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 use tokio::sync::mpsc;
 
+use crate::subscribers::{Question, Report};
+
 /// A running node, as the API sees it. Every node serves every request, whether it leads or not.
 /// What is not part of [`Node`] needs a grant, so handlers reach it only after a check of their
 /// caller.
@@ -184,6 +186,10 @@ pub trait Monitoring: Send + Sync {
     /// Returns the status of all members, after asking each with a short timeout.
     async fn cluster(&self) -> ClusterStatus;
 
+    /// Asks all members about their subscribers, each with a short timeout. The answer of one that
+    /// does not give any is `None`.
+    async fn ask_all(&self, question: Question) -> Vec<(NodeId, Option<Report>)>;
+
     /// Returns the recent samples of the cluster's load that this node keeps, oldest first.
     fn samples(&self) -> Vec<Sample>;
 
@@ -225,7 +231,7 @@ pub enum IfBusy {
 #[async_trait]
 pub trait Feed: Send {
     /// Waits up to `max_wait` for the next changes. If there are none, returns [`FeedItem::UpTo`]
-    /// with the revision that was reached.
+    /// with the revision that was reached. Cancel safe.
     async fn next(&mut self, max_wait: Duration) -> FeedItem;
 }
 

@@ -5,9 +5,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use futures::future::try_join_all;
+use http::Method;
 use roster_cli::output::{CommandError, print};
 use roster_wire::cluster::NodeView;
-use tokio::sync::{Notify, Semaphore};
+use roster_wire::instance::ChangedView;
+use tokio::sync::{Notify, Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
@@ -19,6 +21,9 @@ use crate::until;
 
 /// Number of watchers in the fan-out measurement, spread over all nodes. Each gets every change.
 const FANNED_OUT: usize = 200;
+
+/// Number of subscribers that a drain waits for, spread over all nodes.
+const SUBSCRIBERS: usize = 1_000;
 
 /// Number of watchers in the idle measurement, all on one node.
 const IDLE: usize = 10_000;
@@ -32,13 +37,16 @@ const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for a node's memory to settle after connections were opened or closed.
 const SETTLE_TIME: Duration = Duration::from_secs(2);
 
-/// Runs the fan-out measurement and the measurement with idle watchers.
+/// Runs the measurements of fan-out, of drains and of idle watchers.
 pub async fn run(runner: &Runner) -> Result<(), CommandError> {
     let app = format!("bench-watch-{}", std::process::id());
     let wanted = |name: &str| runner.wants(name) && !runner.stop.is_cancelled();
     let mut result = Ok(());
     if wanted("fan-out") {
         result = result.and(fan_out(runner, &app).await);
+    }
+    if wanted("drain") {
+        result = result.and(drain(runner, &app).await);
     }
     if wanted("idle") {
         // A signal can stop this measurement at any point, since it registers nothing that must be
@@ -81,6 +89,64 @@ async fn fan_out(runner: &Runner, app: &str) -> Result<(), CommandError> {
         at(0.50),
         at(0.99),
         cpu * 1e3,
+    ))
+}
+
+/// Drains one instance after the other, while subscribers acknowledge as Roster's clients do.
+async fn drain(runner: &Runner, app: &str) -> Result<(), CommandError> {
+    let nodes = &runner.nodes;
+    let (last_ack, opening) = (watch::Sender::new(Instant::now()), Semaphore::new(OPENING));
+    let subscribers = try_join_all((0..SUBSCRIBERS).map(async |i| {
+        let _turn = opening.acquire().await.map_err(|e| e.to_string())?;
+        let node = &nodes[i % nodes.len()];
+        let path = format!("/v1/watch?kind=app,instance&app={app}-drain&subscriber=s{i}");
+        let mut lines = node.connect().await?.follow(&Request::get(path)).await?;
+        let (mut connection, last_ack) = (node.connect().await?, last_ack.clone());
+        Ok::<_, String>(async move {
+            while let Ok(line) = lines.next().await {
+                let Some((_, revision)) = line.split_once(r#""event":"ack-request","#) else {
+                    continue;
+                };
+                let ack = Request::new(Method::PUT, format!("/v1/subscribers/s{i}"));
+                last_ack.send_replace(Instant::now());
+                drop(connection.send(&ack.json(format!("{{{revision}"))).await);
+            }
+        })
+    }));
+    let subscribers = JoinSet::from_iter(subscribers.await?);
+    let (mut writer, app) = (nodes[0].connect().await?, format!("{app}-drain"));
+    let (mut whole, mut after_ack) = (Vec::new(), Vec::new());
+    let instance = format!("/v1/apps/{app}/instances/a");
+    let register = Request::new(Method::PUT, &instance).json(r#"{"ttl":"1m"}"#);
+    let drain = Request::new(Method::PUT, format!("{instance}/health?wait=30s"));
+    let drain = drain.json(r#"{"status":"draining"}"#);
+    let mut until = None;
+    while until.is_none_or(|until| Instant::now() < until) || whole.is_empty() {
+        runner.check_stop()?;
+        writer.send(&register).await?.ok()?;
+        let began = Instant::now();
+        let drained = writer.send(&drain).await?.ok()?.json::<ChangedView>()?.drain;
+        if let Some(drain) = drained.filter(|drain| !drain.complete) {
+            return Err(format!("a drain did not reach {}", drain.describe()).into());
+        }
+        // The first one may have waited for nodes that have just started.
+        if until.is_some() {
+            whole.push(began.elapsed().as_secs_f64());
+            after_ack.push(last_ack.borrow().elapsed().as_secs_f64());
+        }
+        until.get_or_insert_with(|| Instant::now() + runner.duration);
+    }
+    drop(subscribers);
+    delete_app(&nodes[0], &app).await;
+    let [whole, after_ack] = [whole, after_ack].map(|mut times| {
+        times.sort_by(f64::total_cmp);
+        let at = |part| percentile(&times, part) * 1e3;
+        format!("p50 {:.0} ms, p99 {:.0} ms", at(0.50), at(0.99))
+    });
+    print(&format!(
+        "drain: {SUBSCRIBERS} subscribers on {} nodes: returned after {whole}; after the last \
+         acknowledgement was sent, {after_ack}",
+        nodes.len()
     ))
 }
 

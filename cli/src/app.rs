@@ -15,6 +15,7 @@ use serde_json::value::RawValue;
 use crate::event_lines::{escaped, escaped_json};
 use crate::lists::{Follow, Paging, Source, changes_of};
 use crate::output::{CommandError, Target, confirm, print_answer};
+use crate::subscribers::Subscribers;
 use crate::table::{Table, or_dash};
 
 #[derive(Debug, clap::Args)]
@@ -44,6 +45,9 @@ enum AppCommand {
     /// An app whose instances are the workers of a shard set cannot be deleted.
     #[command(after_help = "Example: roster app delete pay --cascade --yes")]
     Delete(Delete),
+    /// Show the clients that follow the instances of an app, and that a drain waits for
+    #[command(after_help = "Example: roster app subscribers pay --graph")]
+    Subscribers(Subscribers),
     /// List the documents (named JSON values) of an app
     #[command(after_help = "Example: roster app documents pay")]
     Documents(Documents),
@@ -105,6 +109,10 @@ struct Put {
     /// workers of shard sets, and for holders of locks and those who wait for one]
     #[arg(long, value_name = "BOOL")]
     self_preservation: Option<bool>,
+    /// Time in which clients raise the weight of an instance that has come into service, from a tenth
+    /// to the whole [default: none]
+    #[arg(long, value_name = "DURATION")]
+    warm_up: Option<Span>,
     /// Fail if the app exists already
     #[arg(long, conflicts_with = "if_revision")]
     create_only: bool,
@@ -204,6 +212,7 @@ impl App {
             AppCommand::Show(show) => show.run().await,
             AppCommand::Put(put) => put.run().await,
             AppCommand::Delete(delete) => delete.run().await,
+            AppCommand::Subscribers(subscribers) => subscribers.run().await,
             AppCommand::Documents(documents) => documents.run().await,
             AppCommand::Document(document) => match document.what {
                 DocumentCommand::Show(name) => name.show().await,
@@ -214,7 +223,7 @@ impl App {
     }
 }
 
-const COLUMNS: [&str; 17] = [
+const COLUMNS: [&str; 18] = [
     "APP",
     ">INSTANCES",
     ">UP",
@@ -231,6 +240,7 @@ const COLUMNS: [&str; 17] = [
     "+REMOVE WHEN EMPTY AFTER",
     "+METRICS",
     "+SELF-PRESERVATION",
+    "+WARM-UP",
     "+>REVISION",
 ];
 
@@ -291,6 +301,7 @@ fn row(table: &mut Table, app: &AppView) {
         &or_dash(app.remove_when_empty_after),
         &app.metrics,
         &or_dash(app.self_preservation),
+        &or_dash(app.warm_up),
         &app.revision,
     ]);
 }
@@ -345,6 +356,7 @@ impl Put {
             remove_when_empty_after: millis(self.remove_when_empty_after),
             metrics: Some(self.metrics),
             self_preservation: self.self_preservation,
+            warm_up: millis(self.warm_up),
         };
         let call = Call::put(app_path(&self.app, &[])?).json(&policy)?;
         let call = conditional(call, self.create_only, self.if_revision);

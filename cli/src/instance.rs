@@ -10,6 +10,7 @@ use roster_client::{
     Action, Call, Client, Error, Event, EventsRequest, HealthStatus, Incarnation, Item,
     WatchRequest, path,
 };
+use roster_registry::duration::Span;
 use roster_wire::heartbeat::RenewedView;
 use roster_wire::instance::{
     ChangedView, HealthBody, InstanceView, OutOfServiceState, OverrideBody, OverrideChanged,
@@ -23,7 +24,8 @@ use serde_json::{Value, json};
 use crate::event_lines::{cause, escaped};
 use crate::lists::{Follow, Paging, Source, print_next};
 use crate::output::{
-    CommandError, Output, Target, note, output_closed, print, print_json, print_name, qualified,
+    CommandError, Output, Target, note, output_closed, print, print_answer, print_json, print_name,
+    qualified,
 };
 use crate::shutdown;
 use crate::table::{Table, address, or_dash};
@@ -90,7 +92,9 @@ enum InstanceCommand {
     /// Clients that list only available instances leave it out, and its hash ring keys and shards
     /// move to other instances. `drain` and `maintenance` differ only in the state that is shown.
     /// Undo with `roster instance resume`.
-    #[command(after_help = "Example: roster instance drain pay 10.0.0.1:8719 --expires 2h")]
+    #[command(
+        after_help = "Example: roster instance drain pay 10.0.0.1:8719 --wait 30s --expires 2h"
+    )]
     Drain(Override),
     /// Take an instance out of service for maintenance
     ///
@@ -234,6 +238,10 @@ struct Override {
     /// (2026-11-21T20:00:00Z) [default: never]
     #[arg(long, value_name = "DURATION|TIME")]
     expires: Option<String>,
+    /// Return only when every subscriber of the app has the change, but after at most this time; then
+    /// name those who lack it, and end with exit code 5
+    #[arg(long, value_name = "DURATION")]
+    wait: Option<Span>,
     #[command(flatten)]
     target: Target,
 }
@@ -586,10 +594,25 @@ impl Override {
             OutOfServiceState::Draining => "draining",
             OutOfServiceState::Maintenance => "in maintenance",
         };
-        let text = |OverrideChanged { revision, .. }| {
-            format!("instance {} is {state} as of revision {revision}", escaped(&name))
+        let client = self.target.client()?;
+        let answer = match self.wait {
+            Some(Span(wait)) => client.send_drain(call, wait).await?,
+            None => client.send(call).await?,
         };
-        self.target.send(call, &name, text).await
+        let OverrideChanged { revision, drain, .. } = answer.json()?;
+        print_answer(self.target.output, &answer, &name, || {
+            let is_known = drain.as_ref().is_some_and(|drain| drain.complete);
+            let known = if is_known { ", and all subscribers know" } else { "" };
+            Ok(format!("instance {} is {state} as of revision {revision}{known}", escaped(&name)))
+        })?;
+        match drain.filter(|drain| !drain.complete) {
+            None => Ok(()),
+            Some(drain) => Err(CommandError::TimedOut(format!(
+                "the wait is over, and these may still call the instance: {}. Wait again, or see \
+                 `roster app subscribers`",
+                drain.describe()
+            ))),
+        }
     }
 }
 

@@ -38,6 +38,7 @@ mod service;
 mod session;
 mod shards;
 pub mod shutdown;
+mod subscribers;
 mod survey;
 mod table;
 mod token;

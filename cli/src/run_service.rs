@@ -2,7 +2,6 @@
 
 use std::ffi::OsString;
 use std::future::pending;
-use std::time::Duration;
 
 use roster_agent::{Agent, Check, Service};
 use roster_client::{Health, HealthStatus};
@@ -40,7 +39,11 @@ pub struct RunService {
     /// Metadata entry; can be repeated
     #[arg(long, value_name = "KEY=VALUE", value_parser = key_and_value)]
     metadata: Vec<(String, String)>,
-    /// Time between draining the service and passing SIGTERM on, in which callers learn of it
+    /// Before SIGTERM is passed on, wait at most this long until all subscribers of the app know that
+    /// the service is draining; 0s for no wait
+    #[arg(long, default_value = "10s", value_name = "DURATION")]
+    drain_wait: Span,
+    /// Further time after that wait, for callers that are no subscribers, such as caches of DNS
     #[arg(long, default_value = "0s", value_name = "DURATION")]
     drain_for: Span,
     #[command(flatten)]
@@ -161,7 +164,7 @@ impl RunService {
                 .contains(&signals.next().await)
             {}
             tokio::select! {
-                () = drain(agent, id, self.drain_for.0) => {}
+                () = self.drain(agent, id) => {}
                 _ = signals.next() => {}
             }
             return Ok(());
@@ -184,7 +187,7 @@ impl RunService {
                     if !is_stopping && [Signal::TERM, Signal::INT, Signal::QUIT].contains(&signal) {
                         is_stopping = true;
                         draining = Some(Box::pin(async move {
-                            drain(agent, id, self.drain_for.0).await;
+                            self.drain(agent, id).await;
                             signal
                         }));
                     } else {
@@ -205,11 +208,19 @@ impl RunService {
         process.signal_all(Signal::KILL);
         exit_with(status)
     }
-}
 
-/// Takes the service out of the lists for callers, and gives them `time` to learn of it.
-async fn drain(agent: &Agent, id: &str, time: Duration) {
-    agent.force_health(id, Health::new(HealthStatus::Draining, "asked to stop"));
-    agent.flush(id).await;
-    sleep(time).await;
+    /// Takes the service out of the lists for callers, and waits until they know.
+    async fn drain(&self, agent: &Agent, id: &str) {
+        if self.drain_wait.0.is_zero() {
+            agent.force_health(id, Health::new(HealthStatus::Draining, "asked to stop"));
+            agent.flush(id).await;
+        } else {
+            match agent.drain(&self.app, id, self.drain_wait.0).await {
+                Ok(drain) if drain.complete => {}
+                Ok(drain) => tracing::warn!("stopping, but not known to {}", drain.describe()),
+                Err(why) => tracing::warn!("stopping without a wait for the subscribers: {why}"),
+            }
+        }
+        sleep(self.drain_for.0).await;
+    }
 }

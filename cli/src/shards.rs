@@ -12,7 +12,7 @@ use roster_wire::ring::Joiner;
 use roster_wire::scalar::Integer;
 use roster_wire::shard_set::{
     JoiningWorker, MoveView, PlanBody, PlanView, ScalingBody, ScalingView, ShardSetBody,
-    ShardSetChanged, ShardSetView,
+    ShardSetChanged, ShardSetView, Shards as StaticShards,
 };
 use serde::de::DeserializeOwned;
 use serde_json::json;
@@ -64,8 +64,12 @@ enum ShardsCommand {
     /// poll them. Each instance of --apps is a shard. Each shard is assigned to one worker, and is
     /// reassigned when that worker leaves. Workers get their shards through a client library or the
     /// HTTP API. For an existing set, omitted options are reset to their defaults.
+    ///
+    /// With --shards, the shards stand for no instances, but for partitions, tenants or jobs. To add or
+    /// remove some, run this command again with the new number or list; the others stay where they are.
     #[command(
-        after_help = "Example: roster shards create polling --workers fetchers --apps pay,cart"
+        after_help = "Example: roster shards create polling --workers fetchers --apps pay,cart\n\
+                      roster shards create orders --workers consumers --shards 64"
     )]
     Create(Create),
     /// Delete a shard set; the instances and workers that it covered stay registered
@@ -161,8 +165,11 @@ struct Create {
     #[arg(long, value_name = "APP")]
     workers: AppName,
     /// Apps whose instances are the shards; '*' for all except the workers' app
-    #[arg(long, required = true, value_delimiter = ',', value_name = "APP,…")]
+    #[arg(long, required_unless_present = "shards", value_delimiter = ',', value_name = "APP,…")]
     apps: Vec<String>,
+    /// Static shards instead: their number, for the shards 0, 1 and so on, or their names
+    #[arg(long, conflicts_with_all = ["apps", "metadata"], value_delimiter = ',', value_name = "COUNT|NAME,…")]
+    shards: Vec<String>,
     /// Make shards only of instances with this metadata key and, if given, this value; can be
     /// repeated
     #[arg(long, value_name = "KEY[=VALUE]", value_parser = wanted_metadata)]
@@ -374,6 +381,9 @@ impl WatchableSet {
 
 /// Describes which instances a shard set covers: their apps, and the set's metadata filter, if any.
 fn covered_text(set: &ShardSetView) -> String {
+    if set.shards.is_some() {
+        return "(static)".into();
+    }
     let metadata = set.metadata.iter().map(|(key, value)| match value {
         Some(value) => format!("{key}={value}"),
         None => key.to_string(),
@@ -560,7 +570,14 @@ impl Create {
         });
         ShardSetBody {
             workers: self.workers.clone(),
-            apps: self.apps.iter().map(Into::into).collect(),
+            apps: (!self.apps.is_empty()).then(|| self.apps.iter().map(Into::into).collect()),
+            shards: match &self.shards[..] {
+                [] => None,
+                [count] if let Ok(count) = count.parse() => {
+                    Some(StaticShards::Count(Integer(count)))
+                }
+                names => Some(StaticShards::Names(names.iter().map(Into::into).collect())),
+            },
             copies: self.copies.map(|copies| Integer(copies.into())),
             scaling,
             metadata: (!self.metadata.is_empty()).then(|| metadata.collect()),

@@ -204,6 +204,10 @@ class SecuredCluster(Cluster):
     def start_node(self, node: str, *settings: str) -> None:
         super().start_node(node, "--certs", str(self._folder / "certs" / node), *settings)
 
+    @property
+    def ca_file(self) -> Path:
+        return self._folder / "certs" / "ca.crt"
+
     def base(self, node: str) -> str:
         return f"https://127.0.0.1:{self.api[node]}"
 

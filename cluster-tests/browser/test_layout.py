@@ -10,7 +10,7 @@ from browser import Browser
 from cluster import LONG, NODES, Cluster, to, wait_until
 
 PAGES = ((), ("apps",), ("ring",), ("shards",), ("locks",), ("elections",), ("sessions",), ("documents",), ("events",), ("cluster",))
-SUBJECTS = (("apps", "pay"), ("apps", "pay", "pay-03"), ("ring", "pay"), ("shards", "poll"), ("locks", "backup"), ("elections", "collector"), ("documents", "pay"), ("documents", "pay", "flow"), ("search",))
+SUBJECTS = (("apps", "pay"), ("subscribers", "pay"), ("apps", "pay", "pay-03"), ("ring", "pay"), ("shards", "poll"), ("locks", "backup"), ("elections", "collector"), ("documents", "pay"), ("documents", "pay", "flow"), ("search",))
 
 # Returns the navigation links that are not completely visible.
 CUT = """

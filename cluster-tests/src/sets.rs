@@ -14,7 +14,8 @@ use crate::client::{Answer, CallError, NodeClient};
 pub async fn put_set(at: &NodeClient<'_>, set: &str, workers: &str, apps: &[&str]) -> Answer {
     let body = ShardSetBody {
         workers: workers.parse().expect("an app"),
-        apps: apps.iter().copied().map(Into::into).collect(),
+        apps: Some(apps.iter().copied().map(Into::into).collect()),
+        shards: None,
         copies: None,
         scaling: None,
         metadata: None,

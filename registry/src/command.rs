@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::iter::successors;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -210,6 +211,9 @@ pub struct AppPolicy {
     /// see [`crate::catalog::Catalog::may_preserve`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub self_preservation: Option<bool>,
+    /// Milliseconds in which clients raise the weight of an instance that has come into service.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warm_up_ms: Option<u64>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -378,6 +382,37 @@ pub struct ShardSetConfig {
     /// given value. `None` accepts any value.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub metadata: BTreeMap<SmolStr, Option<SmolStr>>,
+    /// The shards of a set that covers no app.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shards: Option<StaticShards>,
+}
+
+/// Shards that stand for no instance, such as partitions or tenants. At most `STATIC_SHARDS_MAX`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum StaticShards {
+    /// The shards `0`, `1` and so on.
+    Count(u32),
+    /// No name has a `/`, which is in the ids of the shards of instances.
+    Names(BTreeSet<ShardId>),
+}
+
+impl StaticShards {
+    /// Returns the ids in their order, which is that of texts: `0`, `1`, `10`, `2`.
+    pub fn ids(&self) -> Box<dyn Iterator<Item = ShardId> + '_> {
+        match self {
+            Self::Names(names) => Box::new(names.iter().cloned()),
+            &Self::Count(count) => {
+                let next = move |&number: &u32| {
+                    if number > 0 && number * 10 < count {
+                        return Some(number * 10);
+                    }
+                    let mut prefixes = successors(Some(number), |it| (*it > 9).then_some(it / 10));
+                    prefixes.find(|it| it % 10 < 9 && it + 1 < count).map(|it| it + 1)
+                };
+                Box::new(successors((count > 0).then_some(0), next).map(ShardId::from))
+            }
+        }
+    }
 }
 
 /// The apps whose instances are the shards of a shard set.
@@ -390,6 +425,11 @@ pub enum CoveredApps {
 }
 
 impl ShardSetConfig {
+    /// Returns the ids of the static shards in their order.
+    pub fn static_shards(&self) -> impl Iterator<Item = ShardId> {
+        self.shards.iter().flat_map(StaticShards::ids)
+    }
+
     /// Returns true if the set takes shards from this app. [`Self::selects`] then decides which of
     /// the app's instances are shards.
     pub fn covers(&self, app: &AppName) -> bool {

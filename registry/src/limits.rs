@@ -158,7 +158,13 @@ pub const ACKED_EPOCHS_MAX: usize = 100;
 /// `/metrics`. Error if exceeded: 429 `rate-limited`.
 pub const APPS_WITH_METRICS_MAX: usize = 200;
 
+/// Maximum warm-up of an app's instances, in milliseconds. Error if exceeded: `invalid-warm_up`.
+pub const WARM_UP_MS_MAX: u64 = 60 * 60 * 1000;
+
 // Limits of shard sets.
+
+/// Maximum number of static shards in a set. Error if exceeded: `invalid-shards`.
+pub const STATIC_SHARDS_MAX: u32 = 100_000;
 
 /// Maximum length of a shard id, `<app>/<instance id>`. Escaping can turn each byte of the app name
 /// into three, such as `%2F`.

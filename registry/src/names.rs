@@ -223,7 +223,7 @@ name! {
 
 name! {
     /// The id of a shard, 1 to [`SHARD_ID_BYTES_MAX`] bytes: `<app>/<instance>` of its instance, as
-    /// written by [`InstanceKey::shard_id`].
+    /// written by [`InstanceKey::shard_id`], or the name of a static shard.
     ShardId, check_shard_id
 }
 
@@ -240,6 +240,12 @@ impl From<&InstanceKey> for ShardId {
         // No check is needed: the escaped names are within the limit and have no control
         // characters.
         Self(key.shard_id().into())
+    }
+}
+
+impl From<u32> for ShardId {
+    fn from(number: u32) -> Self {
+        Self(number.to_string().into())
     }
 }
 

@@ -220,6 +220,7 @@ fn put_shard_set() -> PutShardSet {
     let apps = CoveredApps::Apps([app()].into());
     let scaling = ScalingPolicy { shards_per_worker: 300, min: 1, max: 9, cooldown_ms: 60_000 };
     let config = ShardSetConfig {
+        shards: None,
         workers: app(),
         apps,
         copies: 2,
@@ -233,7 +234,8 @@ fn ring_and_shard_set_commands() -> Vec<Command> {
     let condition = Condition::Unchanged(Revision(7));
     let (all, scaling) = (CoveredApps::All, None);
     let metadata = [("app_type".into(), None), ("tier".into(), Some("gold".into()))].into();
-    let all = ShardSetConfig { workers: app(), apps: all, copies: 1, scaling, metadata };
+    let all =
+        ShardSetConfig { shards: None, workers: app(), apps: all, copies: 1, scaling, metadata };
     let shards = vec![(shard(), Revision(9))];
     let by = ReleasedBy::Worker(worker());
     vec![

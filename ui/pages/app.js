@@ -199,8 +199,10 @@ function figures(app) {
     figure('TTL', app.ttl ?? 'default', app.ttl_min || app.ttl_max ? `${app.ttl_min ?? 'any'} to ${app.ttl_max ?? 'any'}` : null),
     figure('Deleted when empty', app.remove_when_empty_after ? `after ${app.remove_when_empty_after}` : 'never'),
     app.self_preservation === null ? null : figure('Self-preservation', app.self_preservation ? 'on' : 'off'),
+    app.warm_up ? figure('Warm-up', app.warm_up) : null,
     figure('More', [
       link(`#/events?app=${encodeURIComponent(app.app)}`, 'Events'), ' ',
+      link(route('subscribers', app.app), 'Subscribers'), ' ',
       link(route('ring', app.app), 'Ring'), ' ',
       link(route('documents', app.app), 'Documents'),
     ]));

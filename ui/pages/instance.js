@@ -2,7 +2,7 @@
 
 import { get, may, path, revisionOf } from '../api.js';
 import { actions, onlyWith } from '../dialogs.js';
-import { addressOf, ago, button, card, el, empty, escaped, figure, fill, fillIfChanged, link, name, number, plural, route, shardRoute, showRevision, state, time } from '../dom.js';
+import { addressOf, ago, button, card, el, empty, escaped, figure, fill, fillIfChanged, link, name, number, plural, route, shardLink, showRevision, state, time } from '../dom.js';
 import { INSTANCE_EVENT_COLUMNS, removalText, eventKey, merge } from '../events.js';
 import { every, throttled, watch } from '../live.js';
 import { rowTable } from '../table.js';
@@ -149,6 +149,6 @@ function showWorker({ set, worker }) {
   const revoking = shards.filter((shard) => shard.revoking).length;
   return el('div', null,
     el('p', null, 'Worker of ', link(route('shards', set), name(set)), `: holds ${plural(shards.length, 'shard')}, ${number(revoking)} of them being revoked.`),
-    el('ul', { class: 'chips' }, shown.map((shard) => el('li', { class: shard.revoking ? 'revoking' : null }, link(shardRoute(shard.shard), name(shard.shard))))),
+    el('ul', { class: 'chips' }, shown.map((shard) => el('li', { class: shard.revoking ? 'revoking' : null }, shardLink(shard.shard)))),
     more > 0 ? el('p', { class: 'quiet' }, `and ${number(more)} more`) : null);
 }

@@ -26,6 +26,7 @@ export async function open(context) {
 }
 
 function coveredApps(set) {
+  if (set.apps.length === 0) return 'none: static shards';
   return set.apps.length === 1 && set.apps[0] === '*' ? 'all others' : set.apps.flatMap((app, index) => [index > 0 ? ', ' : '', name(app)]);
 }
 

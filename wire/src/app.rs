@@ -40,6 +40,10 @@ pub struct PolicyBody {
     /// a lock or an election.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub self_preservation: Option<bool>,
+    /// Time in which clients raise the weight of an instance that has come into service, from a tenth
+    /// to the whole; at most 1h.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub warm_up: Option<Millis>,
 }
 
 /// An app with its policy and the number of its instances.
@@ -61,6 +65,9 @@ pub struct AppView {
     pub metrics: bool,
     #[schema(required)]
     pub self_preservation: Option<bool>,
+    /// Absent if the app's instances need no warm-up.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub warm_up: Option<Millis>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub counts: Option<CountsView>,
     #[schema(value_type = u64)]
@@ -84,6 +91,7 @@ impl AppView {
             remove_when_empty_after: policy.remove_when_empty_after_ms.map(Millis),
             metrics: policy.metrics,
             self_preservation: policy.self_preservation,
+            warm_up: policy.warm_up_ms.map(Millis),
             counts: counts.map(CountsView::from),
             revision,
         }

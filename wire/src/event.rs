@@ -193,6 +193,8 @@ pub enum MarkKind {
     InitialStateEnd,
     /// All changes up to `revision` were sent.
     Bookmark,
+    /// A drain waits until the subscriber acknowledges `revision`, up to which all changes were sent.
+    AckRequest,
     /// The watch was read too slowly, and ends after `revision`.
     Lagging,
     /// The next changes are no longer kept on the node.
@@ -210,6 +212,7 @@ impl MarkKind {
             Self::InitialStateBegin => "initial-state-begin",
             Self::InitialStateEnd => "initial-state-end",
             Self::Bookmark => "bookmark",
+            Self::AckRequest => "ack-request",
             Self::Lagging => "lagging",
             Self::Compacted => "compacted",
             Self::Bye => "bye",

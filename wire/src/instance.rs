@@ -17,6 +17,7 @@ use crate::schemas::{
     Address, Expires, HealthDetail, HealthWord, InstanceState, MetadataText, Payload, Port,
     ReasonText, SessionText, ShortText, Weight,
 };
+use crate::subscriber::DrainView;
 
 /// The full record of an instance, for its registration.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
@@ -148,11 +149,15 @@ pub struct ChangedView {
     pub incarnation: Incarnation,
     #[schema(value_type = u64)]
     pub revision: Revision,
+    /// The end of the wait for the app's subscribers, if the request had `wait`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub drain: Option<DrainView>,
 }
 
 impl ChangedView {
     pub fn new(key: &InstanceKey, incarnation: Incarnation, revision: Revision) -> Self {
-        Self { app: key.app.as_str().into(), id: key.id.as_str().into(), incarnation, revision }
+        let (app, id) = (key.app.as_str().into(), key.id.as_str().into());
+        Self { app, id, incarnation, revision, drain: None }
     }
 }
 
@@ -352,6 +357,9 @@ pub struct OverrideChanged {
     pub state: Option<OutOfServiceState>,
     #[schema(value_type = u64)]
     pub revision: Revision,
+    /// The end of the wait for the app's subscribers, if the request had `wait`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub drain: Option<DrainView>,
 }
 
 /// Returns the id of the instance for a service of an agent. Services have ids that are unique only

@@ -30,4 +30,5 @@ pub mod self_preservation;
 pub mod session;
 pub mod shard;
 pub mod shard_set;
+pub mod subscriber;
 pub mod token;

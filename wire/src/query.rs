@@ -78,6 +78,26 @@ pub struct PollParams {
     pub wait: Option<Millis>,
 }
 
+/// Describes a client that follows the instances of apps.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, IntoParams)]
+#[serde(default)]
+#[into_params(parameter_in = Query)]
+pub struct SubscriberParams {
+    /// The app that the caller belongs to, for the subscribers of the apps that it follows.
+    #[param(value_type = Name)]
+    pub subscriber_app: Option<AppName>,
+}
+
+/// Makes a change of an instance wait for the subscribers of its app.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, IntoParams)]
+#[serde(default)]
+#[into_params(parameter_in = Query)]
+pub struct DrainWaitParams {
+    /// Answers when every subscriber of the app has the change, or after this time, at most 10m.
+    /// `drain` in the answer says which it was.
+    pub wait: Option<Millis>,
+}
+
 /// Selects a page of a list.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, IntoParams)]
 #[serde(default)]
@@ -373,6 +393,10 @@ pub struct WatchParams {
     /// Sends the initial state in the same stream if the changes after `from` are no longer kept.
     #[param(inline)]
     pub restart: Option<Restart>,
+    /// A name that no other watch of this token has. Drains then send `ack-request` into the watch,
+    /// and wait for `PUT /v1/subscribers/{id}`.
+    #[param(value_type = Name)]
+    pub subscriber: Option<InstanceId>,
 }
 
 /// The way in which a watch goes on if it cannot resume.

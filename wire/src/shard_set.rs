@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use roster_registry::catalog::ShardSet;
-use roster_registry::command::CoveredApps;
+use roster_registry::command::{CoveredApps, StaticShards};
 use roster_registry::names::{AppName, InstanceId, Revision, ShardSetName};
 use roster_registry::shards::scaling::ScalingPolicy;
 use roster_registry::shards::{Counts, Simulation};
@@ -30,8 +30,12 @@ const MOVES_MAX: usize = 10_000;
 pub struct ShardSetBody {
     #[schema(value_type = Name)]
     pub workers: AppName,
-    #[schema(value_type = Vec<Name>)]
-    pub apps: Vec<SmolStr>,
+    /// The apps whose instances are the shards. A set has either `apps` or `shards`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Vec<Name>>)]
+    pub apps: Option<Vec<SmolStr>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub shards: Option<Shards>,
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Copies>)]
     pub copies: Option<Integer<u64>>,
@@ -42,6 +46,29 @@ pub struct ShardSetBody {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<BTreeMap<String, Option<String>>>)]
     pub metadata: Option<BTreeMap<SmolStr, Option<SmolStr>>>,
+}
+
+/// Static shards, at most 100,000: their number, for the names `0`, `1` and so on, or their names,
+/// without `/`.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(untagged, expecting = "a number of shards, or a list of their names")]
+#[schema(as = StaticShards)]
+pub enum Shards {
+    #[schema(value_type = Count)]
+    Count(Integer<u32>),
+    #[schema(value_type = Vec<Name>)]
+    Names(Vec<SmolStr>),
+}
+
+impl From<&StaticShards> for Shards {
+    fn from(shards: &StaticShards) -> Self {
+        match shards {
+            StaticShards::Count(count) => Self::Count(Integer(*count)),
+            StaticShards::Names(names) => {
+                Self::Names(names.iter().map(|name| name.as_str().into()).collect())
+            }
+        }
+    }
 }
 
 /// The policy from which the desired number of workers is computed.
@@ -76,7 +103,10 @@ pub struct ShardSetChanged {
 pub struct ShardSetView {
     pub set: String,
     pub workers: String,
+    /// Empty if the set has static shards.
     pub apps: Vec<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub shards: Option<Shards>,
     pub copies: u8,
     #[schema(required)]
     pub scaling: Option<PolicyView>,
@@ -107,7 +137,7 @@ pub struct PolicyView {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 #[schema(as = ShardSetCounts)]
 pub struct CountsView {
-    /// Shards of live instances.
+    /// Static shards, or those of live instances.
     pub shards: usize,
     /// Shards held by a worker.
     pub assigned: usize,
@@ -138,6 +168,7 @@ impl ShardSetView {
                 CoveredApps::All => vec![ALL.into()],
                 CoveredApps::Apps(apps) => apps.iter().map(ToString::to_string).collect(),
             },
+            shards: config.shards.as_ref().map(Shards::from),
             copies: config.copies,
             scaling: config.scaling.as_ref().map(PolicyView::from),
             metadata: config.metadata.clone(),

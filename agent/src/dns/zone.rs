@@ -11,8 +11,9 @@ use hickory_proto::op::{Edns, Message, OpCode, Query, ResponseCode};
 use hickory_proto::rr::rdata::{NS, SOA, SRV};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
 use parking_lot::Mutex;
-use roster_client::{Client, Error, Event, Item, WatchRequest};
+use roster_client::{Client, Error, Event, Item, WatchRequest, new_subscriber_id};
 use roster_registry::names::AppName;
+use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
@@ -165,9 +166,10 @@ impl Zone {
             kinds: vec!["app".into(), "instance".into()],
             restart: true,
             stale: true,
+            subscriber: Some(new_subscriber_id("agent")),
             ..WatchRequest::default()
         };
-        let mut watch = client.watch(request.clone());
+        let (mut watch, mut acks) = (client.watch(request.clone()), JoinSet::new());
         let is_shown = |event: &Event| event.app.as_deref().is_some_and(|app| self.shows(app));
         let (mut next, mut revision) = (Replica::default(), Vec::new());
         loop {
@@ -190,7 +192,13 @@ impl Zone {
                         self.apply(take(&mut revision));
                     }
                 }
-                item if item.is_change_of_access() => watch = client.watch(request.clone()),
+                Item::AccessChanged => watch = client.watch(request.clone()),
+                // The node asks again if this fails. Changes must not wait for it.
+                Item::AckRequested { subscriber, revision } => {
+                    while acks.try_join_next().is_some() {}
+                    let client = client.clone();
+                    acks.spawn(async move { client.acknowledge(&subscriber, revision).await });
+                }
                 _ => {}
             }
         }

@@ -1,7 +1,7 @@
 //! Policies of apps.
 
 use roster_registry::command::AppPolicy;
-use roster_registry::limits::{TTL_MS_MAX, TTL_MS_MIN};
+use roster_registry::limits::{TTL_MS_MAX, TTL_MS_MIN, WARM_UP_MS_MAX};
 use roster_wire::app::PolicyBody;
 
 use super::scalar::ttl;
@@ -16,7 +16,11 @@ pub(crate) fn policy(body: PolicyBody) -> Result<AppPolicy, Invalid> {
         remove_when_empty_after_ms: body.remove_when_empty_after.map(|ms| ms.0),
         metrics: body.metrics.unwrap_or_default(),
         self_preservation: body.self_preservation,
+        warm_up_ms: body.warm_up.map(|ms| ms.0),
     };
+    if policy.warm_up_ms > Some(WARM_UP_MS_MAX) {
+        return Err(Invalid::new("warm_up", "must not be over 1h"));
+    }
     let (min, max) =
         (policy.ttl_min_ms.unwrap_or(TTL_MS_MIN), policy.ttl_max_ms.unwrap_or(TTL_MS_MAX));
     if min > max {

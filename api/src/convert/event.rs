@@ -377,6 +377,7 @@ pub(crate) enum Mark {
     InitialStateBegin(Revision),
     InitialStateEnd(Revision),
     Bookmark(Revision),
+    AckRequest(Revision),
     Lagging(Revision),
     Compacted { restart_from: Revision },
     Bye(Revision),
@@ -389,6 +390,7 @@ impl Mark {
             Self::InitialStateBegin(_) => MarkKind::InitialStateBegin,
             Self::InitialStateEnd(_) => MarkKind::InitialStateEnd,
             Self::Bookmark(_) => MarkKind::Bookmark,
+            Self::AckRequest(_) => MarkKind::AckRequest,
             Self::Lagging(_) => MarkKind::Lagging,
             Self::Compacted { .. } => MarkKind::Compacted,
             Self::Bye(_) => MarkKind::Bye,
@@ -405,15 +407,16 @@ impl Mark {
                 Id::Set(*at)
             }
             Self::InitialStateBegin(_) | Self::Compacted { .. } => Id::Reset,
-            Self::Forbidden => Id::Keep,
+            Self::AckRequest(_) | Self::Forbidden => Id::Keep,
         }
     }
 
     fn view(&self) -> MarkView {
         let (revision, restart_from, detail) = match self {
-            Self::InitialStateBegin(at) | Self::InitialStateEnd(at) | Self::Bookmark(at) => {
-                (Some(at), None, None)
-            }
+            Self::InitialStateBegin(at)
+            | Self::InitialStateEnd(at)
+            | Self::Bookmark(at)
+            | Self::AckRequest(at) => (Some(at), None, None),
             Self::Lagging(at) => {
                 let detail = "this watch was read too slowly and is closed; resume with \
                               from=<restart_from>";

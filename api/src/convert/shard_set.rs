@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 
 use roster_registry::catalog::Catalog;
-use roster_registry::command::{Condition, CoveredApps, PutShardSet, ShardSetConfig};
-use roster_registry::limits::{SHARD_COPIES_MAX, SHARD_SET_APPS_MAX};
-use roster_registry::names::{AppName, InstanceId, ShardSetName};
+use roster_registry::command::{Condition, CoveredApps, PutShardSet, ShardSetConfig, StaticShards};
+use roster_registry::limits::{SHARD_COPIES_MAX, SHARD_SET_APPS_MAX, STATIC_SHARDS_MAX};
+use roster_registry::names::{AppName, InstanceId, ShardId, ShardSetName};
 use roster_registry::shards::scaling::{ScalingPolicy, ScalingState, reason};
 use roster_registry::shards::{Counts, ShardTable, Simulation, Worker};
 use roster_wire::scalar::{Integer, Millis, Moment};
 use roster_wire::shard_set::{
-    ALL, DesiredView, JoiningWorker, PlanBody, ScalingBody, ScalingView, ShardSetBody,
+    ALL, DesiredView, JoiningWorker, PlanBody, ScalingBody, ScalingView, ShardSetBody, Shards,
 };
 use smol_str::SmolStr;
 
@@ -31,9 +31,20 @@ pub(crate) fn put_shard_set(
     let metadata = body.metadata.unwrap_or_default();
     let texts = metadata.iter();
     metadata_within(texts.map(|(k, v)| (k.as_str(), v.as_deref().unwrap_or_default())))?;
+    let (apps, shards) = match (body.apps.filter(|it| !it.is_empty()), body.shards) {
+        (apps, None) => (covered(apps.unwrap_or_default())?, None),
+        (None, Some(shards)) if metadata.is_empty() => {
+            (CoveredApps::Apps(BTreeSet::new()), Some(static_shards(shards)?))
+        }
+        (_, Some(_)) => {
+            let why = "cannot be combined with apps or metadata, which make shards of instances";
+            return Err(Invalid::new("shards", why));
+        }
+    };
     let config = ShardSetConfig {
         workers: body.workers,
-        apps: covered(body.apps)?,
+        apps,
+        shards,
         copies: copies(body.copies.map_or(1, |Integer(copies)| copies))?,
         scaling: body.scaling.map(scaling_policy).transpose()?,
         metadata,
@@ -45,7 +56,10 @@ fn covered(apps: Vec<SmolStr>) -> Result<CoveredApps, Invalid> {
     let invalid = |why: String| Err(Invalid::new("apps", why));
     let all = apps.iter().any(|app| app == ALL);
     match apps.len() {
-        0 => invalid("must not be empty; use [\"*\"] for all apps but the workers' own".into()),
+        0 => invalid(
+            "must not be empty; use [\"*\"] for all apps but the workers' own, or give shards"
+                .into(),
+        ),
         1 if all => Ok(CoveredApps::All),
         _ if all => invalid("has \"*\" besides other names; use it alone, for all apps".into()),
         count if count > SHARD_SET_APPS_MAX => {
@@ -56,6 +70,33 @@ fn covered(apps: Vec<SmolStr>) -> Result<CoveredApps, Invalid> {
             apps.map(CoveredApps::Apps).map_err(Invalid::name("apps"))
         }
     }
+}
+
+fn static_shards(shards: Shards) -> Result<StaticShards, Invalid> {
+    let invalid = |why: String| Err(Invalid::new("shards", why));
+    let too_many = |count| invalid(format!("are {count}; the limit is {STATIC_SHARDS_MAX}"));
+    let names = match shards {
+        Shards::Count(Integer(count)) if count > STATIC_SHARDS_MAX => {
+            return too_many(count as usize);
+        }
+        Shards::Count(Integer(count)) => return Ok(StaticShards::Count(count)),
+        Shards::Names(names) if names.len() > STATIC_SHARDS_MAX as usize => {
+            return too_many(names.len());
+        }
+        Shards::Names(names) => names,
+    };
+    let mut ids = BTreeSet::new();
+    for name in names {
+        // The rules for the id of an instance are those of all names.
+        let id = InstanceId::new(name.clone()).and_then(|_| ShardId::new(name.clone()));
+        if !ids.insert(id.map_err(Invalid::name("shards"))?) {
+            return invalid(format!("has {name:?} twice"));
+        }
+        if name.contains('/') {
+            return invalid(format!("has {name:?}; only the shards of instances have a /"));
+        }
+    }
+    Ok(StaticShards::Names(ids))
 }
 
 fn copies(number: u64) -> Result<u8, Invalid> {

@@ -462,6 +462,11 @@ impl GuardedRegistry {
         self.caller.name()
     }
 
+    /// Returns the address from which the caller connects.
+    pub fn caller_address(&self) -> Option<IpAddr> {
+        self.caller.address
+    }
+
     /// Returns the newest tokens that this node knows.
     fn access(&self) -> Arc<Access> {
         self.registry.access().unwrap_or_else(|| self.caller.access.clone())

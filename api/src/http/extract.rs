@@ -41,7 +41,7 @@ pub(crate) struct App(pub AppName);
 /// `{app}` and `{id}` of the path.
 pub(crate) struct Key(pub InstanceKey);
 
-/// `{id}` of the path: an instance of any app.
+/// `{id}` of the path: an instance of any app, or a subscriber.
 pub(crate) struct Id(pub InstanceId);
 
 /// `{app}` and `{name}` of the path.

@@ -35,7 +35,7 @@ macro_rules! params_of {
 params_of! {
     App [path::<Name>("app", "The app.")]
     Key [path::<Name>("app", "The app."), path::<Name>("id", "The instance.")]
-    Id [path::<Name>("id", "The instance.")]
+    Id [path::<Name>("id", "The instance, or the subscriber.")]
     DocumentKey [path::<Name>("app", "The app."), path::<Name>("name", "The document.")]
     Session [path::<SessionText>("session", "The session.")]
     Set [path::<Name>("set", "The shard set.")]

@@ -21,21 +21,44 @@ use crate::reads::background::YieldTimer;
 use crate::reads::filter::Wanted;
 use crate::registry::{FeedItem, SubscribeError};
 use crate::state::Api;
+use crate::subscribers::{Progress, Protocol, Subscription};
 
 /// Default wait of a long poll.
 const WAIT: Duration = Duration::from_secs(30);
 
 /// The parameters of a long poll. The read waits for a change after the revision `?index=`, for at
 /// most the duration `?wait=`.
-#[derive(Clone, Copy)]
 pub(crate) struct Poll {
     index: Revision,
     wait: Duration,
+    /// Set if the client is a subscriber.
+    progress: Option<Arc<Progress>>,
 }
 
 impl Poll {
     pub fn new(index: Revision, wait: Duration) -> Self {
-        Self { index, wait }
+        Self { index, wait, progress: None }
+    }
+
+    /// Makes the client a subscriber of the apps in `interest`. Its request proves that it has `index`.
+    pub fn subscribe(
+        &mut self,
+        api: &Api,
+        protocol: Protocol,
+        interest: &EventFilter,
+        app: Option<AppName>,
+    ) -> Option<Subscription> {
+        let subscription = api.subscribe(protocol, interest, None, app)?;
+        self.progress = Some(subscription.progress.clone());
+        self.unchanged_until(self.index);
+        Some(subscription)
+    }
+
+    /// Records that the client's result is also that of `revision`.
+    fn unchanged_until(&self, revision: Revision) {
+        if let Some(progress) = &self.progress {
+            progress.reach(revision);
+        }
     }
 
     /// Returns the long poll that a request asks for, if any.
@@ -45,7 +68,7 @@ impl Poll {
             (None, Some(_)) => {
                 Err(Invalid::new("wait", "needs index=, the revision of the answer you have"))
             }
-            (Some(index), wait) => Ok(Some(Self { index, wait: wait.unwrap_or(WAIT) })),
+            (Some(index), wait) => Ok(Some(Self::new(index, wait.unwrap_or(WAIT)))),
         }
     }
 }
@@ -184,6 +207,7 @@ impl Api {
                 None => poll.index,
             },
         };
+        poll.unchanged_until(after);
         let left = |deadline: Instant| deadline.saturating_duration_since(Instant::now());
         let mut feed = match self.registry.follow(interest.clone(), after, poll.wait).await? {
             Ok(feed) => feed,
@@ -195,9 +219,11 @@ impl Api {
         loop {
             match feed.next(left(deadline)).await {
                 FeedItem::Changes(changes) => {
+                    let last = changes.last().map_or(after, |change| change.at.revision);
                     if any_matters(changes).await? {
                         return Ok(());
                     }
+                    poll.unchanged_until(last);
                 }
                 FeedItem::UpTo(_) if left(deadline).is_zero() => return Ok(()),
                 FeedItem::UpTo(_) => {}

@@ -1,6 +1,7 @@
 //! Reads that take more than a lookup: lists, filters, long polls and watches.
 
 pub(crate) mod background;
+pub(crate) mod drain;
 pub(crate) mod event_filter;
 pub(crate) mod filter;
 pub(crate) mod kept_versions;

@@ -30,6 +30,7 @@ use crate::reads::filter::Wanted;
 use crate::reads::kept_versions::KeptVersion;
 use crate::registry::{Feed, FeedItem, SubscribeError};
 use crate::state::Api;
+use crate::subscribers::{Protocol, Subscription};
 
 /// Maximum time between bookmarks. A bookmark is a line with the revision up to which the watcher
 /// has all changes.
@@ -65,6 +66,9 @@ pub(crate) struct WatchOptions {
     pub reading: ReadParams,
     /// Maximum time to wait until this node has caught up to the revision `from`.
     pub max_wait: Duration,
+    /// The name of a watcher that acknowledges changes, and the app that the watcher belongs to.
+    pub subscriber: Option<InstanceId>,
+    pub subscriber_app: Option<AppName>,
 }
 
 impl WatchOptions {
@@ -86,6 +90,7 @@ pub(crate) struct WatchStream {
     phase: Phase,
     bookmark_every: Duration,
     bookmark_due: Instant,
+    subscription: Option<Subscription>,
 }
 
 enum Phase {
@@ -107,11 +112,13 @@ struct ChangeStream {
     current: Option<FilteredChange>,
     /// Number of events of `current` that are already written.
     sent: usize,
+    /// The revision up to which all changes are written.
+    written: Revision,
 }
 
 impl ChangeStream {
-    fn new(feed: Box<dyn Feed>) -> Self {
-        Self { feed, changes: VecDeque::new(), current: None, sent: 0 }
+    fn new(feed: Box<dyn Feed>, after: Revision) -> Self {
+        Self { feed, changes: VecDeque::new(), current: None, sent: 0, written: after }
     }
 }
 
@@ -169,12 +176,15 @@ impl WatchStream {
     /// Starts a watch and returns the revision after which its changes begin. Errors that are found
     /// here, before the stream begins, become ordinary error answers.
     pub async fn begin(api: Api, options: WatchOptions) -> Result<(Self, Revision), ApiError> {
+        // This comes before the initial state is read, so no drain of a later revision overlooks it.
+        let (id, app) = (options.subscriber.clone(), options.subscriber_app.clone());
+        let subscription = api.subscribe(Protocol::Watch, &options.interest, id, app);
         let mut frames = Frames::new(options.format);
         let (phase, revision) = match options.from {
             None => begin_initial_state(&api, &options, &mut frames).await?,
             Some(from) => {
                 match api.registry.follow(options.interest.clone(), from, options.max_wait).await? {
-                    Ok(feed) => (Phase::Changes(ChangeStream::new(feed)), from),
+                    Ok(feed) => (Phase::Changes(ChangeStream::new(feed, from)), from),
                     Err(SubscribeError::Compacted { restart_from }) if options.restart => {
                         frames.mark(&Mark::Compacted { restart_from });
                         begin_initial_state(&api, &options, &mut frames).await?
@@ -187,7 +197,9 @@ impl WatchStream {
         let bookmark_every = BOOKMARK_EVERY - BOOKMARK_STEP * step;
         let bookmark_due = Instant::now() + bookmark_every;
         let options = Arc::new(options);
-        Ok((Self { api, options, frames, phase, bookmark_every, bookmark_due }, revision))
+        let stream =
+            Self { api, options, frames, phase, bookmark_every, bookmark_due, subscription };
+        Ok((stream, revision))
     }
 
     /// Returns the next chunk; `None` at the end.
@@ -260,13 +272,16 @@ impl WatchStream {
     fn end_initial_state(&mut self) {
         if let Phase::Snapshot { revision, feed, .. } = replace(&mut self.phase, Phase::Ended) {
             self.frames.mark(&Mark::InitialStateEnd(revision));
-            self.phase = Phase::Changes(ChangeStream::new(feed));
+            self.phase = Phase::Changes(ChangeStream::new(feed, revision));
         }
     }
 
     /// Writes the next changes, or waits for them.
     async fn follow(&mut self) {
         let Phase::Changes(following) = &mut self.phase else { return };
+        // The connection has taken all that is written, or it would not ask for more.
+        let progress = self.subscription.as_ref().map(|it| &it.progress);
+        progress.inspect(|progress| progress.reach(following.written));
         if following.send(&self.api, &self.options, &mut self.frames).await.is_err() {
             self.phase = Phase::Ended;
             return;
@@ -275,7 +290,17 @@ impl WatchStream {
             return;
         }
         let max_wait = self.bookmark_due.saturating_duration_since(Instant::now());
-        match following.feed.next(max_wait).await {
+        let next = match progress {
+            Some(progress) if self.options.subscriber.is_some() => tokio::select! {
+                biased;
+                () = progress.ask.notified() => {
+                    return self.frames.mark(&Mark::AckRequest(following.written));
+                }
+                next = following.feed.next(max_wait) => next,
+            },
+            Some(_) | None => following.feed.next(max_wait).await,
+        };
+        match next {
             FeedItem::Changes(changes) => {
                 let last = changes.last().map(|change| change.at.revision);
                 following.changes.extend(changes);
@@ -291,7 +316,10 @@ impl WatchStream {
                     self.bookmark(last);
                 }
             }
-            FeedItem::UpTo(revision) => self.bookmark(revision),
+            FeedItem::UpTo(revision) => {
+                following.written = revision;
+                self.bookmark(revision);
+            }
             // Nothing to do: `next_chunk` checks the watcher's permissions after each wait.
             FeedItem::TokensChanged => {}
             FeedItem::Lagging(revision) => self.end(&Mark::Lagging(revision)),
@@ -657,8 +685,10 @@ impl ChangeStream {
                 self.current = Some(filtered);
                 self.sent = 0;
             }
-            if self.send_current(frames) {
-                self.current = None;
+            if self.send_current(frames)
+                && let Some(sent) = self.current.take()
+            {
+                self.written = sent.change.at.revision;
             }
         }
         Ok(())

@@ -124,7 +124,9 @@ fn ids<'a>(
         let held = held.filter(beyond).filter(of_app);
         return Box::new(held.filter(move |id| listed.deleted || !is_gone(id)).cloned());
     }
-    let live = live(catalog, set, listed.app.as_ref(), after);
+    let of_no_app = set.record.config.static_shards().take_while(|_| listed.app.is_none());
+    let of_no_app = of_no_app.skip_while(move |id| !beyond(&id));
+    let live = live(catalog, set, listed.app.as_ref(), after).chain(of_no_app);
     if !listed.deleted {
         return Box::new(live);
     }

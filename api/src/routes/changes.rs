@@ -7,7 +7,7 @@ use std::time::Duration;
 use roster_registry::events::{Change, EventFilter};
 use roster_registry::names::Revision;
 use roster_wire::event::{Changed, ChangesView};
-use roster_wire::query::{ChangesParams, EventFilterParams, ReadParams};
+use roster_wire::query::{ChangesParams, EventFilterParams, ReadParams, SubscriberParams};
 use tokio::time::Instant;
 use utoipa_axum::routes;
 
@@ -20,8 +20,10 @@ use crate::http::budget::Resource;
 use crate::http::query::Query;
 use crate::openapi::refusals::{LIST, Refused};
 use crate::reads::event_filter::event_filter;
+use crate::reads::long_poll::Poll;
 use crate::registry::FeedItem;
 use crate::state::{Api, ApiRouter};
+use crate::subscribers::Protocol;
 
 /// Maximum number of changed objects in an answer. If more have changed, the request fails, and the
 /// client has to fetch the full lists again.
@@ -45,7 +47,7 @@ pub(super) fn router() -> ApiRouter {
     path = "/v1/changes",
     operation_id = "listChanges",
     tag = "events",
-    params(ReadParams, EventFilterParams, ChangesParams),
+    params(ReadParams, EventFilterParams, ChangesParams, SubscriberParams),
     responses(
         (status = 200, description = "The changed objects.", body = ChangesView),
         Refused::<{ LIST }>,
@@ -53,13 +55,22 @@ pub(super) fn router() -> ApiRouter {
 )]
 async fn changes(
     api: Api,
-    Query((mut reading, events, params)): Query<(ReadParams, EventFilterParams, ChangesParams)>,
+    Query((mut reading, events, params, of)): Query<(
+        ReadParams,
+        EventFilterParams,
+        ChangesParams,
+        SubscriberParams,
+    )>,
 ) -> HandlerResult {
     let interest = api.registry.narrowed(event_filter(events)?)?;
     let index = params.index.ok_or_else(|| {
         Invalid::new("index", "is missing: give the revision after which the changes are wanted")
     })?;
     let wait = params.wait.map(scalar::wait).transpose()?.unwrap_or_default();
+    let subscribe = |_| {
+        Poll::new(index, wait).subscribe(&api, Protocol::LongPoll, &interest, of.subscriber_app)
+    };
+    let subscription = params.wait.and_then(subscribe);
     // `upto` is the revision of a read, and `collect` returns at least all changes up to it. So a
     // linearizable request sees every write that was acknowledged before it.
     reading.min_revision = reading.min_revision.max(Some(index));
@@ -67,6 +78,7 @@ async fn changes(
     let (changed, revision) = collect(&api, interest.clone(), index, upto, wait).await?;
     // The caller's token may have been revoked during the wait.
     api.registry.authorize(Subject::from(&interest))?;
+    subscription.into_iter().for_each(|it| it.answered(revision));
     let view = ChangesView { revision, changed };
     Ok(Answer::json(&view).at(revision))
 }

@@ -8,15 +8,16 @@ use roster_registry::command::{
     Command, Condition, Deregister, MetadataPatch, Patch, Refusal, Reply,
 };
 use roster_registry::events::Kind;
-use roster_registry::names::{AppName, InstanceKey};
+use roster_registry::health::Health;
+use roster_registry::names::{AppName, Incarnation, InstanceKey, Revision};
 use roster_registry::version::Version;
 use roster_wire::instance::{
     ChangedView, HealthBody, InstanceBody, InstanceView, PatchBody, RegisteredView,
 };
 use roster_wire::list::InstanceList;
 use roster_wire::query::{
-    AfterParams, DeregisterParams, IncarnationParams, PageParams, PollParams, ReadParams,
-    RegisterParams, SearchParams,
+    AfterParams, DeregisterParams, DrainWaitParams, IncarnationParams, PageParams, PollParams,
+    ReadParams, RegisterParams, SearchParams, SubscriberParams,
 };
 use utoipa_axum::routes;
 
@@ -32,12 +33,14 @@ use crate::openapi::refusals::{
 };
 use crate::openapi::schemas::Tag;
 use crate::reads::background::{INLINE_BYTES_MAX, INLINE_ITEMS_MAX};
+use crate::reads::drain::Drain;
 use crate::reads::filter::Wanted;
 use crate::reads::lists::{ListId, Matches, Page, Paging, cursor_of_key, list_body};
 use crate::reads::long_poll::{Poll, in_app, instance_changed, members_changed};
 use crate::reads::shared_answers::{Compression, Question};
 use crate::registry::{Consistency, LastHeartbeat};
 use crate::state::{Api, ApiRouter};
+use crate::subscribers::Protocol;
 
 pub(super) fn router() -> ApiRouter {
     ApiRouter::new()
@@ -212,13 +215,14 @@ async fn patch(
 /// Sets the health of an instance, or drains it. Does not count as a heartbeat.
 ///
 /// Only a change is written, so a health check may report every result. The health ends with the
-/// instance's incarnation, and needs only the grant `join`.
+/// instance's incarnation, and needs only the grant `join`. With `wait`, the answer comes when every
+/// subscriber of the app has the change.
 #[utoipa::path(
     put,
     path = "/v1/apps/{app}/instances/{id}/health",
     operation_id = "putHealth",
     tag = "instances",
-    params(Key, IncarnationParams),
+    params(Key, IncarnationParams, DrainWaitParams),
     request_body = HealthBody,
     responses(
         (status = 200, description = "The instance has this health.", body = ChangedView),
@@ -229,18 +233,32 @@ async fn put_health(
     api: Api,
     Key(key): Key,
     _: Unconditional,
-    Query(IncarnationParams { incarnation }): Query<IncarnationParams>,
+    Query((IncarnationParams { incarnation }, params)): Query<(IncarnationParams, DrainWaitParams)>,
     content: Content,
 ) -> HandlerResult {
     let health = instance::health(content.json()?)?;
     api.registry.check_grants(|grants| grants.require(Level::Join, key.app.as_str()))?;
-    let version = api.registry.read(&key, LINEARIZABLE_READ).await?;
-    let unchanged = version.catalog.instance(&key).filter(|live| {
+    let drain = Drain::asked(&api, params)?;
+    let (mut view, revision) = set_health(&api, &key, incarnation, health).await?;
+    if let Some(drain) = drain {
+        view.drain = Some(drain.wait(&api, &key.app, revision).await);
+    }
+    Ok(Answer::json(&view).at(revision))
+}
+
+/// Returns the answer, and a revision at which the instance has this health.
+async fn set_health(
+    api: &Api,
+    key: &InstanceKey,
+    incarnation: Option<Incarnation>,
+    health: Health,
+) -> Result<(ChangedView, Revision), ApiError> {
+    let version = api.registry.read(key, LINEARIZABLE_READ).await?;
+    let unchanged = version.catalog.instance(key).filter(|live| {
         *live.profile.health() == health && incarnation.is_none_or(|it| it == live.incarnation)
     });
     if let Some(live) = unchanged {
-        let view = ChangedView::new(&key, live.incarnation, live.revision);
-        return Ok(Answer::json(&view).at(version.revision()));
+        return Ok((ChangedView::new(key, live.incarnation, live.revision), version.revision()));
     }
     drop(version);
     let patch = Patch {
@@ -254,7 +272,7 @@ async fn put_health(
     };
     let (revision, reply) = api.propose(Command::Patch(patch)).await?;
     let Reply::Patched { incarnation } = reply else { return Err(ApiError::unexpected(&reply)) };
-    Ok(Answer::json(&ChangedView::new(&key, incarnation, revision)).at(revision))
+    Ok((ChangedView::new(key, incarnation, revision), revision))
 }
 
 /// Deregisters an instance, which also deletes its shard.
@@ -318,7 +336,7 @@ async fn query(
     path = "/v1/apps/{app}/instances",
     operation_id = "listInstances",
     tag = "instances",
-    params(App, ReadParams, PollParams, PageParams, AfterParams, SearchParams),
+    params(App, ReadParams, PollParams, PageParams, AfterParams, SearchParams, SubscriberParams),
     responses(
         (status = 200, description = "A page of instances.", body = InstanceList),
         Refused::<{ LIST | UNKNOWN_APP }>,
@@ -327,27 +345,43 @@ async fn query(
 async fn list(
     api: Api,
     App(name): App,
-    Query((reading, poll, paging, start, params)): Query<(
+    Query((reading, poll, paging, start, params, of)): Query<(
         ReadParams,
         PollParams,
         PageParams,
         AfterParams,
         SearchParams,
+        SubscriberParams,
     )>,
 ) -> HandlerResult {
     let poll = Poll::asked(poll)?;
     let mut query = query(&api, paging, params, Some(name.clone())).await?;
     let after = start.after.map(|id| cursor_of_key(&InstanceKey::new(name.clone(), id)));
     query.paging.start_after(after)?;
-    if let Some(poll) = poll {
+    let mut subscription = None;
+    if let Some(mut poll) = poll {
         query.paging.require_first_page()?;
         let wanted = &query.wanted;
         let known = |version: &Version, index| members_changed(version, &name, wanted, index);
         let interest = in_app(&name, [Kind::App, Kind::Instance], None);
+        subscription = poll.subscribe(&api, Protocol::LongPoll, &interest, of.subscriber_app);
         api.await_wanted(poll, interest, wanted, known).await?;
     }
     let ListQuery { paging, heartbeats, listed, wanted } = query;
     let page = api.page(listed, reading, paging).await?;
+    let revision = page.version.revision();
+    let answer = render_app(api, name, page, wanted, heartbeats).await?;
+    subscription.into_iter().for_each(|it| it.answered(revision));
+    Ok(answer)
+}
+
+async fn render_app(
+    api: Api,
+    name: AppName,
+    page: Page,
+    wanted: Arc<Wanted>,
+    heartbeats: bool,
+) -> HandlerResult {
     let app = page.catalog().app(&name).ok_or_else(|| Refusal::UnknownApp(name.clone()))?;
     let (count, all) = (app.instances.len(), wanted.is_all());
     if page.after.is_none() && count <= page.limit && all && !heartbeats {

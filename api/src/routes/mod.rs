@@ -21,6 +21,7 @@ mod self_preservation;
 mod sessions;
 mod shard_sets;
 mod shards;
+mod subscribers;
 mod tokens;
 mod ui;
 mod watch;
@@ -54,6 +55,7 @@ pub(crate) fn router() -> ApiRouter {
         .merge(events::router())
         .merge(changes::router())
         .merge(watch::router())
+        .merge(subscribers::router())
         .merge(tokens::router())
         .merge(cluster::router())
         .merge(nodes::router())

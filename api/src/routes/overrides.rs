@@ -2,7 +2,7 @@
 
 use roster_registry::command::{ClearOverride, Command, Refusal, Reply};
 use roster_wire::instance::{OverrideBody, OverrideChanged, OverrideView};
-use roster_wire::query::{ClearOverrideParams, ReadParams};
+use roster_wire::query::{ClearOverrideParams, DrainWaitParams, ReadParams};
 use utoipa_axum::routes;
 
 use crate::convert::instance::put_override;
@@ -13,6 +13,7 @@ use crate::http::extract::{Content, Key, Unconditional};
 use crate::http::query::Query;
 use crate::openapi::refusals::{BODY, READ, Refused, UNKNOWN_APP, UNKNOWN_OVERRIDE, WRITE};
 use crate::openapi::schemas::Tag;
+use crate::reads::drain::Drain;
 use crate::state::{Api, ApiRouter};
 
 pub(super) fn router() -> ApiRouter {
@@ -41,12 +42,14 @@ async fn read(api: Api, Key(key): Key, Query(reading): Query<ReadParams>) -> Han
 }
 
 /// Overrides the state of an instance, for example to drain it.
+///
+/// With `wait`, the answer comes when every subscriber of the app has the change.
 #[utoipa::path(
     put,
     path = "/v1/apps/{app}/instances/{id}/override",
     operation_id = "putOverride",
     tag = "instances",
-    params(Key),
+    params(Key, DrainWaitParams),
     request_body = OverrideBody,
     responses(
         (
@@ -62,15 +65,18 @@ async fn put(
     api: Api,
     Key(key): Key,
     _: Unconditional,
-    _: Query<()>,
+    Query(params): Query<DrainWaitParams>,
     content: Content,
 ) -> HandlerResult {
     let command = put_override(content.json::<OverrideBody>()?, key.clone())?;
-    let state = command.state.into();
+    let (state, drain) = (command.state.into(), Drain::asked(&api, params)?);
     let (revision, reply) = api.propose(Command::PutOverride(command)).await?;
     let Reply::OverridePut = reply else { return Err(ApiError::unexpected(&reply)) };
     let (app, id) = (key.app.to_string(), key.id.to_string());
-    let view = OverrideChanged { app, id, state: Some(state), revision };
+    let mut view = OverrideChanged { app, id, state: Some(state), revision, drain: None };
+    if let Some(drain) = drain {
+        view.drain = Some(drain.wait(&api, &key.app, revision).await);
+    }
     Ok(Answer::json(&view).at(revision).etag(revision))
 }
 
@@ -98,6 +104,6 @@ async fn clear(
     let (revision, reply) = api.propose(command).await?;
     let Reply::OverrideCleared = reply else { return Err(ApiError::unexpected(&reply)) };
     let (app, id) = (key.app.to_string(), key.id.to_string());
-    let view = OverrideChanged { app, id, state: None, revision };
+    let view = OverrideChanged { app, id, state: None, revision, drain: None };
     Ok(Answer::json(&view).at(revision))
 }

@@ -79,6 +79,7 @@ const FILES: &[File] = files![
     SCRIPT "pages/search.js",
     SCRIPT "pages/sessions.js",
     SCRIPT "pages/shards.js",
+    SCRIPT "pages/subscribers.js",
 ];
 
 pub(super) fn router() -> ApiRouter {

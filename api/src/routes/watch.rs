@@ -8,7 +8,7 @@ use http::HeaderMap;
 use http::header::ACCEPT;
 use roster_registry::events::{Kind, Kinds};
 use roster_registry::names::Revision;
-use roster_wire::query::{EventFilterParams, ReadParams, Restart, WatchParams};
+use roster_wire::query::{EventFilterParams, ReadParams, Restart, SubscriberParams, WatchParams};
 use utoipa_axum::routes;
 
 use crate::convert::event::Format;
@@ -43,7 +43,7 @@ pub(super) fn router() -> ApiRouter {
     path = "/v1/watch",
     operation_id = "watch",
     tag = "events",
-    params(ReadParams, EventFilterParams, WatchParams, LastEventId),
+    params(ReadParams, EventFilterParams, WatchParams, SubscriberParams, LastEventId),
     responses(
         (
             status = 200,
@@ -56,9 +56,14 @@ pub(super) fn router() -> ApiRouter {
 async fn watch(
     api: Api,
     headers: HeaderMap,
-    Query((reading, events, params)): Query<(ReadParams, EventFilterParams, WatchParams)>,
+    Query((reading, events, params, of)): Query<(
+        ReadParams,
+        EventFilterParams,
+        WatchParams,
+        SubscriberParams,
+    )>,
 ) -> HandlerResult {
-    let options = options(&api, reading, events, params, &headers).await?;
+    let options = options(&api, reading, events, params, of, &headers).await?;
     let format = options.format;
     let (watching, revision) = WatchStream::begin(api, options).await?;
     let pieces = unfold(watching, |mut watching| async move {
@@ -73,9 +78,10 @@ async fn options(
     reading: ReadParams,
     events: EventFilterParams,
     params: WatchParams,
+    SubscriberParams { subscriber_app }: SubscriberParams,
     headers: &HeaderMap,
 ) -> Result<WatchOptions, ApiError> {
-    let WatchParams { id, set, filter, from, wait, restart } = params;
+    let WatchParams { id, set, filter, from, wait, restart, subscriber } = params;
     // A browser's `EventSource` reconnects with its original URL, so `from` is outdated, and the
     // `Last-Event-ID` header takes precedence.
     let from = last_event_id(headers)?.or(from);
@@ -102,6 +108,8 @@ async fn options(
         restart: restart == Some(Restart::InitialState),
         reading,
         max_wait: wait.map(scalar::wait).transpose()?.unwrap_or(DEFAULT_WAIT),
+        subscriber,
+        subscriber_app,
     })
 }
 

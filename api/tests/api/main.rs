@@ -19,6 +19,7 @@ mod self_preservation;
 mod sentinel;
 mod shapes;
 mod shard_sets;
+mod subscribers;
 mod support;
 mod ui;
 mod watch;

@@ -770,3 +770,50 @@ async fn a_worker_whose_id_was_taken_over_sees_no_shards_of_its_successor() {
         assert_eq!(reply.problem(), (409, "stale-incarnation".into()));
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn static_shards_are_listed_in_pages_in_the_order_of_their_ids() {
+    let server = set_of(2, 0).await;
+    for count in [0, 1, 2, 10, 11, 20, 64, 101, 1_234] {
+        put_set(&server, &json!({"workers": "fetchers", "shards": count}).to_string()).await;
+        let (mut listed, mut after) = (Vec::new(), String::new());
+        while let page = server.get(&format!("{SET}/shards?limit=100{after}")).await.json()
+            && let Some(shards @ [.., last]) = page["shards"].as_array().map(Vec::as_slice)
+        {
+            listed.extend(shards.iter().map(|shard| shard["shard"].clone()));
+            after = format!("&after={}", last["shard"].as_str().expect("an id"));
+        }
+        let mut expected = Vec::from_iter((0..count).map(|number| number.to_string()));
+        expected.sort();
+        assert_eq!(listed, expected);
+    }
+    put_set(&server, r#"{"workers":"fetchers","shards":["eu","us"]}"#).await;
+    server.registry.rebalance("main").await;
+    assert_eq!(server.get(SET).await.json()["shards"], json!(["eu", "us"]));
+    let held = server.get(&format!("{SET}/workers/f1")).await.json()["shards"].take();
+    assert_eq!((held.as_array().map(Vec::len), &held[0]["app"]), (Some(1), &Value::Null));
+}
+
+#[tokio::test(start_paused = true)]
+async fn static_shards_that_are_too_many_or_named_twice_are_refused() {
+    let server = set_of(1, 0).await;
+    let too_many = Vec::from_iter((0..100_001).map(|number| number.to_string()));
+    let cases = [
+        (json!({"shards": 100_001}), "the limit is 100000"),
+        (json!({"shards": too_many}), "the limit is 100000"),
+        (json!({"shards": ["a", "b", "a"]}), r#""a" twice"#),
+        (json!({"shards": ["pay/a"]}), "only the shards of instances"),
+        (json!({"shards": [""]}), "empty"),
+        (json!({"shards": 1, "apps": ["pay"]}), "cannot be combined"),
+    ];
+    for (mut body, why) in cases {
+        body["workers"] = "fetchers".into();
+        let refused = server.call(&format!("PUT {SET}"), &body.to_string()).await;
+        assert_eq!(refused.problem(), (400, "invalid-shards".into()));
+        assert!(
+            refused.json()["detail"].as_str().is_some_and(|it| it.contains(why)),
+            "{}",
+            refused.text()
+        );
+    }
+}

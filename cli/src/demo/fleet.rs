@@ -236,7 +236,8 @@ impl Fleet {
         };
         let set = ShardSetBody {
             workers: AppName::new(self.workers_app()).map_err(|e| Error::Invalid(e.to_string()))?,
-            apps: self.services().iter().map(Into::into).collect(),
+            apps: Some(self.services().iter().map(Into::into).collect()),
+            shards: None,
             copies: None,
             scaling: Some(scaling),
             metadata: None,

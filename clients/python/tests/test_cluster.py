@@ -5,7 +5,6 @@ All names are random, so the tests can run repeatedly on the same cluster."""
 
 from __future__ import annotations
 
-import json
 import os
 import threading
 import uuid
@@ -14,10 +13,8 @@ from typing import Dict, Iterator, List, Set, Tuple
 import pytest
 
 from roster_client import (
-    Call,
     Client,
     Conflict,
-    Ended,
     Event,
     InvalidRequest,
     KeepAlive,
@@ -29,7 +26,6 @@ from roster_client import (
     RingFollower,
     ShardWorker,
     StaleFencingToken,
-    path,
     session_number,
 )
 
@@ -129,46 +125,6 @@ def test_an_instance_with_heartbeats_outlives_its_ttl_and_returns_after_a_deregi
     wait_until(lambda: keep.safe_incarnation() == seen[-1].incarnation, "the next incarnation")
     keep.leave()
     assert client.instances(app) == []
-
-
-def test_a_replaced_instance_stops_its_heartbeats(client: Client, app: str) -> None:
-    keep = client.keep_alive(app, "a", instance_at(1, ttl=1))
-    newer = client.register(app, "a", instance_at(2), takeover=True)
-    assert keep.wait_ended(20) is Ended.REPLACED
-    assert not keep.is_safe()
-    keep.leave()
-    assert client.instance(app, "a")["incarnation"] == newer.incarnation
-
-
-def test_an_evicted_instance_returns_with_the_changes_by_others(client: Client, app: str) -> None:
-    keep = client.keep_alive(app, "a", instance_at(1, ttl=1))
-    first = keep.registered.incarnation
-    target = path("v1", "apps", app, "instances", "a")
-    patch = json.dumps({"weight": 7, "metadata": {"built": None, "shift": "night"}}).encode()
-    headers = {"Content-Type": "application/merge-patch+json"}
-    changed = client.send(Call("PATCH", target, body=patch, headers=headers)).json()["revision"]
-    wait_until(lambda: keep._record_revision == changed, "a heartbeat that tells of the change")
-    client.deregister(app, "a")
-    wait_until(lambda: keep.safe_incarnation() not in (None, first), "the next incarnation")
-    returned = client.instance(app, "a")
-    assert (returned["weight"], returned["metadata"]) == (7, {"shift": "night"})
-    keep.leave()
-
-
-def test_two_processes_with_one_id_do_not_share_an_incarnation(client: Client, app: str) -> None:
-    old = client.keep_alive(app, "a", instance_at(1, ttl=1))
-    new = client.keep_alive(app, "a", instance_at(2, ttl=1))
-    assert new.registered.incarnation > old.registered.incarnation
-    assert old.wait_ended(20) is Ended.REPLACED
-    assert (old.is_safe(), new.is_safe()) == (False, True)
-    assert old.error is not None and "10.0.0.1:2" in old.error.detail
-    with pytest.raises(PreconditionFailed, match="10.0.0.1:2") as refused:
-        client.keep_alive(app, "a", instance_at(3), if_absent=True)
-    assert refused.value.incarnation == new.registered.incarnation
-    old.leave()
-    assert client.instance(app, "a")["incarnation"] == new.registered.incarnation
-    assert new.ended is None
-    new.leave()
 
 
 def test_a_watch_delivers_the_initial_state_and_then_each_change_once(

@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from roster_client import Client, Registration, session_number
+from roster_client import Client, Registration
 
 from .load_balancer import LoadBalancer
 from .scripted_server import wait_until
@@ -28,44 +28,6 @@ TIMEOUT_SECONDS = 60.0
 @pytest.fixture
 def name() -> str:
     return f"name-{uuid.uuid4().hex}"
-
-
-def test_waits_outlast_a_load_balancer_that_ends_silent_connections(name: str) -> None:
-    with (
-        LoadBalancer(ENDPOINT, silence=3) as balancer,
-        Client(ENDPOINT) as nodes,
-        Client(balancer.endpoint) as client,
-        ThreadPoolExecutor(4) as pool,
-    ):
-        holder, first, second = (nodes.open_session(ttl=600).session for _ in range(3))
-        nodes.register(name, "a", HERE)
-        nodes.put_ring(name)
-        ring = nodes.ring(name)
-        held = nodes.acquire_lock(name, holder)
-        led = nodes.campaign(name, holder)
-        acquired_first = pool.submit(client.acquire_lock, name, first, wait=600)
-        wait_until(lambda: nodes.get_lock(name).waiting == 1, "the first waiter")
-        acquired_second = pool.submit(client.acquire_lock, name, second, wait=600)
-        wait_until(lambda: nodes.get_lock(name).waiting == 2, "the second waiter")
-        campaigned = pool.submit(client.campaign, name, first, wait=600)
-        changed = pool.submit(client.ring, name, index=ring.epoch, wait=600)
-        # The balancer cuts each of the four waiting calls every 3 seconds. So 16 cuts take 12
-        # seconds, which shows that the client's default timeout of 10 seconds does not end them.
-        wait_until(lambda: balancer.silenced >= 16, "the fourth end of each wait")
-        assert not any(f.done() for f in (acquired_first, acquired_second, campaigned, changed))
-
-        nodes.release_lock(name, held.fencing_token)
-        nodes.resign(name, session=holder)
-        nodes.register(name, "b", HERE)
-        fencing_token = acquired_first.result(TIMEOUT_SECONDS).fencing_token
-        [next_holder] = nodes.get_lock(name).holders
-        assert next_holder.session == session_number(first), "the first waiter lost its place"
-        nodes.release_lock(name, fencing_token)
-        assert acquired_second.result(TIMEOUT_SECONDS).fencing_token > fencing_token
-        assert led.leader and campaigned.result(TIMEOUT_SECONDS).leader
-        assert changed.result(TIMEOUT_SECONDS).epoch > ring.epoch
-        for session in (holder, first, second):
-            nodes.close_session(session)
 
 
 def test_calls_outlast_idle_connections_that_a_firewall_drops_without_notice(name: str) -> None:

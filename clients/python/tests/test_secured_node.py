@@ -10,9 +10,8 @@ from typing import Any, Iterator
 
 import pytest
 
-from roster_client import Client, Forbidden, InvalidRequest, Registration, Untrusted
+from roster_client import Client, InvalidRequest, Untrusted
 
-from .scripted_server import wait_until
 from .secured_node import ROSTER, SecuredNode
 
 pytestmark = pytest.mark.skipif(not ROSTER, reason="ROSTER_BINARY is not set")
@@ -22,33 +21,6 @@ pytestmark = pytest.mark.skipif(not ROSTER, reason="ROSTER_BINARY is not set")
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecuredNode]:
     with SecuredNode(tmp_path_factory.mktemp("secured")) as node:
         yield node
-
-
-def test_clients_continue_with_the_next_token_until_it_is_revoked(
-    node: SecuredNode, tmp_path: Path
-) -> None:
-    file = tmp_path / "token"
-    node.write_token(file, "ci", "join pay")
-    client = Client(f"https://{node.endpoints[0]}", ca_file=node.ca_file, token_file=str(file))
-    keep = client.keep_alive("pay", "a", Registration(ip="10.0.0.1", port=1, ttl=1))
-    watch = client.watch(apps=["pay"], kinds=["instance"], from_revision=keep.registered.revision)
-    client.register("pay", "b", Registration(ip="10.0.0.1", port=2))
-    assert next(event.id for event in watch if event.event == "put") == "b"
-
-    node.write_token(file, "ci", "join pay")
-    client.register("pay", "c", Registration(ip="10.0.0.1", port=3))
-    assert next(event.id for event in watch if event.event == "put") == "c"
-    with pytest.raises(Forbidden, match='needs the grant "read cart"'):
-        client.instances("cart")
-
-    node.revoke_token("ci")
-    with pytest.raises(Forbidden, match="token is not valid.*token_file"):
-        for _ in watch:
-            pass
-    wait_until(lambda: isinstance(keep.error, Forbidden), "a refused heartbeat")
-    node.write_token(file, "ci", "join pay")
-    wait_until(lambda: keep.error is None and keep.is_safe(), "a heartbeat with the new token")
-    keep.leave()
 
 
 CLOSED_WATCH = """

@@ -98,6 +98,10 @@ pub(super) enum Message {
         detail: String,
         line: Box<str>,
     },
+    /// A drain waits for an acknowledgement of this revision.
+    AckRequest {
+        revision: Revision,
+    },
     /// The token was revoked or lost the grant for this watch.
     Forbidden {
         detail: String,
@@ -125,6 +129,7 @@ impl Message {
             MarkKind::InitialStateBegin => Self::InitialStateBegin { revision: at?, line },
             MarkKind::InitialStateEnd => Self::InitialStateEnd { revision: at?, line },
             MarkKind::Bookmark => Self::Bookmark { revision: at?, line },
+            MarkKind::AckRequest => Self::AckRequest { revision: at? },
             MarkKind::Lagging => Self::Lagging { revision: at?, detail },
             MarkKind::Bye => Self::Bye { revision: at?, detail },
             MarkKind::Compacted => {

@@ -26,10 +26,15 @@
 //! Nodes that run with `--certs` need a CA and a token in the [`Options`]. With either of them, an
 //! endpoint without a scheme means `https://`.
 //!
+//! To call a service, [`Client::follow_instances`] keeps its instances in memory, and
+//! [`InstanceCache::choose`] picks one. Before a service stops, [`KeepAlive::drain`] waits until no
+//! such cache chooses it any more.
+//!
 //! Work is distributed in two ways. A ring maps any key to a worker: a [`RingFollower`] computes
 //! the owner of a key, and a [`RingMember`] is a worker that owns keys. A shard set assigns
-//! registered instances, one shard each, to workers: a [`ShardWorker`] starts and stops work as
-//! shards are assigned and revoked. Both kinds of workers stop all work when their [`Lease`] runs
+//! shards, static ones or one for each registered instance, to workers: a [`ShardWorker`] starts and
+//! stops work as shards are assigned and revoked.
+//! Both kinds of workers stop all work when their [`Lease`] runs
 //! out, which is before the cluster reassigns that work.
 //!
 //! Exclusive access comes in two forms: [`Client::lock`] acquires a lock, and
@@ -55,6 +60,7 @@ mod heartbeat_schedule;
 mod held_lock;
 mod history;
 mod instance;
+mod instance_cache;
 mod learned_nodes;
 mod lease;
 mod line_stream;
@@ -68,6 +74,7 @@ mod session;
 mod shard_assignment;
 mod shard_worker;
 mod shards;
+mod subscriber;
 mod timeouts;
 mod watch;
 mod watch_state;
@@ -85,6 +92,7 @@ pub use heartbeat_schedule::HeartbeatSchedule;
 pub use held_lock::{HeldLock, LockSettings, Loss};
 pub use history::{Events, EventsRequest, Page};
 pub use instance::Registration;
+pub use instance_cache::{Chosen, InstanceCache};
 pub use lease::Lease;
 pub use registration::{Ended, KeepAlive, Status};
 pub use request::{Answer, Call, path};
@@ -100,10 +108,12 @@ pub use roster_wire::instance::{InstanceView as Instance, RegisteredView as Regi
 pub use roster_wire::lock::{AcquiredView as AcquiredLock, LockMode};
 pub use roster_wire::query::Order;
 pub use roster_wire::session::SessionOpened as OpenedSession;
+pub use roster_wire::subscriber::DrainView;
 pub use session::{HeartbeatStatus, new_idempotency_key, session_number};
 pub use session::{KeptSession, SessionSettings};
 pub use shard_worker::{ShardWork, ShardWorker, ShardWorkerSettings};
 pub use shards::ShardToken;
+pub use subscriber::new_subscriber_id;
 pub use watch::{Item, Watch, WatchRequest};
 
 use crate::connections::Connections;
@@ -121,6 +131,8 @@ pub struct Options {
     pub ca_file: Option<PathBuf>,
     /// The token with which the client authenticates itself.
     pub token: Option<Token>,
+    /// The app that this process belongs to. The apps that it watches show it as a subscriber.
+    pub app: Option<String>,
     /// Maximum time for one node to answer a call. The default is longer than the node's own
     /// timeout.
     ///
@@ -151,6 +163,7 @@ impl Default for Options {
         Self {
             ca_file: None,
             token: None,
+            app: None,
             call_timeout: Duration::from_secs(10),
             retry_timeout: Duration::from_secs(5),
             heartbeat_timeout_min: Duration::from_millis(250),

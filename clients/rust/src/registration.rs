@@ -14,7 +14,7 @@ use crate::heartbeat_schedule::HeartbeatSchedule;
 use crate::instance::Registration;
 use crate::lease::{BootTime, Lease, LeaseState};
 use crate::timeouts::Timeouts;
-use crate::{Client, Options, Registered};
+use crate::{Client, DrainView, Options, Registered};
 
 /// Heartbeat interval while this instance waits for the other workers to acknowledge a ring epoch
 /// (a version of the ring). It is short because only heartbeat responses report that all have done
@@ -179,6 +179,21 @@ impl KeepAlive {
                 return Ended::Left;
             }
         }
+    }
+
+    /// Takes the instance out of service, and waits until every subscriber of its app has that
+    /// change, but at most for `wait`. Then stop serving, and [`leave`](Self::leave).
+    ///
+    /// # Errors
+    /// See [`Client::drain`].
+    pub async fn drain(&self, wait: Duration) -> Result<DrainView, Error> {
+        let (Status::Alive(it) | Status::Unacknowledged { registered: it, .. }) = self.status()
+        else {
+            return Err(Error::Invalid(
+                "the registration has ended, so nothing is left to drain".into(),
+            ));
+        };
+        self.client.drain(&it.app, &it.id, Some(it.incarnation), wait).await
     }
 
     /// Stops the heartbeats and deregisters the instance, but never a newer registration of the

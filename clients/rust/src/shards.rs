@@ -18,7 +18,7 @@ use crate::ring::{LONG_POLL_WAIT, poll};
 /// and token together identify one holder. Send the token along with every external side effect.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ShardToken {
-    /// The shard, `<app>/<instance>`.
+    /// The shard: `<app>/<instance>`, or the name of a static one.
     pub shard: String,
     /// The fencing token: the revision of the assignment.
     pub fencing_token: Revision,

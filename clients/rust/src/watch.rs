@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::stream::{BoxStream, StreamExt, unfold};
 use http::header::CONTENT_TYPE;
 use roster_registry::names::Revision;
-use roster_wire::query::{Restart, WatchParams};
+use roster_wire::query::{Restart, SubscriberParams, WatchParams};
 use roster_wire::scalar::Millis;
 use tokio::time::{Instant, sleep};
 
@@ -17,7 +17,7 @@ use crate::error::{Error, Outcome};
 use crate::event::{Event, Message};
 use crate::failures::Failures;
 use crate::line_stream::LineStream;
-use crate::request::{Call, HEALTHY_CONNECTION_MIN, event_filter};
+use crate::request::{Call, HEALTHY_CONNECTION_MIN, event_filter, name};
 use crate::timeouts::{RetryTimeout, Timeouts};
 use crate::watch_state::{Next, Rejected, WatchState};
 
@@ -29,8 +29,6 @@ const WAIT: Duration = Duration::from_secs(5);
 /// Maximum number of [`Item::Interrupted`] items per outage. Each pair of endpoint and reason is
 /// reported once; beyond this limit, the watch keeps retrying silently.
 const REASONS_REPORTED_MAX: usize = 16;
-
-const LOST_ACCESS: &str = "the token has lost its access";
 
 /// Selects the objects to watch. The default is everything: the initial state, then every change.
 #[derive(Clone, Debug, Default)]
@@ -62,6 +60,9 @@ pub struct WatchRequest {
     /// Take the initial state from the node's own memory, which may be stale, without asking the
     /// leader.
     pub stale: bool,
+    /// Makes drains of the watched instances wait until the caller answers [`Item::AckRequested`]. The
+    /// name comes from [`new_subscriber_id`](crate::new_subscriber_id).
+    pub subscriber: Option<String>,
 }
 
 /// An item that [`Watch::next`] returns: an object, a change, or news about the watch itself.
@@ -112,6 +113,9 @@ pub enum Item {
         /// The reason for the interruption, as text for people.
         why: String,
     },
+    /// Follows an interruption because the token was replaced or its grants have changed. A watch that
+    /// names no apps may be of other ones from now on; only a new watch has their initial state.
+    AccessChanged,
     /// The watch has reconnected.
     Resumed {
         /// The node to which the watch is connected.
@@ -119,15 +123,13 @@ pub enum Item {
         /// The revision after which the watch continues; `None` if the initial state comes first.
         from: Option<Revision>,
     },
-}
-
-impl Item {
-    /// Returns whether this is an interruption because the token was replaced or its grants have
-    /// changed. A watch that names no apps may be of other ones from now on; only a new watch has
-    /// their initial state.
-    pub fn is_change_of_access(&self) -> bool {
-        matches!(self, Self::Interrupted { why, .. } if why == LOST_ACCESS)
-    }
+    /// A drain waits for [`Client::acknowledge`]. Happens only with [`WatchRequest::subscriber`].
+    AckRequested {
+        /// The name of this watch.
+        subscriber: String,
+        /// The revision up to which all changes have been delivered.
+        revision: Revision,
+    },
 }
 
 /// A watch: every change once and in order. It reconnects and resumes by itself, and ends when it
@@ -371,10 +373,19 @@ impl WatchConnection {
             from,
             wait: from.map(|_| wait_millis(self.wait())),
             restart: restart.then_some(Restart::InitialState),
+            subscriber: self
+                .request
+                .subscriber
+                .as_ref()
+                .map(|id| name("subscriber", id))
+                .transpose()?,
             ..WatchParams::default()
         };
+        let own_app = self.client.options.app.as_ref().map(|app| name("subscriber_app", app));
+        let subscriber = SubscriberParams { subscriber_app: own_app.transpose()? };
         let call = Call::get("/v1/watch".into()).accept(NDJSON).on_new_connection();
         let call = call.params(&event_filter(apps, kinds, locks, elections)?)?.params(&options)?;
+        let call = call.params(&subscriber)?;
         if *stale || self.client.is_stale { call.stale() } else { Ok(call) }
     }
 
@@ -399,6 +410,11 @@ impl WatchConnection {
                 // This client read too slowly. The node is not at fault, so reconnect to it.
                 self.interrupted(self.endpoint(), format!("lagging: {detail}"));
                 self.pause = self.backoff.next(None);
+                Ok(())
+            }
+            Ok(Next::AckRequest(revision)) => {
+                let request = |subscriber| Item::AckRequested { subscriber, revision };
+                self.ready.extend(self.request.subscriber.clone().map(request));
                 Ok(())
             }
             Ok(Next::Bye(detail)) => self.broke(format!("bye: {detail}")),
@@ -426,7 +442,8 @@ impl WatchConnection {
         }
         let authorization = &self.client.authorization;
         authorization.read_again(authorization.header().as_ref());
-        self.interrupted(self.endpoint(), LOST_ACCESS.into());
+        self.interrupted(self.endpoint(), "the token has lost its access".into());
+        self.ready.push_back(Item::AccessChanged);
         Ok(())
     }
 

@@ -25,6 +25,8 @@ pub(super) enum Next {
     /// Keep reading. The message completed a revision or the initial state, or was a bookmark, so
     /// the stream is making progress.
     Complete,
+    /// Keep reading. A drain waits until this revision, which is delivered, is acknowledged.
+    AckRequest(Revision),
     /// The node closes the stream because this client reads too slowly.
     Lagging(String),
     /// The node closes the stream because it shuts down.
@@ -102,6 +104,7 @@ impl WatchState {
             }
             Message::Change(event) => self.change(*event, out),
             Message::Bookmark { revision, line } => self.bookmark(revision, line, out),
+            Message::AckRequest { revision } => Ok(Next::AckRequest(revision)),
             Message::Lagging { revision, detail } => {
                 self.stop(revision);
                 Ok(Next::Lagging(detail))
@@ -245,7 +248,11 @@ mod tests {
             Item::InitialStateEnd { revision, .. } => format!("end {revision}"),
             Item::Changed(event) => format!("{} {} {}", event.revision, event.id, event.more),
             Item::Bookmark { revision, .. } => format!("bookmark {revision}"),
-            Item::Compacted { .. } | Item::Interrupted { .. } | Item::Resumed { .. } => {
+            Item::Compacted { .. }
+            | Item::Interrupted { .. }
+            | Item::AccessChanged
+            | Item::Resumed { .. }
+            | Item::AckRequested { .. } => {
                 unreachable!("the connection's")
             }
         }

@@ -53,6 +53,8 @@
               <artifactSet>
                 <includes>
                   <include>roster:roster-sentinel</include>
+                  <include>roster:roster-client</include>
+                  <include>com.google.code.gson:gson</include>
                 </includes>
               </artifactSet>
               <filters>
@@ -60,12 +62,30 @@
                   <artifact>roster:roster-sentinel</artifact>
                   <includes>
                     <include>roster/sentinel/AppliedRules.class</include>
-                    <include>roster/sentinel/Credentials.class</include>
-                    <include>roster/sentinel/Nodes*.class</include>
                     <include>roster/sentinel/RuleKind.class</include>
                   </includes>
                 </filter>
+                <filter>
+                  <artifact>roster:roster-client</artifact>
+                  <includes>
+                    <include>roster/client/Credentials.class</include>
+                    <include>roster/client/Nodes*.class</include>
+                  </includes>
+                </filter>
+                <filter>
+                  <artifact>com.google.code.gson:gson</artifact>
+                  <includes>
+                    <include>com/**</include>
+                  </includes>
+                </filter>
               </filters>
+              <!-- Otherwise the dashboard's Spring would find Gson, and configure it. -->
+              <relocations>
+                <relocation>
+                  <pattern>com.google.gson</pattern>
+                  <shadedPattern>roster.sentinel.dashboard.gson</shadedPattern>
+                </relocation>
+              </relocations>
             </configuration>
           </execution>
         </executions>

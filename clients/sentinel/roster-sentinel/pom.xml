@@ -10,6 +10,11 @@
   <description>Heartbeats to all nodes of a Roster cluster, and rules from it, for services with Sentinel</description>
 
   <dependencies>
+    <dependency>
+      <groupId>roster</groupId>
+      <artifactId>roster-client</artifactId>
+      <version>${project.version}</version>
+    </dependency>
     <!-- Part of every transport. It brings sentinel-core, the data source interfaces and fastjson. -->
     <dependency>
       <groupId>com.alibaba.csp</groupId>
@@ -26,6 +31,19 @@
     <dependency>
       <groupId>com.alibaba.csp</groupId>
       <artifactId>sentinel-api-gateway-adapter-common</artifactId>
+      <version>${sentinel.version}</version>
+      <scope>provided</scope>
+    </dependency>
+    <!-- Needed at run time only with roster.token-server. -->
+    <dependency>
+      <groupId>com.alibaba.csp</groupId>
+      <artifactId>sentinel-cluster-client-default</artifactId>
+      <version>${sentinel.version}</version>
+      <scope>provided</scope>
+    </dependency>
+    <dependency>
+      <groupId>com.alibaba.csp</groupId>
+      <artifactId>sentinel-cluster-server-default</artifactId>
       <version>${sentinel.version}</version>
       <scope>provided</scope>
     </dependency>

@@ -173,7 +173,7 @@ impl Listener {
                 self.take(Line::Compacted { restart_from: restart_from.0 });
             }
             Item::Interrupted { .. } => self.snapshot = None,
-            Item::Resumed { .. } => {}
+            Item::AccessChanged | Item::AckRequested { .. } | Item::Resumed { .. } => {}
         }
     }
 

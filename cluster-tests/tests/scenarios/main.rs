@@ -9,6 +9,7 @@ mod backups;
 mod damaged_disks;
 mod distance;
 mod documents;
+mod drains;
 mod evictions;
 mod first_start;
 mod full_disks;

@@ -1,6 +1,7 @@
 //! Keeps each shard set in sync with the live instances (invariants S6 and S11 in ARCHITECTURE.md).
-//! The instances of the apps that the set covers are its shards. The instances of the app `workers`
-//! in its configuration are its workers. [`crate::shards`] assigns the shards to the workers.
+//! The instances of the apps that the set covers are its shards, unless it has static ones. The
+//! instances of the app `workers` in its configuration are its workers. [`crate::shards`] assigns the
+//! shards to the workers.
 //!
 //! [`Catalog::finish_shard_set_changes`] updates the state hash and emits the events once, at the
 //! end of each log entry.
@@ -327,8 +328,12 @@ impl Catalog {
         let is_in = |key: &InstanceKey, instance: &Instance| {
             new.covers(&key.app) && new.selects(&instance.profile)
         };
-        let added = self.shards_in(&apps, is_in);
-        let deleted = self.shards_in(&left, |key, instance| !is_in(key, instance));
+        let mut added = self.shards_in(&apps, is_in);
+        let mut deleted = self.shards_in(&left, |key, instance| !is_in(key, instance));
+        let before: BTreeSet<_> = old.into_iter().flat_map(ShardSetConfig::static_shards).collect();
+        let now: BTreeSet<_> = new.static_shards().collect();
+        added.extend(now.difference(&before).cloned());
+        deleted.extend(before.difference(&now).cloned());
         self.update_shard_table(set, |table| {
             deleted.iter().for_each(|shard| table.delete(shard));
             added.iter().for_each(|shard| table.add(shard));

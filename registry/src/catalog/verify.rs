@@ -160,6 +160,7 @@ impl Catalog {
                 selected.map(|(id, _)| InstanceKey::new(app.clone(), id.clone()))
             })
             .map(|key| ShardId::from(&key))
+            .chain(record.config.static_shards())
             .collect();
         let shards: BTreeSet<_> =
             table.shards().filter(|(_, shard)| !shard.deleted).map(|(id, _)| id.clone()).collect();

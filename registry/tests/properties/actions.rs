@@ -20,7 +20,7 @@ use roster_registry::command::{
     PutEvictionOverride, PutOverride, PutRing, PutShardSet, PutToken, RaiseLevel, Rebalance,
     Register, Release, ReleaseLock, ReleasedBy, Request, SelfPreservationChange,
     SelfPreservationEnd, SetSelfPreservation, SetTtlScale, SetVoters, ShardSetConfig, Stamp,
-    Suspect, SuspectChange,
+    StaticShards, Suspect, SuspectChange,
 };
 use roster_registry::eviction::{EvictionMode, Scope};
 use roster_registry::health::{Health, HealthStatus};
@@ -689,6 +689,7 @@ fn beginning() -> Vec<Action> {
         let set: ShardSetName = set.parse().expect("a name");
         let (app, apps) = (app_name(APPS[n]), CoveredApps::All);
         let config = ShardSetConfig {
+            shards: None,
             workers: app.clone(),
             apps,
             copies: 2,
@@ -913,6 +914,7 @@ fn policy() -> impl Strategy<Value = AppPolicy> {
         ttl_max_ms,
         remove_when_empty_after_ms: empty,
         self_preservation: None,
+        warm_up_ms: None,
     })
 }
 
@@ -931,7 +933,9 @@ fn config() -> impl Strategy<Value = ShardSetConfig> {
     let covered = vec![vec!["pay"], vec!["pay/eu"], vec!["pay", "pay/eu"]];
     let covered = select(covered)
         .prop_map(|names| CoveredApps::Apps(names.into_iter().map(app_name).collect()));
-    let apps = prop_oneof![1 => Just(CoveredApps::All), 1 => covered];
+    let of_instances = prop_oneof![1 => Just(CoveredApps::All), 1 => covered];
+    let of_none = |count| (CoveredApps::Apps([].into()), Some(StaticShards::Count(count)));
+    let apps = prop_oneof![4 => of_instances.prop_map(|apps| (apps, None)), 1 => (0..12_u32).prop_map(of_none)];
     let scaling = prop::option::of((1..3_u32, 0..3_u32, 1..4_u32, select(vec![0, 5_000, 30_000])));
     let scaling = scaling.prop_map(|policy| {
         let (shards_per_worker, min, max, cooldown_ms) = policy?;
@@ -941,7 +945,8 @@ fn config() -> impl Strategy<Value = ShardSetConfig> {
         [vec![], vec![("version".into(), None)], vec![("version".into(), Some("2".into()))]];
     let metadata = select(version.to_vec()).prop_map(|entries| entries.into_iter().collect());
     (app(), apps, 1..3_u8, scaling, metadata).prop_map(
-        |(workers, apps, copies, scaling, metadata)| ShardSetConfig {
+        |(workers, (apps, shards), copies, scaling, metadata)| ShardSetConfig {
+            shards,
             workers,
             apps,
             copies,

@@ -199,6 +199,7 @@ fn shard_set(name: &str) -> PutShardSet {
     PutShardSet {
         set: name.parse().expect("a name"),
         config: ShardSetConfig {
+            shards: None,
             workers,
             apps,
             copies: 1,

@@ -64,8 +64,8 @@ use roster_registry::command::{
     MetadataPatch, OpenSession, OverrideState, Patch, Profile, PutApp, PutDocument,
     PutEvictionOverride, PutOverride, PutRing, PutShardSet, PutToken, RaiseLevel, Rebalance,
     Register, Release, ReleaseLock, ReleasedBy, Request, SelfPreservationChange,
-    SelfPreservationEnd, SetSelfPreservation, SetTtlScale, SetVoters, ShardSetConfig, Suspect,
-    SuspectChange,
+    SelfPreservationEnd, SetSelfPreservation, SetTtlScale, SetVoters, ShardSetConfig, StaticShards,
+    Suspect, SuspectChange,
 };
 use roster_registry::eviction::{EvictionMode, Scope};
 use roster_registry::health::{Health, HealthStatus};
@@ -284,6 +284,7 @@ impl<'a> Words<'a> {
             remove_when_empty_after_ms: self.ms("empty_after")?,
             metrics: self.has("metrics"),
             self_preservation: self.value("self_preservation").map(parsed).transpose()?,
+            warm_up_ms: None,
         })
     }
 
@@ -399,13 +400,23 @@ impl<'a> Words<'a> {
     }
 
     fn put_shard_set(&self) -> Result<PutShardSet, String> {
-        let apps = match self.needed("apps")? {
-            "*" => CoveredApps::All,
-            names => CoveredApps::Apps(names.split(',').map(parsed).collect::<Result<_, _>>()?),
+        let apps = match self.value("apps") {
+            Some("*") => CoveredApps::All,
+            names => {
+                let names = names.into_iter().flat_map(|names| names.split(','));
+                CoveredApps::Apps(names.map(parsed).collect::<Result<_, _>>()?)
+            }
         };
+        let shards = self.value("shards").map(|text| match text.parse() {
+            Ok(count) => Ok(StaticShards::Count(count)),
+            Err(_) => {
+                text.split(',').map(parsed).collect::<Result<_, _>>().map(StaticShards::Names)
+            }
+        });
         let config = ShardSetConfig {
             workers: parsed(self.needed("workers")?)?,
             apps,
+            shards: shards.transpose()?,
             copies: self.number("copies")?.unwrap_or(1),
             scaling: self.scaling()?,
             metadata: self.metadata().collect(),

@@ -31,6 +31,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use roster_api::subscribers::Subscribers;
 use roster_api::traffic::Traffic;
 use roster_registry::access::Access;
 use roster_registry::command::LEVEL;
@@ -94,6 +95,8 @@ pub struct Node {
     pub connections: TaskTracker,
     /// Counters of client requests.
     pub traffic: Traffic,
+    /// The clients that follow apps at this node.
+    pub subscribers: Subscribers,
     pub(crate) counts: Arc<Counts>,
     /// Access tokens that an earlier run of this node saved to disk; `None` if there are none. They
     /// authenticate requests until the state is loaded.
@@ -135,6 +138,7 @@ impl Node {
             lookups: Arc::default(),
             connections: TaskTracker::new(),
             traffic: Traffic::default(),
+            subscribers: Subscribers::default(),
             counts: Arc::default(),
         }
     }

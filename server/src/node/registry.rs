@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join_all};
 use roster_api::registry::{
     Administration, Alarm, Background, Check, ClusterNode, ClusterStatus, Consistency,
     DesiredWorkers, Events, Exposition, Feed, Health, Heartbeat, Heartbeats, HistoryIndex,
@@ -14,6 +14,7 @@ use roster_api::registry::{
     NodeStatus, Renewals, ResponseHeader, Role, Sample, SelfPreservationSettings, Store,
     SubscribeError, Unavailable,
 };
+use roster_api::subscribers::{Question, Report};
 use roster_registry::access::{Access, Author};
 use roster_registry::command::{Command, EncodedCommand, Outcome};
 use roster_registry::events::{EventFilter, Kinds};
@@ -371,6 +372,17 @@ impl Monitoring for Node {
 
     fn self_preservation_settings(&self) -> SelfPreservationSettings {
         self.config.self_preservation
+    }
+
+    async fn ask_all(&self, question: Question) -> Vec<(NodeId, Option<Report>)> {
+        let (own, question) = (self.config.node_id, &question);
+        let Some(running) = self.running.get() else { return vec![(own, None)] };
+        let others = running.replica.members().into_keys().filter(|id| *id != own);
+        let ask = |id| async move { (id, running.status.ask_subscribers(id, question).await) };
+        let own_report = (own, Some(self.subscribers.report(own, question)));
+        let mut reports = join_all(others.map(ask)).await;
+        reports.push(own_report);
+        reports
     }
 
     fn samples(&self) -> Vec<Sample> {

@@ -235,6 +235,7 @@ fn api_options(node: &Node) -> roster_api::ApiOptions {
     };
     roster_api::ApiOptions {
         traffic: node.traffic.clone(),
+        subscribers: node.subscribers.clone(),
         limits: roster_api::NodeLimits {
             connections: config.connections_max as u64,
             watches: config.watch.watchers_max as u64,

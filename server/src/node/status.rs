@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use roster_api::registry::{Alarm, ClusterNodeAnswer};
+use roster_api::subscribers::{Question, Report};
 use roster_api::traffic::Traffic;
 use roster_registry::command::LEVEL;
 use roster_registry::names::NodeId;
@@ -163,6 +164,12 @@ impl Status {
             self.replica.leader_status.elections.record(*term, *ago);
         }
         Some(answer)
+    }
+
+    /// Asks another member about its subscribers; `None` if it does not answer.
+    pub async fn ask_subscribers(&self, id: NodeId, question: &Question) -> Option<Report> {
+        let link = self.peers.link(&self.replica.raft, id, Purpose::Status)?;
+        link.call(path::SUBSCRIBERS, question, STATUS_TIMEOUT).await.ok()
     }
 
     /// Checks whether full disks leave the cluster without a majority that can store entries, and

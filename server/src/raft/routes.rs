@@ -60,6 +60,7 @@ pub fn router(node: Arc<Node>) -> Router {
         .route(path::SNAPSHOT, post(snapshot))
         .route(path::TRANSFER, post(transfer))
         .route(path::STATUS, post(status))
+        .route(path::SUBSCRIBERS, post(subscribers))
         .route(path::PROPOSE, post(propose))
         .route(path::READ_INDEX, post(read_index))
         .route(path::HEARTBEATS, post(heartbeats))
@@ -448,6 +449,10 @@ async fn add(State(peer): State<Peer>, body: Bytes) -> Answer {
 
 async fn status(State(peer): State<Peer>) -> Answer {
     render(&peer.running()?.status.answer())
+}
+
+async fn subscribers(State(peer): State<Peer>, body: Bytes) -> Answer {
+    render(&peer.node.subscribers.report(peer.node.config.node_id, &parse(&body)?))
 }
 
 async fn propose(State(peer): State<Peer>, headers: HeaderMap, body: Bytes) -> Answer {

@@ -34,6 +34,7 @@ pub mod path {
     pub const ADD: &str = "/peer/add";
     pub const DRAIN: &str = "/peer/drain";
     pub const STATUS: &str = "/peer/status";
+    pub const SUBSCRIBERS: &str = "/peer/subscribers";
     pub const PROPOSE: &str = "/leader/propose";
     pub const READ_INDEX: &str = "/leader/read-index";
     pub const HEARTBEATS: &str = "/leader/heartbeats";

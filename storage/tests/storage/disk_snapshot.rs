@@ -90,6 +90,7 @@ fn work(index: u64) -> Entry {
         6 => Command::PutShardSet(PutShardSet {
             set,
             config: ShardSetConfig {
+                shards: None,
                 workers: app("work"),
                 apps: CoveredApps::All,
                 copies: 2,

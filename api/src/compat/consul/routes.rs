@@ -49,6 +49,7 @@ use crate::reads::lists::ListCache;
 use crate::reads::long_poll::Poll;
 use crate::reads::shared_answers::{Compression, Question};
 use crate::state::{Api, ApiRouter};
+use crate::subscribers::Protocol;
 
 const INDEX: HeaderName = HeaderName::from_static("x-consul-index");
 const KNOWN_LEADER: HeaderName = HeaderName::from_static("x-consul-knownleader");
@@ -354,12 +355,14 @@ async fn of_service(api: Api, name: AppName, query: ConsulQuery, form: Form) -> 
     let names = apps_of_service(&api, &name);
     let readable = names.first().unwrap_or(&name).clone();
     api.registry.authorize(Subject::from(&readable))?;
-    if let Some(poll) = query.poll(&api, Subject::from(&readable)).await? {
+    let mut subscription = None;
+    if let Some(mut poll) = query.poll(&api, Subject::from(&readable)).await? {
         let known = |version: &Version, index| {
             last_change(&version.catalog, &names).filter(|changed| *changed <= index)
         };
         let kinds = [Kind::App, Kind::Instance].into_iter().collect();
         let interest = EventFilter { apps: Some(names.clone()), kinds, ..EventFilter::default() };
+        subscription = poll.subscribe(&api, Protocol::Consul, &interest, None);
         api.await_change(poll, interest, changes_instances, known).await?;
     }
     let version = query.read(&api, Subject::from(&readable)).await?;
@@ -373,8 +376,11 @@ async fn of_service(api: Api, name: AppName, query: ConsulQuery, form: Form) -> 
         let changed = last_change(&version.catalog, &names).unwrap_or(version.revision());
         Ok(indexed(&version, changed, array(lists)))
     };
-    let question = Question::about(count, text, query.compression);
-    Ok(dated(&api, api.shared_answer(question, version, answer).await?))
+    let (question, revision) =
+        (Question::about(count, text, query.compression), version.revision());
+    let answer = api.shared_answer(question, version, answer).await?;
+    subscription.into_iter().for_each(|it| it.answered(revision));
+    Ok(dated(&api, answer))
 }
 
 async fn encode_service(
@@ -484,10 +490,15 @@ async fn of_all(
 ) -> HandlerResult {
     let readable = api.registry.readable()?;
     let apps = Apps::Readable(readable.clone());
-    if let Some(poll) = query.poll(&api, apps.subject()).await? {
+    let mut subscription = None;
+    if let Some(mut poll) = query.poll(&api, apps.subject()).await? {
         let earliest = Instant::now() + PAUSE;
         let kinds = [Kind::App, Kind::Instance].into_iter().collect();
         let interest = EventFilter { kinds, readable, ..EventFilter::default() };
+        // The other lists do not say which instances may be called.
+        if matches!(whole, Whole::AllChecks | Whole::Checks(_)) {
+            subscription = poll.subscribe(&api, Protocol::Consul, &interest, None);
+        }
         api.await_change(poll, interest, changes, |_, _| None).await?;
         sleep_until(earliest).await;
     }
@@ -503,7 +514,10 @@ async fn of_all(
         };
         Ok(indexed(&version, version.revision(), body))
     };
-    Ok(dated(&api, api.shared_answer(question, version, answer).await?))
+    let revision = version.revision();
+    let answer = api.shared_answer(question, version, answer).await?;
+    subscription.into_iter().for_each(|it| it.answered(revision));
+    Ok(dated(&api, answer))
 }
 
 async fn encode_checks(catalog: &Catalog, apps: &Apps, wanted: &str) -> Vec<Bytes> {

@@ -56,6 +56,7 @@ use crate::reads::lists::ListCache;
 use crate::reads::shared_answers::{Compression, Question};
 use crate::registry::{Consistency, Heartbeat, HeartbeatTarget, HistoryQuery, IfBusy};
 use crate::state::{Api, ApiRouter, ApiState};
+use crate::subscribers::Protocol;
 
 /// The time span that a delta covers. A delta is Eureka's list of recently changed instances, which
 /// clients fetch every 30 s to update their copy of the registry.
@@ -348,6 +349,33 @@ fn refuse_regions(params: RegionsParams) -> Result<(), Invalid> {
     Ok(())
 }
 
+/// Records that a client which polls `apps` gets them as of `revision`.
+fn polled(api: &Api, apps: &Apps, revision: Revision) {
+    let (apps, readable) = match apps {
+        Apps::One(app) => (Some([app.clone()].into()), Readable::default()),
+        Apps::Readable(readable) => (None, readable.clone()),
+    };
+    let kinds = Kind::Instance.into();
+    let interest = EventFilter { apps, kinds, readable, ..EventFilter::default() };
+    if let Some(subscription) = api.subscribe(Protocol::Eureka, &interest, None, None) {
+        subscription.answered(revision);
+    }
+}
+
+/// Answers with a list of `apps` that requests share, and records the client as their subscriber.
+async fn shared_list<F: Future<Output = Result<Answer, ApiError>> + Send + 'static>(
+    api: Api,
+    apps: Apps,
+    question: Question,
+    version: Arc<Version>,
+    answer: impl FnOnce(Api, Arc<Version>) -> F + Send + 'static,
+) -> Result<Answer, ApiError> {
+    let revision = version.revision();
+    let answer = api.shared_answer(question, version, answer).await?;
+    polled(&api, &apps, revision);
+    Ok(answer)
+}
+
 fn unknown_instance(key: &InstanceKey) -> ApiError {
     Refusal::UnknownInstance { app: key.app.clone(), id: key.id.clone() }.into()
 }
@@ -374,13 +402,14 @@ async fn list(
     let apps = Apps::readable(&api)?;
     let version = api.read_even_without_leader(apps.subject()).await?;
     let question = Question::long(format!("eureka {format:?} {apps:?}"), compression);
+    let followed = apps.clone();
     let answer = move |api: Api, version: Arc<Version>| async move {
         let cache = api.cache::<EurekaLists>();
         let counts = cached_lists(&cache.counts, &version.catalog, &apps).await;
         let apps = cached_lists(&cache.encoded(format).apps, &version.catalog, &apps).await;
         Ok(format.applications(version.revision(), &hash(&counts), apps))
     };
-    api.shared_answer(question, version, answer).await
+    shared_list(api, followed, question, version, answer).await
 }
 
 /// Lists the instances with this name in their `vipAddress`, in the format of Eureka.
@@ -446,6 +475,7 @@ async fn with_vip(
     let apps = if reads_all { Apps::readable(&api)? } else { Apps::One(upper(vip.clone())?) };
     let version = api.read_even_without_leader(apps.subject()).await?;
     let text = format!("eureka {format:?} {field} {vip:?} {apps:?}");
+    let followed = apps.clone();
     let answer = move |api: Api, version: Arc<Version>| async move {
         let catalog = &version.catalog;
         let of_apps = cached_lists(&api.cache::<EurekaLists>().vips, catalog, &apps).await;
@@ -463,7 +493,7 @@ async fn with_vip(
         }
         Ok(format.applications(version.revision(), &hash(&counts), lists))
     };
-    api.shared_answer(Question::long(text, compression), version, answer).await
+    shared_list(api, followed, Question::long(text, compression), version, answer).await
 }
 
 /// Lists the instances that changed in the last three minutes, in the format of Eureka.
@@ -501,6 +531,9 @@ async fn delta(
             }
         }
     };
+    // After an incomplete delta, the client fetches the full list.
+    let known = if hash == NO_HASH { Revision(0) } else { revision };
+    polled(&api, &Apps::Readable(Readable::default()), known);
     let answer = format.applications(revision, &hash, apps);
     Ok(answer.at(revision).read(Consistency::Stale))
 }
@@ -617,6 +650,7 @@ async fn app(
     let version = api.read_even_without_leader(Subject::from(&name)).await?;
     let text = format!("eureka {format:?} app {name:?}");
     let question = Question::about(instance_count(&version.catalog, &name), text, compression);
+    let followed = Apps::One(name.clone());
     let render = move |api: Api, version: Arc<Version>| async move {
         let cache = api.cache::<EurekaLists>();
         let one = Apps::One(name.clone());
@@ -625,7 +659,7 @@ async fn app(
         let app = found.into_iter().find(|app| !app.is_empty());
         Ok(format.one_application(app.ok_or(Refusal::UnknownApp(name))?))
     };
-    api.shared_answer(question, version, render).await
+    shared_list(api, followed, question, version, render).await
 }
 
 /// Reads an instance, in the format of Eureka.

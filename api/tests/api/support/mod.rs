@@ -20,6 +20,7 @@ use http::{HeaderMap, Request, StatusCode};
 use http_body_util::BodyExt;
 use parking_lot::Mutex;
 use roster_api::registry::*;
+use roster_api::subscribers::{Question, Report, Subscribers};
 use roster_api::{ApiOptions, ApiService, ClientConnection, InUse, service};
 use roster_registry::access::{Access, Author, SessionKey};
 use roster_registry::catalog::{At, Catalog, CatalogBuilder, Record};
@@ -50,6 +51,7 @@ pub const STARTED_MS: u64 = 1_795_293_377_350;
 
 #[derive(Default)]
 pub struct SingleNode {
+    subscribers: Subscribers,
     version: Mutex<Arc<Version>>,
     heard: Mutex<BTreeMap<SessionId, LastHeartbeat>>,
     pub commands: Mutex<Vec<Command>>,
@@ -437,6 +439,10 @@ impl Health for SingleNode {
 
 #[async_trait]
 impl Monitoring for SingleNode {
+    async fn ask_all(&self, question: Question) -> Vec<(NodeId, Option<Report>)> {
+        vec![(1, Some(self.subscribers.report(1, &question)))]
+    }
+
     async fn last_heard(
         &self,
         sessions: Vec<SessionId>,
@@ -524,6 +530,7 @@ impl Server {
 
     pub fn with(options: ApiOptions) -> Self {
         let registry = Arc::new(SingleNode::default());
+        let options = ApiOptions { subscribers: registry.subscribers.clone(), ..options };
         Self { service: service(registry.clone(), options), registry }
     }
 

@@ -2,6 +2,7 @@
 
 - :class:`Client`: API calls that fail over from node to node, including locks and elections
 - :class:`KeepAlive`: a registration with heartbeats, and the state of its lease
+- :class:`InstanceCache`: the instances of an app to call, in memory
 - :class:`HeldLock`: a lock or a leadership that is kept until its release
 - :class:`RingView`, :class:`RingFollower`: the owners of keys, computed locally
 - :class:`ShardWorker`: starts and stops work on the shards that are assigned to this process
@@ -30,11 +31,13 @@ from .errors import (
     Untrusted,
 )
 from .held_lock import HeldLock, KeptSession
+from .instance_cache import InstanceCache
 from .keep_alive import Ended, KeepAlive
 from .models import (
     AcquiredLock,
     Campaigned,
     Candidate,
+    Drain,
     ElectionView,
     KeyOwners,
     LockHolder,
@@ -66,11 +69,13 @@ __all__ = [
     "Client",
     "Compacted",
     "Conflict",
+    "Drain",
     "ElectionView",
     "Ended",
     "Event",
     "Forbidden",
     "HeldLock",
+    "InstanceCache",
     "InvalidRequest",
     "KeepAlive",
     "KeptSession",

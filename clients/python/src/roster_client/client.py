@@ -11,10 +11,12 @@ from .credentials import Token
 from .durations import format_duration
 from .errors import Compacted, InvalidRequest
 from .held_lock import HeldLock, KeptSession
+from .instance_cache import InstanceCache
 from .keep_alive import KeepAlive
 from .models import (
     AcquiredLock,
     Campaigned,
+    Drain,
     ElectionView,
     KeyOwners,
     LockView,
@@ -56,6 +58,7 @@ class Client:
     - ``token_file``: file with the client's token. It is read again when a node refuses the token,
       so a token can be replaced while the client runs.
     - ``token``: the token itself, instead of a file
+    - ``app``: the app that this process belongs to. The apps that it watches show it as a subscriber
 
     The constructor raises :class:`InvalidRequest` for an invalid setting, such as a missing file.
     Every method that sends a call raises a :class:`RosterError`, whose ``outcome`` says whether the
@@ -72,7 +75,9 @@ class Client:
         ca_file: Optional[str] = None,
         token_file: Optional[str] = None,
         token: Optional[str] = None,
+        app: Optional[str] = None,
     ) -> None:
+        self._app = app
         self._transport = Transport(
             endpoints, timeout, node_timeout_min, ca_file, Token(token, token_file)
         )
@@ -156,6 +161,26 @@ class Client:
         This is no heartbeat. Fails with ``unknown-instance`` (:class:`NotFound`)."""
         body = json_body({"status": status, "detail": detail})
         self.send(Call("PUT", _instance_path(app, instance) + "/health", body=body, headers=_JSON))
+
+    def drain(
+        self, app: str, instance: str, wait: float = 10.0, *, incarnation: Optional[int] = None
+    ) -> Drain:
+        """Gives an instance the health ``draining``, and waits until every subscriber of its app has
+        that change, but at most for ``wait``. Stop the instance afterwards, whatever the result is."""
+        call = Call(
+            "PUT",
+            _instance_path(app, instance) + "/health",
+            query=_query_of(incarnation=incarnation, wait=format_duration(wait)),
+            body=json_body({"status": "draining", "detail": "asked to stop"}),
+            headers=_JSON,
+            timeout=max(wait, self._transport.timeout),
+            wait=wait,
+        )
+        return models.parse(self.send(call), models.parse_drain)
+
+    def follow_instances(self, app: str) -> InstanceCache:
+        """Keeps the instances of an app in memory, see :class:`InstanceCache`."""
+        return InstanceCache(self, app)
 
     def deregister(self, app: str, instance: str, *, incarnation: Optional[int] = None) -> None:
         """Deregisters an instance, which also deletes its shard. With ``incarnation``, the number
@@ -312,19 +337,23 @@ class Client:
         name: str,
         *,
         workers: str,
-        apps: Iterable[str],
+        apps: Iterable[str] = (),
+        shards: Union[None, int, Iterable[str]] = None,
         copies: int = 1,
         scaling: Optional[Mapping[str, Any]] = None,
         metadata: Optional[Mapping[str, Optional[str]]] = None,
     ) -> None:
         """Creates or changes a shard set. Its workers are the instances of the app ``workers``. Its
         shards are the instances of ``apps``; ``["*"]`` means all other apps. With ``metadata``,
-        only instances that have all these entries are shards; ``None`` matches any value."""
+        only instances that have all these entries are shards; ``None`` matches any value.
+        ``shards`` gives it static shards instead: their number, or their names."""
         body: Dict[str, Any] = {
             "workers": workers,
             "apps": _strings("apps", apps),
             "copies": copies,
         }
+        if shards is not None:
+            body["shards"] = shards if isinstance(shards, int) else _strings("shards", shards)
         if scaling is not None:
             body["scaling"] = dict(scaling)
         if metadata is not None:
@@ -566,6 +595,7 @@ class Client:
         filter: Optional[str] = None,
         from_revision: Optional[int] = None,
         restart: bool = True,
+        subscriber: Optional[str] = None,
     ) -> Watch:
         """Watches changes, see :class:`Watch`. Sends nothing before the first event is requested.
 
@@ -575,11 +605,14 @@ class Client:
         - ``restart``: starts over with the initial state if the next changes have been compacted or
           are too large to buffer; otherwise the watch ends with :class:`Compacted` or
           :class:`TooLarge`
+        - ``subscriber``: a name that no other watch has. Drains then wait until each ``ack-request``
+          is answered, as :class:`InstanceCache` does
         """
         query: List[Tuple[str, Union[str, bytes, int]]] = [
             ("app", app) for app in _strings("apps", apps)
         ]
         query += _query_of(kind=",".join(_strings("kinds", kinds)) or None, filter=filter)
+        query += _query_of(subscriber=subscriber, subscriber_app=self._app)
         return Watch(self._transport, query, from_revision, restart)
 
     # Other calls

@@ -24,7 +24,7 @@ from .errors import (
 )
 from .forks import Process
 from .heartbeat_schedule import INTERVAL_SECONDS_MIN, HeartbeatSchedule
-from .models import Registered, Registration
+from .models import Drain, Registered, Registration
 from .transport import Call, json_body, path
 
 if TYPE_CHECKING:
@@ -243,6 +243,12 @@ class KeepAlive:
         self._set_lease(self._lease)
         if threading.current_thread() is not self._thread:
             self._thread.join()
+
+    def drain(self, wait: float = 10.0) -> Drain:
+        """Takes the instance out of service, and waits until every subscriber of its app has that
+        change, but at most for ``wait`` seconds. Then stop serving, and :meth:`leave`."""
+        known = self._registered
+        return self._client.drain(known.app, known.id, wait, incarnation=known.incarnation)
 
     def leave(self) -> None:
         """Stops the heartbeats and deregisters the instance, unless another process has registered

@@ -97,6 +97,17 @@ class Renewed:
 
 
 @dataclass(frozen=True)
+class Drain:
+    """The end of the wait for the subscribers of an app."""
+
+    complete: bool
+    """True if every subscriber on every node has the change; false if the wait was over first."""
+    lacking: Tuple[Mapping[str, Any], ...]
+    """The first 100 subscribers that lack it, as the API's JSON objects."""
+    unanswered_nodes: Tuple[str, ...]
+
+
+@dataclass(frozen=True)
 class OpenedSession:
     """The response to opening a session. Times are in seconds."""
 
@@ -258,6 +269,11 @@ def parse(answer: Answer, parser: Callable[[Dict[str, Any]], T]) -> T:
         return parser(body)
     except (AttributeError, KeyError, TypeError, ValueError) as error:
         raise answer.invalid_response(f"{type(error).__name__} {error} in {body!r:.200}") from error
+
+
+def parse_drain(body: Dict[str, Any]) -> Drain:
+    drain = body["drain"]
+    return Drain(drain["complete"], tuple(drain["lacking"]), tuple(drain["unanswered_nodes"]))
 
 
 def parse_registered(body: Dict[str, Any]) -> Registered:

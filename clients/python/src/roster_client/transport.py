@@ -206,7 +206,8 @@ class Call:
         """Returns the same call with another ``wait``."""
         text = format_duration(seconds)
         query = [(name, text if name == "wait" else value) for name, value in self.query]
-        body = None if self.body is None else json_body({**json.loads(self.body), "wait": text})
+        fields = json.loads(self.body or b"{}")
+        body = json_body({**fields, "wait": text}) if "wait" in fields else self.body
         return replace(self, query=query, body=body, wait=seconds)
 
 

@@ -56,6 +56,7 @@ class Event:
     - ``initial-state-begin``: the initial state follows; drop everything known from before
     - ``initial-state-end``: the initial state is complete, and changes follow
     - ``bookmark``: everything up to this revision has been delivered
+    - ``ack-request``: a drain waits until this subscriber acknowledges the revision
     - ``compacted``: some changes have been compacted or are too large to buffer, and the initial
       state follows
     """
@@ -151,7 +152,7 @@ class WatchState:
             return [_event_of(message)]
         if event_type == "initial-state-end":
             return self._end_initial_state(_event_of(message))
-        if event_type == "bookmark":
+        if event_type in ("bookmark", "ack-request"):
             return self._bookmark(_event_of(message))
         if event_type in ("bye", "lagging"):
             self._stop(_event_of(message).revision)

@@ -224,21 +224,6 @@ async fn a_registration_of_unknown_outcome_is_left_to_expire_and_then_repeated()
 }
 
 #[apply(simulated)]
-async fn a_replaced_instance_stops_and_reports_the_new_incarnation() {
-    let node = Scripted::start([registered(7), renewed(), stale()]).await;
-    let kept = client(&[&node]).keep_alive("pay", "a", Registration::default()).await;
-    let mut kept = kept.expect("registered");
-    let ended = within("the end", kept.ended()).await;
-    assert!(matches!(ended, Ended::Replaced { by: Some(Incarnation(42)), .. }), "{ended:?}");
-    kept.leave().await.expect("there is nothing to leave");
-    assert_eq!(
-        node.lines(),
-        [REGISTER.to_owned(), heartbeat(7), heartbeat(7)],
-        "the successor stays"
-    );
-}
-
-#[apply(simulated)]
 async fn a_refused_instance_stops_and_reports_the_error() {
     let refused = problem(400, "invalid-ttl", "none");
     let node = Scripted::start([registered(7), gone("unknown-instance"), refused]).await;

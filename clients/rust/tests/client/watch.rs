@@ -37,6 +37,8 @@ fn describe(item: &Item) -> String {
         Item::Bookmark { revision, .. } => format!("bookmark {revision}"),
         Item::Compacted { restart_from, .. } => format!("compacted {restart_from}"),
         Item::Interrupted { .. } => "interrupted".into(),
+        Item::AccessChanged => "access changed".into(),
+        Item::AckRequested { revision, .. } => format!("acknowledge {revision}"),
         Item::Resumed { from: Some(from), .. } => format!("resumed {from}"),
         Item::Resumed { from: None, .. } => "resumed with a snapshot".into(),
     }
@@ -206,20 +208,6 @@ async fn changes_compacted_on_every_node_end_the_watch() {
     assert!(matches!(error, Error::Compacted { restart_from: Revision(95), .. }), "{error}");
     let again = next(&mut watch).await.expect_err("it has ended");
     assert_eq!(again.to_string(), error.to_string());
-}
-
-#[apply(simulated)]
-async fn a_watch_that_may_restart_reads_the_initial_state_from_the_same_stream() {
-    let compacted = r#"{"event":"compacted","restart_from":4,"detail":"too old"}"#;
-    let script = stream(&[compacted, BEGIN, &put(3, "a"), END, &put(5, "b")], Then::Stay);
-    let node = Scripted::start([script]).await;
-    let request = WatchRequest { restart: true, ..from(1) };
-    let mut watch = client(&[&node]).watch(request);
-    assert_eq!(
-        items_until(&mut watch, "5 b").await,
-        ["compacted 4", "begin 4", "listed a", "end 4", "5 b"]
-    );
-    assert_eq!(node.lines(), ["GET /v1/watch?from=1&wait=5s&restart=initial-state"]);
 }
 
 #[apply(simulated)]

@@ -19,6 +19,7 @@ import java.util.List;
 import java.util.Map;
 import java.util.stream.Collectors;
 import java.util.stream.Stream;
+import roster.client.Nodes;
 
 /**
  * A Sentinel dashboard that runs in its own process, with the jar roster-sentinel-dashboard added. Runs the real

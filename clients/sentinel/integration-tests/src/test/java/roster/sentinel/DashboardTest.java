@@ -22,6 +22,7 @@ import org.junit.jupiter.api.MethodOrderer.OrderAnnotation;
 import org.junit.jupiter.api.Order;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.TestMethodOrder;
+import roster.client.Nodes;
 
 /**
  * Two dashboards, and three services of one app with unmodified transports. Each test continues with the state that the

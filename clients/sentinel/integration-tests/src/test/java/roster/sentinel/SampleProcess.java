@@ -18,8 +18,10 @@ import java.util.ArrayList;
 import java.util.List;
 import java.util.Map;
 import java.util.concurrent.ThreadLocalRandom;
+import java.util.function.Function;
 import java.util.stream.Collectors;
 import java.util.stream.Stream;
+import roster.client.Nodes;
 import roster.sentinel.sample.SampleService;
 
 /** A service in its own process, with the real simple-http transport. */
@@ -119,10 +121,18 @@ final class SampleProcess implements AutoCloseable {
 
     /** Returns the service's logged calls of {@link #RESOURCE} per second, keyed by the second's timestamp in ms. */
     Map<Long, Long> calls(long from, long to) throws Exception {
+        return metric(from, to, second -> second.getPassQps() + second.getBlockQps());
+    }
+
+    /** Like {@link #calls}, for those that were not blocked. */
+    Map<Long, Long> passed(long from, long to) throws Exception {
+        return metric(from, to, MetricNode::getPassQps);
+    }
+
+    private Map<Long, Long> metric(long from, long to, Function<MetricNode, Long> count) throws Exception {
         return command("metric?startTime=" + from + "&endTime=" + to + "&identity=" + RESOURCE).lines()
             .filter(line -> line.contains("|")).map(MetricNode::fromThinString)
-            .collect(Collectors.toMap(
-                MetricNode::getTimestamp, second -> second.getPassQps() + second.getBlockQps(), Long::sum));
+            .collect(Collectors.toMap(MetricNode::getTimestamp, count, Long::sum));
     }
 
     /** Stops the process with SIGTERM. */

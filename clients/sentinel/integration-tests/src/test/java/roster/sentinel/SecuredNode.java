@@ -21,6 +21,7 @@ import java.time.Duration;
 import java.util.Base64;
 import java.util.HexFormat;
 import java.util.List;
+import roster.client.Nodes;
 
 /** One node that requires TLS and tokens, run by the program that ROSTER_BINARY names. */
 final class SecuredNode implements AutoCloseable {

@@ -16,6 +16,7 @@ import java.util.List;
 import org.junit.jupiter.api.AfterAll;
 import org.junit.jupiter.api.BeforeAll;
 import org.junit.jupiter.api.Test;
+import roster.client.Nodes;
 
 /** Tests services that use Sentinel and have the jar roster-sentinel on their class path. */
 class ServiceTest {

@@ -14,6 +14,7 @@ import java.util.List;
 import java.util.concurrent.Callable;
 import java.util.regex.Matcher;
 import java.util.regex.Pattern;
+import roster.client.Nodes;
 
 /** Three nodes of the program that ROSTER_BINARY names, on free ports. */
 final class TestCluster implements AutoCloseable {

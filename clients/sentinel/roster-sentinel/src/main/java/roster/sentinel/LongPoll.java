@@ -4,6 +4,7 @@ import com.alibaba.csp.sentinel.log.RecordLog;
 import java.io.Closeable;
 import java.io.IOException;
 import java.util.function.Consumer;
+import roster.client.Nodes;
 
 /** A long poll that reads an API path once, and again after each change, until {@link #close} is called. */
 final class LongPoll implements Closeable {

@@ -8,6 +8,7 @@ import com.alibaba.fastjson.JSONObject;
 import java.io.Closeable;
 import java.io.IOException;
 import java.util.Objects;
+import roster.client.Nodes;
 
 /**
  * A Sentinel data source that supplies the value of one document of an app, at start and after every change.

@@ -14,6 +14,7 @@ import com.alibaba.fastjson.JSONException;
 import com.alibaba.fastjson.JSONObject;
 import java.io.IOException;
 import java.lang.management.ManagementFactory;
+import roster.client.Nodes;
 
 /**
  * Sends the heartbeats of this process. If a node fails, the heartbeat is immediately retried on the next node. On

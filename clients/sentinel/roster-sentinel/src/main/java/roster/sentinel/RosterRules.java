@@ -14,6 +14,7 @@ import java.util.EnumSet;
 import java.util.HashMap;
 import java.util.Map;
 import java.util.Set;
+import roster.client.Nodes;
 
 /**
  * Reads the Sentinel rules of this process's app from Roster and applies them, at start and after every change. Rules

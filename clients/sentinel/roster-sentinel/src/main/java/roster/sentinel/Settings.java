@@ -4,6 +4,7 @@ import com.alibaba.csp.sentinel.config.SentinelConfig;
 import com.alibaba.csp.sentinel.transport.config.TransportConfig;
 import com.alibaba.csp.sentinel.util.StringUtil;
 import java.util.Locale;
+import roster.client.Nodes;
 
 /** Settings from Sentinel's configuration: system properties and {@code sentinel.properties}. */
 final class Settings {
@@ -11,6 +12,8 @@ final class Settings {
     static final String RULES = "roster.rules";
     static final String TOKEN_FILE = "roster.token-file";
     static final String CA_FILE = "roster.ca-file";
+    /** Setting that, when {@code true}, makes the services of an app elect their token server. */
+    static final String TOKEN_SERVER = "roster.token-server";
 
     private Settings() {
     }
@@ -30,6 +33,12 @@ final class Settings {
     private static String file(String setting) {
         String file = SentinelConfig.getConfig(setting);
         return file == null ? System.getenv(setting.toUpperCase(Locale.ROOT).replaceAll("[.-]", "_")) : file;
+    }
+
+    /** Returns the value of a setting, or else the default. */
+    static String get(String setting, String otherwise) {
+        String value = SentinelConfig.getConfig(setting);
+        return StringUtil.isBlank(value) ? otherwise : value.trim();
     }
 
     static boolean appliesRules() {

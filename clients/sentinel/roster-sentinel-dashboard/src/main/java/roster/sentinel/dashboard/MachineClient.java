@@ -16,7 +16,7 @@ import org.apache.http.impl.nio.client.CloseableHttpAsyncClient;
 import org.apache.http.impl.nio.client.HttpAsyncClients;
 import org.apache.http.message.BasicHeader;
 import org.apache.http.util.EntityUtils;
-import roster.sentinel.Nodes;
+import roster.client.Nodes;
 import roster.sentinel.RuleKind;
 
 /** Calls the HTTP API (the command port) that Sentinel's client opens in each instance, called a machine. */

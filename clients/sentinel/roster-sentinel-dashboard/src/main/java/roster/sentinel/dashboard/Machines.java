@@ -19,7 +19,7 @@ import org.slf4j.LoggerFactory;
 import org.springframework.web.context.request.RequestAttributes;
 import org.springframework.web.context.request.RequestContextHolder;
 import org.springframework.web.context.request.ServletRequestAttributes;
-import roster.sentinel.Nodes;
+import roster.client.Nodes;
 
 /**
  * The machines (Sentinel's word for instances) of all apps. They are read from Roster, so every dashboard shows the

@@ -22,7 +22,7 @@ import javax.servlet.http.HttpServletRequest;
 import javax.servlet.http.HttpServletResponse;
 import org.slf4j.Logger;
 import org.slf4j.LoggerFactory;
-import roster.sentinel.Nodes;
+import roster.client.Nodes;
 
 /** Exchanges metrics with the other dashboards. A dashboard that does not answer in time is left out of the result. */
 final class Others implements Filter {

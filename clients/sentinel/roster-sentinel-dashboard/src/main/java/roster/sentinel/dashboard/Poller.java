@@ -18,7 +18,7 @@ import java.util.concurrent.TimeUnit;
 import java.util.function.Predicate;
 import org.slf4j.Logger;
 import org.slf4j.LoggerFactory;
-import roster.sentinel.Nodes;
+import roster.client.Nodes;
 
 /**
  * Polls the machines that are assigned to this dashboard: fetches their metrics, sends heartbeats for machines that

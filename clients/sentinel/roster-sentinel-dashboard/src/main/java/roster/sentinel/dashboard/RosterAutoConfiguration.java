@@ -12,7 +12,7 @@ import org.springframework.boot.web.servlet.FilterRegistrationBean;
 import org.springframework.context.ApplicationListener;
 import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Configuration;
-import roster.sentinel.Nodes;
+import roster.client.Nodes;
 
 /** Replaces the parts of the dashboard that keep their data only in this one process. */
 @Configuration

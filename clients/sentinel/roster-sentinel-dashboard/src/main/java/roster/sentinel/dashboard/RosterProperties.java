@@ -2,6 +2,7 @@ package roster.sentinel.dashboard;
 
 import java.time.Duration;
 import org.springframework.boot.context.properties.ConfigurationProperties;
+import roster.client.Nodes;
 
 /** Settings of the dashboard's connection to Roster. */
 @ConfigurationProperties("roster")

@@ -17,7 +17,7 @@ import java.util.concurrent.TimeUnit;
 import java.util.function.Predicate;
 import org.slf4j.Logger;
 import org.slf4j.LoggerFactory;
-import roster.sentinel.Nodes;
+import roster.client.Nodes;
 import roster.sentinel.RuleKind;
 
 /**

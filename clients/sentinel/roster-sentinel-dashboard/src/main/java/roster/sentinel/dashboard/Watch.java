@@ -12,7 +12,7 @@ import java.util.Map;
 import java.util.concurrent.ConcurrentHashMap;
 import org.slf4j.Logger;
 import org.slf4j.LoggerFactory;
-import roster.sentinel.Nodes;
+import roster.client.Nodes;
 
 /**
  * A copy of some of the registry's objects, which a watch keeps up to date. If a node fails, the watch moves to another

@@ -14,7 +14,7 @@ import java.util.Set;
 import java.util.UUID;
 import org.slf4j.Logger;
 import org.slf4j.LoggerFactory;
-import roster.sentinel.Nodes;
+import roster.client.Nodes;
 
 /** This dashboard as a worker of a shard set: its registration, and the Sentinel machines that it must poll. */
 final class Worker {

@@ -11,7 +11,7 @@ import java.util.Map;
 import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.TimeUnit;
 import org.junit.jupiter.api.Test;
-import roster.sentinel.Nodes;
+import roster.client.Nodes;
 
 class MachinesTest {
     private static final String INITIAL_STATE = """

@@ -7,7 +7,7 @@ import com.alibaba.fastjson.JSONObject;
 import java.util.Map;
 import java.util.concurrent.CompletableFuture;
 import org.junit.jupiter.api.Test;
-import roster.sentinel.Nodes;
+import roster.client.Nodes;
 import roster.sentinel.RuleKind;
 
 class RuleDeliveryTest {

@@ -17,7 +17,7 @@ import java.util.HashMap;
 import java.util.concurrent.Semaphore;
 import java.util.concurrent.TimeUnit;
 import org.junit.jupiter.api.Test;
-import roster.sentinel.Nodes;
+import roster.client.Nodes;
 
 class WorkerTest {
     private static final String INSTANCE = "/v1/apps/sentinel-dashboard-workers/instances/[::1]:8080";

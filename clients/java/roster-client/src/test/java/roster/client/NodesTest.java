@@ -1,4 +1,4 @@
-package roster.sentinel;
+package roster.client;
 
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertFalse;

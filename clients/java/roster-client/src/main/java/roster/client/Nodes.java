@@ -1,8 +1,8 @@
-package roster.sentinel;
+package roster.client;
 
-import com.alibaba.fastjson.JSON;
-import com.alibaba.fastjson.JSONException;
-import com.alibaba.fastjson.JSONObject;
+import com.google.gson.JsonElement;
+import com.google.gson.JsonObject;
+import com.google.gson.JsonParser;
 import java.io.ByteArrayOutputStream;
 import java.io.IOException;
 import java.io.InputStream;
@@ -26,6 +26,8 @@ import javax.net.ssl.SSLHandshakeException;
 /**
  * An HTTP client for the nodes of a Roster cluster. A request goes to the node that answered last, and fails over to
  * the next node. The client periodically discovers the cluster's other nodes, and lists them after the configured ones.
+ *
+ * <p>{@link Roster} is built on this. Use it directly for the parts of the HTTP API that have no method there.
  *
  * <p>If a node refuses the token, the client rereads the token file, and retries once if the token has changed. If a
  * TLS handshake fails, it rereads the CA file before the next handshake.
@@ -73,14 +75,17 @@ public final class Nodes {
         }
     }
 
-    /** A response with a status below 500 that is not a redirect. */
+    /** The response of a node. */
     public static final class Response {
         public final int status;
         public final String body;
         /** The revision that was read or written, or null if the server is not Roster. */
         public final String revision;
+        /** The seconds of {@code Retry-After}; 0 without that header. */
+        final int retryAfter;
 
-        Response(int status, String body, String revision) {
+        Response(int status, String body, String revision, int retryAfter) {
+            this.retryAfter = retryAfter;
             this.status = status;
             this.body = body;
             this.revision = revision;
@@ -116,21 +121,47 @@ public final class Nodes {
             int node = (first + i) % urls.size();
             String url = urls.get(node);
             try {
-                HttpURLConnection connection = ask(url, method, path, timeoutMs, contentType, body, headers);
-                int status = connection.getResponseCode();
-                String text = read(status < 400 ? connection.getInputStream() : connection.getErrorStream());
-                boolean isRedirect = status / 100 == 3;
-                if (status < 500 && !isRedirect) {
+                Response response = sendTo(url, method, path, timeoutMs, contentType, body, headers);
+                if (response.status < 500 && response.status / 100 != 3) {
                     current = node;
-                    readMembersIfDue(url);
-                    return new Response(status, text, connection.getHeaderField("Roster-Revision"));
+                    return response;
                 }
-                describe(failures, url, refusal(status, text));
+                describe(failures, url, response.toString());
             } catch (IOException e) {
                 describe(failures, url, reason(e));
             }
         }
         throw new IOException("no answer from " + failures);
+    }
+
+    /** Sends a request to one node. */
+    Response sendTo(String url, String method, String path, int timeoutMs, String contentType, String body,
+                    String... headers) throws IOException {
+        HttpURLConnection connection = ask(url, method, path, timeoutMs, contentType, body, headers);
+        int status = connection.getResponseCode();
+        String text = read(status < 400 ? connection.getInputStream() : connection.getErrorStream());
+        if (status < 500 && status / 100 != 3) {
+            readMembersIfDue(url);
+        }
+        return new Response(status, text, connection.getHeaderField("Roster-Revision"),
+            connection.getHeaderFieldInt("Retry-After", 0));
+    }
+
+    /** Returns the node to ask first. */
+    String current() {
+        List<String> urls = this.urls;
+        return urls.get(current % urls.size());
+    }
+
+    int count() {
+        return urls.size();
+    }
+
+    /** Goes on to the next node, unless another request has done so since it chose the failed one. */
+    synchronized void leave(String failed) {
+        if (current().equals(failed)) {
+            skip();
+        }
     }
 
     /**
@@ -148,6 +179,7 @@ public final class Nodes {
                 HttpURLConnection connection = ask(url, "GET", path, silenceMs, null, null, headers);
                 if (connection.getResponseCode() == 200) {
                     current = node;
+                    readMembersIfDue(url);
                     return connection.getInputStream();
                 }
                 describe(failures, url, refusal(connection.getResponseCode(), read(connection.getErrorStream())));
@@ -213,12 +245,12 @@ public final class Nodes {
             if (credentials.token() != null && !source.startsWith("https:")) {
                 return; // Never send the token in the clear to addresses that the user has not configured.
             }
-            JSONObject cluster = get(source, "/v1/cluster");
+            JsonObject cluster = get(source, "/v1/cluster");
             String scheme = source.substring(0, source.indexOf("://") + 3);
-            for (Object item : cluster.getJSONArray("nodes")) {
-                JSONObject member = (JSONObject) item;
-                String url = scheme + member.getString("api");
-                if (!all.contains(url) && isNode(url, cluster.getString("cluster_id"), member.getString("id"))) {
+            for (JsonElement item : cluster.getAsJsonArray("nodes")) {
+                JsonObject member = item.getAsJsonObject();
+                String url = scheme + member.get("api").getAsString();
+                if (!all.contains(url) && isNode(url, cluster.get("cluster_id"), member.get("id"))) {
                     all.add(url);
                 }
             }
@@ -232,17 +264,18 @@ public final class Nodes {
      * Returns whether the node at {@code url} is the member {@code id} of the given cluster. If this client connects
      * through a proxy, the address that a member advertises may be unreachable, or lead to another cluster.
      */
-    private boolean isNode(String url, String cluster, String id) {
+    private boolean isNode(String url, JsonElement cluster, JsonElement id) {
         try {
-            JSONObject node = get(url, "/v1/node");
-            return cluster.equals(node.getString("cluster_id")) && id.equals(node.getString("id"));
+            JsonObject node = get(url, "/v1/node");
+            return cluster.equals(node.get("cluster_id")) && id.equals(node.get("id"));
         } catch (IOException | RuntimeException e) {
             return false;
         }
     }
 
-    private JSONObject get(String url, String path) throws IOException {
-        return JSON.parseObject(read(ask(url, "GET", path, CONNECT_TIMEOUT_MS, null, null).getInputStream()));
+    private JsonObject get(String url, String path) throws IOException {
+        String text = read(ask(url, "GET", path, CONNECT_TIMEOUT_MS, null, null).getInputStream());
+        return JsonParser.parseString(text).getAsJsonObject();
     }
 
     /** Sends a request to one node and waits for the response headers. */
@@ -275,7 +308,8 @@ public final class Nodes {
                     out.write(body.getBytes(StandardCharsets.UTF_8));
                 }
             }
-            boolean isRefused = connection.getResponseCode() == HttpURLConnection.HTTP_UNAUTHORIZED;
+            int status = connection.getResponseCode();
+            boolean isRefused = status == HttpURLConnection.HTTP_UNAUTHORIZED || status == HttpURLConnection.HTTP_FORBIDDEN;
             if (!isRefused || isRepeated || !credentials.readAgain(token)) {
                 return connection;
             }
@@ -296,18 +330,15 @@ public final class Nodes {
     private static String refusal(int status, String body) {
         String text = body;
         try {
-            JSONObject problem = JSON.parseObject(body);
-            if (problem != null && problem.getString("detail") != null) {
-                text = problem.getString("detail");
-            }
-        } catch (JSONException | ClassCastException e) {
+            text = JsonParser.parseString(body).getAsJsonObject().get("detail").getAsString();
+        } catch (RuntimeException e) {
             // The body is not one of Roster's JSON errors, so report it as it is.
         }
         return "HTTP " + status + " " + text;
     }
 
     /** Describes a connection failure in plain words, for a log line or an error message. */
-    private static String reason(IOException failure) {
+    static String reason(IOException failure) {
         if (failure instanceof SSLHandshakeException
             && String.valueOf(failure.getMessage()).contains("certification path")) {
             return "no trusted CA has issued its certificate; set roster.ca-file to the ca.crt of the cluster";

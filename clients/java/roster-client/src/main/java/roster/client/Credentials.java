@@ -1,4 +1,4 @@
-package roster.sentinel;
+package roster.client;
 
 import java.io.IOException;
 import java.io.InputStream;

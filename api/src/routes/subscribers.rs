@@ -1,0 +1,131 @@
+//! `/v1/apps/{app}/subscribers`, `/v1/dependencies` and `/v1/subscribers/{id}`
+
+use std::collections::BTreeMap;
+
+use roster_registry::names::{AppName, Revision};
+use roster_wire::query::LIMIT_MAX;
+use roster_wire::subscriber::{
+    AckBody, Dependency, DependencyList, SubscriberChanged, SubscriberList,
+};
+use utoipa_axum::routes;
+
+use crate::http::access::Subject;
+use crate::http::answer::{Answer, HandlerResult};
+use crate::http::extract::{App, Content, Id, Unconditional};
+use crate::http::query::Query;
+use crate::openapi::refusals::{BODY, READ, Refused};
+use crate::reads::drain::{Round, unanswered};
+use crate::state::{Api, ApiRouter};
+use crate::subscribers::{DEPENDENCIES_MAX, LEFT, Name, Question};
+
+pub(super) fn router() -> ApiRouter {
+    ApiRouter::new()
+        .routes(routes!(list))
+        .routes(routes!(dependencies))
+        .routes(routes!(acknowledge, leave))
+}
+
+/// Lists the clients that follow the instances of an app, on all nodes. Works without a leader.
+///
+/// The app need not exist.
+#[utoipa::path(
+    get,
+    path = "/v1/apps/{app}/subscribers",
+    operation_id = "listSubscribers",
+    tag = "apps",
+    params(App),
+    responses(
+        (status = 200, description = "The subscribers.", body = SubscriberList),
+        Refused::<{ READ }>,
+    ),
+)]
+async fn list(api: Api, App(app): App, _: Query<()>) -> HandlerResult {
+    api.registry.authorize(Subject::from(&app))?;
+    api.registry.budget.take_turn().await;
+    let reports = api.registry.ask_all(Question::Subscribers(app)).await;
+    let render = async move {
+        let (subscribers, left_off, unanswered_nodes) = Round::from(reports).first(LIMIT_MAX);
+        Answer::json(&SubscriberList { subscribers, left_off, unanswered_nodes })
+    };
+    api.run_in_background(render).await
+}
+
+/// Lists which apps follow which, among the followed apps that the caller may read. Works without a
+/// leader.
+#[utoipa::path(
+    get,
+    path = "/v1/dependencies",
+    operation_id = "listDependencies",
+    tag = "apps",
+    responses(
+        (status = 200, description = "The dependencies.", body = DependencyList),
+        Refused::<{ READ }>,
+    ),
+)]
+async fn dependencies(api: Api, _: Query<()>) -> HandlerResult {
+    let readable = api.registry.readable()?;
+    api.registry.budget.take_turn().await;
+    let reports = api.registry.ask_all(Question::Dependencies).await;
+    let render = async move {
+        let (unanswered_nodes, mut sums) = (unanswered(&reports), BTreeMap::new());
+        let edges = reports.into_iter().filter_map(|(_, it)| it).flat_map(|it| it.dependencies);
+        for ((to, from), count) in edges {
+            if to.as_ref().map_or(readable.is_all(), |app| readable.covers(app.as_str())) {
+                *sums.entry((to, from)).or_default() += count;
+            }
+        }
+        let text = |app: Option<AppName>| app.map(|app| app.to_string());
+        let edge =
+            |((to, from), subscribers)| Dependency { from: text(from), to: text(to), subscribers };
+        let dependencies = sums.into_iter().take(DEPENDENCIES_MAX).map(edge).collect();
+        Answer::json(&DependencyList { dependencies, unanswered_nodes })
+    };
+    api.run_in_background(render).await
+}
+
+/// Answers an `ack-request` of a watch, at any node, with the token of that watch.
+#[utoipa::path(
+    put,
+    path = "/v1/subscribers/{id}",
+    operation_id = "acknowledge",
+    tag = "events",
+    params(Id),
+    request_body = AckBody,
+    responses(
+        (status = 200, description = "The revision is acknowledged.", body = SubscriberChanged),
+        Refused::<{ READ | BODY }>,
+    ),
+)]
+async fn acknowledge(
+    api: Api,
+    id: Id,
+    _: Unconditional,
+    _: Query<()>,
+    content: Content,
+) -> HandlerResult {
+    record(&api, id, Revision(content.json::<AckBody>()?.revision.0))
+}
+
+/// Says that a subscriber has ended for good, so that no drain waits for its return.
+#[utoipa::path(
+    delete,
+    path = "/v1/subscribers/{id}",
+    operation_id = "unsubscribe",
+    tag = "events",
+    params(Id),
+    responses(
+        (status = 200, description = "The subscriber has left.", body = SubscriberChanged),
+        Refused::<{ READ }>,
+    ),
+)]
+async fn leave(api: Api, id: Id, _: Unconditional, _: Query<()>) -> HandlerResult {
+    record(&api, id, LEFT)
+}
+
+fn record(api: &Api, Id(id): Id, revision: Revision) -> HandlerResult {
+    // Only who may read something can have subscribed.
+    api.registry.readable()?;
+    let view = SubscriberChanged { id: id.to_string() };
+    api.options.subscribers.acknowledge(Name { token: api.registry.caller_name(), id }, revision);
+    Ok(Answer::json(&view))
+}

@@ -1,0 +1,173 @@
+//! What a drain takes as proof from each kind of subscriber, and who may see subscribers.
+
+use std::time::Duration;
+
+use futures::future::join;
+use roster_api::ApiOptions;
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep};
+
+use crate::access::secured;
+use crate::support::Server;
+
+/// Returns a server that is no longer new, with the instances `a` in zone 1 and `b` in zone 2.
+async fn with_instances(app: &str) -> Server {
+    let server = Server::with(ApiOptions { eureka: true, ..ApiOptions::default() });
+    for (id, zone) in [("a", "1"), ("b", "2")] {
+        let body = json!({"ip": "10.0.0.1", "port": 80, "zone": zone}).to_string();
+        server.call(&format!("PUT /v1/apps/{app}/instances/{id}"), &body).await;
+    }
+    sleep(Duration::from_secs(5)).await;
+    server
+}
+
+/// Drains the instance `a`. Returns the end of the wait, and its duration in tenths of a second.
+async fn drain(server: &Server, app: &str) -> (Value, u128) {
+    sleep(Duration::from_millis(1)).await;
+    let began = Instant::now();
+    let line = format!("PUT /v1/apps/{app}/instances/a/override?wait=1m");
+    let drain = server.call(&line, r#"{"state":"draining"}"#).await.json()["drain"].take();
+    (drain, began.elapsed().as_millis() / 100)
+}
+
+fn complete() -> Value {
+    json!({"complete": true, "lacking": [], "left_off": 0, "unanswered_nodes": []})
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_watch_has_a_change_when_it_was_written_to_its_connection() {
+    let server = with_instances("pay").await;
+    let mut stream = server.lines("/v1/watch?app=pay&kind=instance").await;
+    let read_late = async {
+        sleep(Duration::from_millis(2_010)).await;
+        stream.rest().await
+    };
+    tokio::select! {
+        drained = drain(&server, "pay") => assert_eq!(drained, (complete(), 20)),
+        rest = read_late => panic!("the watch has ended: {rest}"),
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_watch_with_a_name_is_asked_only_by_a_drain_and_must_acknowledge() {
+    let server = with_instances("pay").await;
+    let mut stream = server.lines("/v1/watch?app=pay&kind=instance&from=2&subscriber=s").await;
+    server.call("DELETE /v1/apps/pay/instances/b", "").await;
+    let subscriber = async {
+        assert!(stream.some(2).await.contains(r#""state":"draining""#));
+        // It is asked again if it does not answer, and an earlier revision does not do.
+        for revision in [3, 4] {
+            assert_eq!(stream.some(1).await.trim(), r#"{"event":"ack-request","revision":4}"#);
+            server.call("PUT /v1/subscribers/s", &json!({"revision": revision}).to_string()).await;
+        }
+    };
+    assert_eq!(join(drain(&server, "pay"), subscriber).await.0, (complete(), 10));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_next_request_of_a_poll_proves_a_change_or_else_its_answer_counts_after_a_second() {
+    let polls = [
+        "/v1/apps/pay/instances?wait=1m&index=",
+        "/v1/changes?app=pay&wait=1m&index=",
+        "/v1/health/service/pay?index=",
+        "/v1/health/state/any?index=",
+    ];
+    for poll in polls {
+        for (comes_back, tenths) in [(true, 3), (false, 10)] {
+            let server = with_instances("pay").await;
+            let index = |reply: crate::support::Reply| {
+                let of_consul = reply.headers.contains_key("x-consul-index");
+                reply
+                    .header(if of_consul { "x-consul-index" } else { "roster-revision" })
+                    .to_owned()
+            };
+            let is_consul = poll.starts_with("/v1/health");
+            let first =
+                if is_consul { index(server.get(&format!("{poll}0")).await) } else { "2".into() };
+            let client = async {
+                let next = index(server.get(&format!("{poll}{first}")).await);
+                sleep(Duration::from_millis(if comes_back { 310 } else { 60_000 })).await;
+                server.get(&format!("{poll}{next}")).await
+            };
+            // A query over all apps is answered after a second at the earliest.
+            let drain_later = async {
+                sleep(Duration::from_secs(2)).await;
+                drain(&server, "pay").await
+            };
+            tokio::select! {
+                drained = drain_later => assert_eq!(drained, (complete(), tenths), "{poll}"),
+                _ = client => panic!("{poll} was answered twice"),
+            }
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn nobody_is_waited_for_whom_the_change_does_not_concern() {
+    let server = with_instances("pay").await;
+    let _of_others = server.lines("/v1/watch?app=cart&subscriber=s").await;
+    let _of_documents = server.lines("/v1/watch?app=pay&kind=document&subscriber=t").await;
+    server.get("/eureka/apps").await;
+    tokio::select! {
+        drained = drain(&server, "pay") => assert_eq!(drained, (complete(), 0)),
+        _ = server.get("/v1/apps/pay/instances?index=2&filter=zone==%222%22") => panic!("answered"),
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_of_eureka_has_a_change_with_its_next_list_and_is_forgotten_after_45_seconds() {
+    let server = with_instances("PAY").await;
+    server.get("/eureka/apps").await;
+    let next_poll = async {
+        sleep(Duration::from_millis(30_010)).await;
+        server.get("/eureka/apps").await
+    };
+    assert_eq!(join(drain(&server, "PAY"), next_poll).await.0, (complete(), 300));
+    server.call("DELETE /v1/apps/PAY/instances/a/override", "").await;
+    let (drained, tenths) = drain(&server, "PAY").await;
+    assert_eq!((drained, (tenths + 5) / 10), (complete(), 45));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_token_sees_the_subscribers_of_its_own_apps_and_acknowledges_only_for_itself() {
+    let server = secured();
+    let pay = server.token("pay", "s", &["join pay"]).await;
+    let shop = server.token("shop", "s", &["read pay", "read cart"]).await;
+    let authorization = format!("Bearer {shop}");
+    let path = "/v1/watch?app=pay&app=cart&subscriber=%3Cs%3E&subscriber_app=shop";
+    let _watch = server.stream(path, &[("authorization", &authorization)]).await;
+    // Who may not read an app does not become its subscriber.
+    server.call_as(&pay, "GET /v1/watch?app=cart&subscriber_app=pay", "").await;
+    server.call_as(&pay, "DELETE /v1/subscribers/%3Cs%3E", "").await;
+    sleep(Duration::from_secs(1)).await;
+
+    let listed = server.call_as(&pay, "GET /v1/apps/pay/subscribers", "").await;
+    insta::assert_snapshot!(listed.text(), @r#"{"subscribers":[{"app":"shop","id":"<s>","token":"shop","address":null,"protocol":"watch","node":"1","connected":true,"revision":null}],"left_off":0,"unanswered_nodes":["1"]}"#);
+    assert_eq!(server.call_as(&pay, "GET /v1/apps/cart/subscribers", "").await.status, 403);
+    let edge = |to| json!({"from": "shop", "to": to, "subscribers": 1});
+    for (token, edges) in
+        [(&pay, json!([edge("pay")])), (&shop, json!([edge("cart"), edge("pay")]))]
+    {
+        assert_eq!(
+            server.call_as(token, "GET /v1/dependencies", "").await.json()["dependencies"],
+            edges
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn bad_names_and_waits_are_refused_before_anything_is_written() {
+    let server = with_instances("pay").await;
+    let long = format!("GET /v1/watch?subscriber={}", "s".repeat(1_025));
+    let cases = [
+        (long.as_str(), "", "invalid-subscriber"),
+        ("GET /v1/watch?subscriber_app=a%1B", "", "invalid-subscriber_app"),
+        ("PUT /v1/apps/pay/instances/a/health?wait=1h", r#"{"status":"draining"}"#, "invalid-wait"),
+        ("PUT /v1/apps/pay", r#"{"warm_up":"2h"}"#, "invalid-warm_up"),
+    ];
+    for (line, body, code) in cases {
+        let (status, actual) = server.call(line, body).await.problem();
+        assert_eq!((status, actual.replace('_', "-")), (400, code.replace('_', "-")));
+    }
+    assert_eq!(server.registry.written(), 2);
+}

@@ -1,0 +1,60 @@
+package roster.client;
+
+import com.google.gson.JsonObject;
+import java.util.function.BiPredicate;
+import java.util.function.BooleanSupplier;
+import java.util.function.Supplier;
+import java.util.logging.Level;
+import java.util.logging.Logger;
+
+/** Work that goes on beside the caller's threads. */
+final class Background {
+    static final Logger LOG = Logger.getLogger("roster.client");
+
+    private Background() {
+    }
+
+    /** Starts a thread that does not keep the process alive. */
+    static Thread start(String name, Runnable work) {
+        Thread thread = new Thread(work, "roster-" + name);
+        thread.setDaemon(true);
+        thread.start();
+        return thread;
+    }
+
+    /** Calls a listener. Returns false if it has thrown, which must not end the thread of the client. */
+    static boolean notify(Runnable listener) {
+        try {
+            listener.run();
+            return true;
+        } catch (RuntimeException e) {
+            LOG.log(Level.WARNING, "a listener has failed", e);
+            return false;
+        }
+    }
+
+    /**
+     * Reads an object again and again, each time when it has changed.
+     *
+     * @param reader gets the object or the failure, and returns false to read again without waiting for a change
+     */
+    static void poll(Supplier<Call> read, BooleanSupplier isWanted, BiPredicate<JsonObject, RosterException> reader) {
+        for (String index = null; isWanted.getAsBoolean(); ) {
+            Call call = read.get().onlyWhile(isWanted);
+            JsonObject value = null;
+            RosterException failure = null;
+            try {
+                value = (index == null ? call : call.query("index", index).waiting(Call.POLL_WAIT)).send();
+            } catch (RosterException e) {
+                failure = e;
+            }
+            boolean waits = isWanted.getAsBoolean() && reader.test(value, failure);
+            String last = index;
+            index = !waits ? null : failure == null ? call.revision : failure.status == 404 ? failure.revision : null;
+            // Some long polls do not wait for an object that is missing.
+            if (index == null || failure != null && index.equals(last)) {
+                Call.sleep(250 + Call.random(500));
+            }
+        }
+    }
+}

@@ -1,0 +1,96 @@
+package roster.grpc;
+
+import io.grpc.EquivalentAddressGroup;
+import io.grpc.NameResolver;
+import io.grpc.Status;
+import io.grpc.StatusOr;
+import java.net.InetSocketAddress;
+import java.util.Collections;
+import java.util.List;
+import java.util.concurrent.CompletableFuture;
+import java.util.logging.Logger;
+import java.util.stream.Collectors;
+import roster.client.Instance;
+import roster.client.Instances;
+import roster.client.Roster;
+import roster.client.RosterException;
+
+/** Passes the instances of an app to a channel. Its fields belong to the channel's synchronization context. */
+final class RosterResolver extends NameResolver {
+    private final Roster roster;
+    private final String app;
+    private final String authority;
+    private final Args args;
+    private Listener2 listener;
+    private CompletableFuture<Instances> following;
+    private boolean isShutDown;
+
+    RosterResolver(Roster roster, String app, String authority, Args args) {
+        this.roster = roster;
+        this.app = app;
+        this.authority = authority;
+        this.args = args;
+    }
+
+    @Override
+    public String getServiceAuthority() {
+        return authority;
+    }
+
+    @Override
+    public void start(Listener2 listener) {
+        this.listener = listener;
+        refresh();
+    }
+
+    /** gRPC calls this, with a backoff, after an error. A cache that has started needs no refresh. */
+    @Override
+    public void refresh() {
+        if (following != null && !following.isCompletedExceptionally()) {
+            return;
+        }
+        CompletableFuture<Instances> attempt = following = new CompletableFuture<>();
+        args.getOffloadExecutor().execute(() -> {
+            try {
+                Instances instances = roster.follow(app);
+                instances.addListener(this::update);
+                attempt.complete(instances);
+            } catch (RosterException e) {
+                attempt.completeExceptionally(e);
+                Status status = Status.UNAVAILABLE.withDescription(e.getMessage()).withCause(e);
+                args.getSynchronizationContext().execute(() -> pass(StatusOr.fromStatus(status)));
+            }
+        });
+    }
+
+    /** Returns when the channel has the instances, so that a drain is acknowledged only then. */
+    private void update(List<Instance> instances) {
+        List<EquivalentAddressGroup> addresses = instances.stream().filter(it -> it.port() > 0 && it.port() < 65_536)
+            .map(it -> new EquivalentAddressGroup(new InetSocketAddress(it.ip(), it.port()))).collect(Collectors.toList());
+        CompletableFuture.runAsync(() -> pass(StatusOr.fromValue(addresses)), args.getSynchronizationContext()).join();
+    }
+
+    private void pass(StatusOr<List<EquivalentAddressGroup>> addresses) {
+        if (!isShutDown) {
+            ConfigOrError config =
+                args.getServiceConfigParser().parseServiceConfig(Collections.singletonMap("loadBalancingPolicy", "round_robin"));
+            listener.onResult2(ResolutionResult.newBuilder().setAddressesOrError(addresses).setServiceConfig(config).build());
+        }
+    }
+
+    @Override
+    public void shutdown() {
+        isShutDown = true;
+        if (following != null) {
+            following.thenAcceptAsync(RosterResolver::close);
+        }
+    }
+
+    private static void close(Instances instances) {
+        try {
+            instances.close();
+        } catch (RosterException e) {
+            Logger.getLogger("roster.grpc").fine("drains wait a little longer for this channel: " + e.getMessage());
+        }
+    }
+}

@@ -1,0 +1,49 @@
+package roster.spring;
+
+import org.springframework.beans.factory.ObjectProvider;
+import org.springframework.boot.autoconfigure.AutoConfiguration;
+import org.springframework.boot.autoconfigure.condition.ConditionalOnMissingBean;
+import org.springframework.boot.autoconfigure.condition.ConditionalOnProperty;
+import org.springframework.boot.availability.ApplicationAvailability;
+import org.springframework.boot.context.properties.EnableConfigurationProperties;
+import org.springframework.boot.health.actuate.endpoint.HealthEndpoint;
+import org.springframework.cloud.client.CommonsClientAutoConfiguration;
+import org.springframework.cloud.client.ConditionalOnDiscoveryEnabled;
+import org.springframework.cloud.commons.util.InetUtils;
+import org.springframework.cloud.loadbalancer.annotation.LoadBalancerClients;
+import org.springframework.context.annotation.Bean;
+import org.springframework.core.env.Environment;
+import roster.client.Nodes;
+import roster.client.Roster;
+
+/** Registers the application as an instance of the app {@code spring.application.name}, and finds other apps. */
+@AutoConfiguration(before = CommonsClientAutoConfiguration.class)
+@ConditionalOnDiscoveryEnabled
+@ConditionalOnProperty(name = "roster.enabled", matchIfMissing = true)
+@EnableConfigurationProperties(RosterProperties.class)
+@LoadBalancerClients(defaultConfiguration = RosterLoadBalancer.Configuration.class)
+public class RosterAutoConfiguration {
+    private static final String APP = "spring.application.name";
+
+    @Bean
+    @ConditionalOnMissingBean
+    Roster roster(RosterProperties settings, Environment environment) {
+        return new Roster(new Nodes(settings.endpoint(), settings.tokenFile(), settings.caFile()), environment.getProperty(APP));
+    }
+
+    @Bean
+    RosterDiscoveryClient rosterDiscoveryClient(Roster roster) {
+        return new RosterDiscoveryClient(roster);
+    }
+
+    @Bean
+    @ConditionalOnProperty(name = "roster.register", matchIfMissing = true)
+    RosterRegistration rosterRegistration(Roster roster, RosterProperties settings, Environment environment, InetUtils host,
+                                          ApplicationAvailability availability, ObjectProvider<HealthEndpoint> health) {
+        String app = environment.getProperty(APP);
+        if (app == null) {
+            throw new IllegalStateException("set " + APP + " to the name of the app in Roster, or roster.register=false");
+        }
+        return new RosterRegistration(roster, settings, app, host, availability, health);
+    }
+}

@@ -1,0 +1,70 @@
+//! Drains, and the acknowledgements that they wait for.
+
+use std::time::Duration;
+
+use roster_registry::health::{Health, HealthStatus};
+use roster_registry::names::{Incarnation, Revision};
+use roster_wire::instance::{ChangedView, HealthBody};
+use roster_wire::query::{DrainWaitParams, IncarnationParams};
+use roster_wire::scalar::Integer;
+use roster_wire::subscriber::{AckBody, DrainView};
+
+use crate::watch::wait_millis;
+use crate::{Answer, Call, Client, Error, path};
+
+/// Returns a name for [`WatchRequest::subscriber`](crate::WatchRequest::subscriber) that no other
+/// watch has. It begins with the first 100 characters of `prefix`.
+pub fn new_subscriber_id(prefix: &str) -> String {
+    format!("{prefix:.100}-{:012x}", fastrand::u64(..1 << 48))
+}
+
+impl Client {
+    /// Gives an instance the health `draining`, and waits until every subscriber of its app has that
+    /// change, but at most for `wait`. Stop the instance afterwards, whatever the result is.
+    ///
+    /// # Errors
+    /// See [`Client::send_drain`]. `unknown-instance` if the instance does not exist.
+    pub async fn drain(
+        &self,
+        app: &str,
+        id: &str,
+        incarnation: Option<Incarnation>,
+        wait: Duration,
+    ) -> Result<DrainView, Error> {
+        let health = HealthBody::from(&Health::new(HealthStatus::Draining, "asked to stop"));
+        let call = Call::put(path(&["v1", "apps", app, "instances", id, "health"])?);
+        let call = call.params(&IncarnationParams { incarnation })?.json(&health)?;
+        let answer = self.send_drain(call, wait).await?;
+        let drain = answer.json::<ChangedView>()?.drain;
+        drain.ok_or_else(|| answer.invalid_response("the field `drain` is missing".into()))
+    }
+
+    /// Sends a change of an instance's health or override, and has the node wait for the subscribers.
+    /// Each attempt asks for what is left of `wait`.
+    ///
+    /// # Errors
+    /// See [`Client::send`]. Failures are retried for at least `wait`.
+    pub async fn send_drain(&self, call: Call, wait: Duration) -> Result<Answer, Error> {
+        let client = self.retrying_for(wait.max(self.options.retry_timeout));
+        let call = |left| call.clone().params(&DrainWaitParams { wait: Some(wait_millis(left)) });
+        client.send_waiting(wait, false, call).await
+    }
+
+    /// Answers an [`Item::AckRequested`](crate::Item::AckRequested): the subscriber has stopped using
+    /// the instances that were out of service at `revision`.
+    ///
+    /// # Errors
+    /// See [`Client::send`]. The node asks again while a drain waits.
+    pub async fn acknowledge(&self, subscriber: &str, revision: Revision) -> Result<(), Error> {
+        let call = Call::put(path(&["v1", "subscribers", subscriber])?);
+        self.send(call.json(&AckBody { revision: Integer(revision.0) })?).await.map(drop)
+    }
+
+    /// Says that a subscriber has ended for good, so that no drain waits for its return.
+    ///
+    /// # Errors
+    /// See [`Client::send`].
+    pub async fn unsubscribe(&self, subscriber: &str) -> Result<(), Error> {
+        self.send(Call::delete(path(&["v1", "subscribers", subscriber])?)).await.map(drop)
+    }
+}

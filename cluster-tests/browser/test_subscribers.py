@@ -1,0 +1,37 @@
+"""Who depends on an app, and static shards."""
+
+from __future__ import annotations
+
+import contextlib
+import urllib.request
+from urllib.parse import urlencode
+
+from browser import Browser
+from cluster import Cluster, to, wait_until
+
+HOSTILE = "<img src=x>"
+
+
+def test_the_subscribers_of_an_app_are_listed_and_drawn(cluster: Cluster, browser: Browser) -> None:
+    cluster.register("pay", "a")
+    http = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    with contextlib.ExitStack() as watches:
+        for node, own, followed in [("1", "shop", "pay"), ("2", HOSTILE, "pay"), ("3", "web", "shop"), ("3", "other", "cart")]:
+            query = urlencode({"app": followed, "subscriber_app": own, "subscriber": f"of-{own}"})
+            watches.enter_context(http.open(f"{cluster.base(node)}/v1/watch?{query}"))
+        browser.open(cluster.base("1"), "subscribers", "pay")
+        browser.until("both are listed", lambda: [row[0] for row in browser.rows("Subscribers of pay")] == [HOSTILE, "shop"])
+        labels = browser.run("return [...document.querySelectorAll('.dependencies text')].map((it) => it.textContent)")
+        assert labels == ["pay", HOSTILE, "shop", "web"]
+    browser.until("they are forgotten", lambda: "Nobody follows this app." in browser.text())
+
+
+def test_a_static_shard_links_to_no_instance(cluster: Cluster, browser: Browser) -> None:
+    cluster.register("workers", "w")
+    cluster.call("PUT", to("shard-sets", "jobs"), {"workers": "workers", "shards": ["tenant-a", "tenant-b"]})
+    wait_until("the shards are assigned", lambda: cluster.get(to("shard-sets", "jobs"))["counts"]["assigned"] == 2)
+    browser.open(cluster.base("1"), "shards", "jobs")
+    browser.until("the set is shown", lambda: "static" in browser.figures().get("Shard apps", ""))
+    browser.open(cluster.base("1"), "apps", "workers", "w")
+    browser.until("its shards are shown", lambda: "tenant-b" in browser.text())
+    assert browser.run("return document.querySelectorAll('a[href*=tenant]').length") == 0

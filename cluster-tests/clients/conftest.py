@@ -1,0 +1,116 @@
+"""Starts the clients' programs for a test, and shows their logs if it fails."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import select
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from cluster import TIMEOUT, Cluster, end_with_parent, running_cluster, wait_until
+
+LANGUAGES = ["rust", "python", "go", "java"]
+
+
+def pytest_configure() -> None:
+    # SIGTERM raises KeyboardInterrupt, so that the fixtures stop the processes that they started.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+
+
+def go(program: str) -> list[str]:
+    return [f"{os.environ['GO_PROGRAMS']}/{program}"]
+
+
+def java(main: str) -> list[str]:
+    options = ["-Xmx128m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-Djdk.httpclient.disableRetryConnect=true"]
+    return ["java", *options, "-cp", os.environ["JAVA_CLASSES"], f"drivers.{main}"]
+
+
+def endpoints(cluster: Cluster, first: str = "1") -> str:
+    return ",".join(f"127.0.0.1:{cluster.api[node]}" for node in sorted(cluster.api, key=lambda node: node != first))
+
+
+class Driver:
+    """A client in one of the languages. driver.py describes the commands."""
+
+    def __init__(self, process: subprocess.Popen[bytes]) -> None:
+        self.process = process
+
+    def begin(self, command: str) -> None:
+        self.process.stdin.write(f"{command}\n".encode())
+
+    def has_answered(self, within: float = 0) -> bool:
+        return bool(select.select([self.process.stdout], [], [], within)[0])
+
+    def answer(self) -> str:
+        assert self.has_answered(TIMEOUT), "the driver does not answer"
+        line = self.process.stdout.readline().decode()
+        assert line, "the driver has ended"
+        return line.strip()
+
+    def ask(self, command: str) -> str:
+        self.begin(command)
+        return self.answer()
+
+    def do(self, *commands: str) -> Driver:
+        for command in commands:
+            assert self.ask(command) == "ok", command
+        return self
+
+    def until(self, command: str, expected: str) -> None:
+        wait_until(f"`{command}` is answered by {expected!r}", lambda: self.ask(command) == expected)
+
+    @contextlib.contextmanager
+    def frozen(self) -> Iterator[None]:
+        self.process.send_signal(signal.SIGSTOP)
+        yield
+        self.process.send_signal(signal.SIGCONT)
+
+
+class Programs:
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.started: list[subprocess.Popen[bytes]] = []
+
+    def start(self, command: list[str], nodes: str, output: object = None, **settings: str) -> subprocess.Popen[bytes]:
+        """Starts a program that is a client of these nodes. By default, its output goes to its log."""
+        with open(self.folder / f"{len(self.started)}.log", "w") as log:
+            print(command[0], *command[-3:], file=log, flush=True)
+            process = subprocess.Popen(
+                command, bufsize=0, stdin=subprocess.PIPE, stdout=output or log, stderr=log, preexec_fn=end_with_parent,
+                env={**os.environ, "ROSTER_ENDPOINT": nodes, **settings},
+            )  # fmt: skip
+        self.started.append(process)
+        return process
+
+    def driver(self, language: str, nodes: str, **settings: str) -> Driver:
+        command = {
+            "rust": [str(Path(os.environ["ROSTER"]).with_name("conformance-driver"))],
+            "python": [sys.executable, str(Path(__file__).with_name("driver.py"))],
+            "go": go("driver"),
+            "java": java("Driver"),
+        }[language]
+        return Driver(self.start(command, nodes, subprocess.PIPE, **settings))
+
+
+@pytest.fixture
+def cluster() -> Iterator[Cluster]:
+    with running_cluster() as started:
+        yield started
+
+
+@pytest.fixture
+def programs(tmp_path: Path) -> Iterator[Programs]:
+    programs = Programs(tmp_path)
+    yield programs
+    for number, process in enumerate(programs.started):
+        process.kill()
+        process.wait()
+        first, *lines = (tmp_path / f"{number}.log").read_text().splitlines()
+        print(first, *lines[-15:], sep="\n    ")

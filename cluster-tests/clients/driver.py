@@ -1,0 +1,120 @@
+"""Lets the conformance suite drive the Python client. Each language has such a program.
+
+A driver takes its settings from ROSTER_ENDPOINT, ROSTER_CA_FILE and ROSTER_TOKEN_FILE, and belongs to the app `driver`.
+It reads commands, one per line, and answers each with one line: as below, `ok`, or `error CODE TEXT`. Each TTL is 5 s.
+
+    register APP ID PORT        begins a registration with heartbeats
+    registration                `safe`, `unsafe` or `replaced`
+    drain SECONDS               whether it is complete, and how many subscribers lack it: `false 1`
+    leave
+    follow APP                  begins a cache of instances
+    instances                   their ids
+    refused                     whether the cluster refuses the cache
+    choose                      begins a call, and answers with the id of its instance
+    call-ended
+    unfollow
+    lock NAME SECONDS           the fencing token
+    lead NAME VALUE             the fencing token
+    held                        whether that lock or leadership is held
+    release
+    ring APP                    begins to follow a ring
+    owner KEY
+    work SET APP ID JOURNAL     begins a worker, which appends `start|stop ID SHARD TOKEN` to the file JOURNAL
+    stop-working
+"""
+
+import contextlib
+import os
+import sys
+
+from roster_client import Client, Ended, Registration, RingFollower, RosterError, ShardWorker
+
+TTL = 5
+
+
+class Driver:
+    def __init__(self):
+        settings = {"ca_file": os.environ.get("ROSTER_CA_FILE"), "token_file": os.environ.get("ROSTER_TOKEN_FILE")}
+        self.client = Client(os.environ["ROSTER_ENDPOINT"], app="driver", **settings)
+        self.call = contextlib.ExitStack()
+
+    def register(self, app, instance, port):
+        self.kept = self.client.keep_alive(app, instance, Registration("127.0.0.1", int(port), ttl=TTL))
+
+    def registration(self):
+        return "replaced" if self.kept.ended is Ended.REPLACED else "safe" if self.kept.is_safe() else "unsafe"
+
+    def drain(self, seconds):
+        drain = self.kept.drain(int(seconds))
+        return f"{str(drain.complete).lower()} {len(drain.lacking)}"
+
+    def leave(self):
+        self.kept.leave()
+
+    def follow(self, app):
+        self.cache = self.client.follow_instances(app)
+
+    def instances(self):
+        return " ".join(instance["id"] for instance in self.cache.instances)
+
+    def refused(self):
+        return self.cache.error is not None
+
+    def choose(self):
+        self.call.close()
+        return self.call.enter_context(self.cache.choose())["id"] if self.cache.instances else ""
+
+    def call_ended(self):
+        self.call.close()
+
+    def unfollow(self):
+        self.cache.close()
+
+    def lock(self, name, seconds):
+        self.holding = self.client.lock(name, wait=int(seconds), ttl=TTL)
+        return self.holding.fencing_token
+
+    def lead(self, name, value):
+        self.holding = self.client.lead(name, value=value, ttl=TTL)
+        return self.holding.fencing_token
+
+    def held(self):
+        return self.holding.is_safe()
+
+    def release(self):
+        self.holding.release()
+
+    def ring(self, app):
+        self.follower = RingFollower(self.client, app)
+        self.follower.wait_for()
+
+    def owner(self, key):
+        return self.follower.view.owner(key) or ""
+
+    def work(self, name, app, worker, path):
+        journal, tokens = os.open(path, os.O_WRONLY | os.O_APPEND), {}
+
+        def start(shard, token):
+            tokens[shard] = token
+            os.write(journal, f"start {worker} {shard} {token}\n".encode())
+
+        def stop(shard):
+            os.write(journal, f"stop {worker} {shard} {tokens.pop(shard)}\n".encode())
+
+        self.register(app, worker, 0)
+        self.worker = ShardWorker(self.client, name, worker, start=start, stop=stop, lease=self.kept)
+
+    def stop_working(self):
+        self.worker.stop()
+        self.leave()
+
+
+if __name__ == "__main__":
+    driver = Driver()
+    for line in sys.stdin:
+        command, *arguments = line.rstrip("\n").split(" ")
+        try:
+            answer = getattr(driver, command.replace("-", "_"))(*arguments)
+        except RosterError as error:
+            answer = f"error {error.code} {error}"
+        print("ok" if answer is None else str(answer).lower() if isinstance(answer, bool) else answer, flush=True)

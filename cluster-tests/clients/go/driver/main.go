@@ -1,0 +1,142 @@
+// Lets the conformance suite drive the Go client. driver.py describes the commands.
+package main
+
+import (
+	"bufio"
+	"context"
+	"errors"
+	"fmt"
+	"log"
+	"os"
+	"strconv"
+	"strings"
+	"time"
+
+	"roster"
+)
+
+const ttl = 5 * time.Second
+
+var (
+	client       *roster.Client
+	registration *roster.Registration
+	cache        *roster.Instances
+	callEnded    = func() {}
+	lock         *roster.Lock
+	ring         func() *roster.Ring
+	stopWorking  func() error
+)
+
+func main() {
+	config := roster.ConfigFromEnv()
+	config.App = "driver"
+	var err error
+	if client, err = roster.New(config); err != nil {
+		log.Fatal(err)
+	}
+	for lines := bufio.NewScanner(os.Stdin); lines.Scan(); {
+		words := strings.Split(lines.Text(), " ")
+		if answer, err := run(context.Background(), words[0], words[1:]); err != nil {
+			fmt.Println("error", roster.Code(err), err)
+		} else {
+			fmt.Println(answer)
+		}
+	}
+}
+
+func run(ctx context.Context, command string, words []string) (answer any, err error) {
+	number := func(at int) int {
+		n, _ := strconv.Atoi(words[at])
+		return n
+	}
+	switch command {
+	case "register":
+		registration, err = client.Register(ctx, roster.Instance{App: words[0], ID: words[1], IP: "127.0.0.1", Port: number(2), TTL: ttl})
+	case "registration":
+		if errors.Is(registration.Err(), roster.ErrReplaced) {
+			return "replaced", nil
+		}
+		return map[bool]string{true: "safe", false: "unsafe"}[registration.IsSafe()], nil
+	case "drain":
+		var late *roster.DrainError
+		if err = registration.Drain(ctx, time.Duration(number(0))*time.Second); errors.As(err, &late) {
+			return fmt.Sprint("false ", len(late.Lacking)), nil
+		}
+		return "true 0", err
+	case "leave":
+		err = registration.Close(ctx)
+	case "follow":
+		cache, err = client.Follow(ctx, words[0])
+	case "instances":
+		var ids []string
+		instances, _ := cache.List()
+		for _, instance := range instances {
+			ids = append(ids, instance.ID)
+		}
+		return strings.Join(ids, " "), nil
+	case "refused":
+		return cache.Err() != nil, nil
+	case "choose":
+		callEnded()
+		var instance roster.Instance
+		instance, callEnded, _ = cache.Choose()
+		return instance.ID, nil
+	case "call-ended":
+		callEnded()
+	case "unfollow":
+		err = cache.Close(ctx)
+	case "lock":
+		if number(1) == 0 {
+			return hold(client.TryLock(ctx, words[0], roster.LockOptions{TTL: ttl}))
+		}
+		waiting, cancel := context.WithTimeout(ctx, time.Duration(number(1))*time.Second)
+		defer cancel()
+		return hold(client.Lock(waiting, words[0], roster.LockOptions{TTL: ttl}))
+	case "lead":
+		return hold(client.Lead(ctx, words[0], words[1], roster.LockOptions{TTL: ttl}))
+	case "held":
+		return lock.IsSafe(), nil
+	case "release":
+		err = lock.Release(ctx)
+	case "ring":
+		ring, err = client.FollowRing(ctx, words[0])
+	case "owner":
+		return ring().Owner([]byte(words[0])), nil
+	case "work":
+		err = work(ctx, words[0], roster.Instance{App: words[1], ID: words[2], TTL: ttl}, words[3])
+	case "stop-working":
+		err = stopWorking()
+	default:
+		err = errors.New("unknown command")
+	}
+	return "ok", err
+}
+
+func hold(held *roster.Lock, err error) (any, error) {
+	if err != nil {
+		return nil, err
+	}
+	lock = held
+	return held.FencingToken, nil
+}
+
+func work(ctx context.Context, set string, worker roster.Instance, path string) error {
+	journal, err := os.OpenFile(path, os.O_WRONLY|os.O_APPEND, 0)
+	if err != nil {
+		return err
+	}
+	working, stop := context.WithCancel(ctx)
+	ended := make(chan error, 1)
+	go func() {
+		ended <- client.Work(working, set, worker, func(ctx context.Context, shard roster.Shard) {
+			fmt.Fprintln(journal, "start", worker.ID, shard.Name, shard.FencingToken)
+			<-ctx.Done()
+			fmt.Fprintln(journal, "stop", worker.ID, shard.Name, shard.FencingToken)
+		})
+	}()
+	stopWorking = func() error {
+		stop()
+		return <-ended
+	}
+	return nil
+}

@@ -1,0 +1,55 @@
+// A gRPC server of the app pay, whose calls take 20 ms. SIGTERM drains it.
+package main
+
+import (
+	"context"
+	"flag"
+	"log"
+	"net"
+	"os/signal"
+	"syscall"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/health"
+	"google.golang.org/grpc/health/grpc_health_v1"
+
+	"roster"
+)
+
+func main() {
+	id := flag.String("id", "", "the id of the instance")
+	wait := flag.Duration("wait", 0, "the longest wait for subscribers")
+	graceful := flag.Bool("graceful", false, "finish the calls that have begun; otherwise only the drain protects them")
+	flag.Parse()
+	stopped, _ := signal.NotifyContext(context.Background(), syscall.SIGTERM)
+
+	listener := must(net.Listen("tcp", "127.0.0.1:0"))
+	server := grpc.NewServer(grpc.UnaryInterceptor(func(ctx context.Context, request any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
+		time.Sleep(20 * time.Millisecond)
+		return next(ctx, request)
+	}))
+	grpc_health_v1.RegisterHealthServer(server, health.NewServer())
+	go server.Serve(listener)
+
+	config := roster.ConfigFromEnv()
+	config.RetryTimeout = time.Minute
+	instance := roster.Instance{App: "pay", ID: *id, IP: "127.0.0.1", Port: listener.Addr().(*net.TCPAddr).Port}
+	registration := must(must(roster.New(config)).Register(context.Background(), instance))
+	<-stopped.Done()
+	if err := registration.Drain(context.Background(), *wait); err != nil {
+		log.Fatal(err)
+	}
+	if *graceful {
+		server.GracefulStop()
+	}
+	server.Stop()
+	must(0, registration.Close(context.Background()))
+}
+
+func must[T any](value T, err error) T {
+	if err != nil {
+		log.Fatal(err)
+	}
+	return value
+}

@@ -1,0 +1,32 @@
+package drivers;
+
+import io.grpc.CallOptions;
+import io.grpc.ManagedChannel;
+import io.grpc.ManagedChannelBuilder;
+import io.grpc.MethodDescriptor;
+import io.grpc.NameResolverRegistry;
+import io.grpc.stub.ClientCalls;
+import java.io.InputStream;
+import roster.client.Roster;
+import roster.grpc.RosterResolverProvider;
+
+/** Calls roster:///pay. */
+public final class GrpcCaller implements MethodDescriptor.Marshaller<String> {
+    public static void main(String[] arguments) {
+        NameResolverRegistry.getDefaultRegistry().register(new RosterResolverProvider(Roster.fromEnvironment("shop")));
+        ManagedChannel channel = ManagedChannelBuilder.forTarget("roster:///pay").usePlaintext().build();
+        MethodDescriptor<String, String> check = MethodDescriptor.newBuilder(new GrpcCaller(), new GrpcCaller())
+            .setType(MethodDescriptor.MethodType.UNARY).setFullMethodName("grpc.health.v1.Health/Check").build();
+        Load.start(() -> ClientCalls.blockingUnaryCall(channel, check, CallOptions.DEFAULT, ""));
+    }
+
+    @Override
+    public InputStream stream(String empty) {
+        return InputStream.nullInputStream();
+    }
+
+    @Override
+    public String parse(InputStream ignored) {
+        return "";
+    }
+}

@@ -1,0 +1,24 @@
+package drivers;
+
+import java.util.concurrent.locks.LockSupport;
+
+final class Load {
+    private Load() {
+    }
+
+    /** Makes a call from four threads, again and again, and prints {@code ok} or {@code failed …} for each. */
+    static void start(Runnable call) {
+        for (int i = 0; i < 4; i++) {
+            new Thread(() -> {
+                for (; ; LockSupport.parkNanos(20_000_000)) {
+                    try {
+                        call.run();
+                        System.out.println("ok");
+                    } catch (RuntimeException e) {
+                        System.out.println("failed " + e);
+                    }
+                }
+            }).start();
+        }
+    }
+}

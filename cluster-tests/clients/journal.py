@@ -1,0 +1,43 @@
+"""The file to which all workers of a test append what they start and stop."""
+
+from __future__ import annotations
+
+from collections import Counter
+from pathlib import Path
+
+from cluster import wait_until
+
+
+class Journal:
+    def __init__(self, folder: Path) -> None:
+        self.path = folder / "journal"
+        self.path.touch()
+
+    def died(self, worker: str) -> None:
+        """Records that the process of a worker has ended."""
+        with open(self.path, "a") as file:
+            file.write(f"died {worker} - 0\n")
+
+    def holders(self) -> dict[str, str]:
+        """Returns who works on each shard now. Fails if a shard ever had two workers, or its token fell."""
+        holders: dict[str, str] = {}
+        last: dict[str, tuple[int, str]] = {}
+        for line in self.path.read_text().split("\n")[:-1]:
+            what, worker, shard, token = line.split()
+            if what == "died":
+                holders = {shard: holder for shard, holder in holders.items() if holder != worker}
+            elif what == "stop":
+                assert holders.pop(shard) == worker, line
+            else:
+                assert shard not in holders, f"{line}, while {holders[shard]} works on it"
+                # A worker whose heartbeats have failed for a while may go on with its token.
+                assert int(token) > last.get(shard, (0, ""))[0] or (int(token), worker) == last[shard], line
+                holders[shard], last[shard] = worker, (int(token), worker)
+        return holders
+
+    def until_shared(self, shards: int, workers: list[str]) -> None:
+        def is_even() -> bool:
+            loads = Counter(self.holders().values())
+            return loads.total() == shards and set(loads) == set(workers) and max(loads.values()) - min(loads.values()) <= 1
+
+        wait_until(f"{workers} share {shards} shards", is_even)

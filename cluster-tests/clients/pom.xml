@@ -1,0 +1,5 @@
+<project xmlns="http://maven.apache.org/POM/4.0.0">
+  <modelVersion>4.0.0</modelVersion>
+  <groupId>drivers</groupId><artifactId>all</artifactId><version>1</version><packaging>pom</packaging>
+  <modules><module>../../clients/java</module><module>java</module></modules>
+</project>

@@ -1,0 +1,252 @@
+"""The scenarios that the clients of all languages must pass."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import secrets
+import time
+from collections import Counter
+from pathlib import Path
+
+import pytest
+
+from cluster import NODES, ApiError, Cluster, SecuredCluster, running_cluster, wait_until
+from conftest import LANGUAGES, Driver, Programs, endpoints
+from journal import Journal
+from load_balancer import LoadBalancer
+
+pytestmark = pytest.mark.parametrize("language", LANGUAGES)
+
+# Seconds.
+WARM_UP = 8
+
+
+def record(cluster: Cluster, app: str, instance: str) -> dict:
+    with contextlib.suppress(ApiError):
+        return cluster.get(f"/v1/apps/{app}/instances/{instance}")
+    return {}
+
+
+def until_queued(cluster: Cluster, what: str, count: int) -> None:
+    wait_until(f"{count} wait for {what}", lambda: cluster.get(f"/v1/{what}")["waiting"] == count)
+
+
+def test_a_drain_waits_for_calls_and_names_a_subscriber_that_hangs(language: str, cluster: Cluster, programs: Programs) -> None:
+    service = programs.driver(language, endpoints(cluster, "1")).do("register pay a 80")
+    caller = programs.driver(language, endpoints(cluster, "2")).do("follow pay")
+    wait_until("all nodes know their subscribers", lambda: not cluster.get("/v1/apps/pay/subscribers")["unanswered_nodes"])
+    assert cluster.get("/v1/dependencies")["dependencies"] == [{"from": "driver", "to": "pay", "subscribers": 1}]
+
+    assert caller.ask("choose") == "a"
+    assert service.ask("drain 1") == "false 1"
+    caller.until("instances", "")
+    caller.do("call-ended")
+    assert service.ask("drain 30") == "true 0"
+
+    with caller.frozen():
+        cluster.register("pay", "b")
+        assert service.ask("drain 1") == "false 1"
+    caller.do("unfollow")
+    assert cluster.get("/v1/apps/pay/subscribers")["subscribers"] == []
+    service.do("leave")
+    assert not record(cluster, "pay", "a")
+
+
+def test_instances_are_chosen_by_weight_and_warm_up(language: str, cluster: Cluster, programs: Programs) -> None:
+    cluster.register("pay", "light", weight=1)
+    cluster.register("pay", "heavy", weight=9)
+    cluster.register("pay", "starting", health={"status": "starting"})
+    began, caller = time.monotonic(), programs.driver(language, endpoints(cluster)).do("follow pay")
+
+    def shares() -> dict[str, float]:
+        return {name: count / 1_000 for name, count in Counter(caller.ask("choose") for _ in range(1_000)).items()}
+
+    assert shares() == pytest.approx({"light": 0.1, "heavy": 0.9}, abs=0.06)
+    cluster.call("PUT", "/v1/apps/pay", {"warm_up": f"{WARM_UP}s"})
+    wait_until("these two are warm", lambda: time.monotonic() > began + WARM_UP)
+    began = time.monotonic()
+    cluster.register("pay", "new", weight=10)
+    caller.until("instances", "heavy light new")
+    share, warmth = shares()["new"], max((time.monotonic() - began) / WARM_UP, 0.1)
+    assert share < warmth / (1 + warmth) + 0.08
+    wait_until("it has its whole weight", lambda: shares()["new"] == pytest.approx(0.5, abs=0.03))
+
+
+def test_the_leader_is_killed(language: str, cluster: Cluster, programs: Programs) -> None:
+    leader = cluster.leader()
+    one, other = (programs.driver(language, endpoints(cluster, leader)) for _ in range(2))
+    one.do("register pay a 80", "follow pay")
+    incarnation, first = record(cluster, "pay", "a")["incarnation"], int(one.ask("lead boss one"))
+    cluster.kill(leader)
+    cluster.register("pay", "b")
+    one.until("instances", "a b")
+    one.until("registration", "safe")
+    assert record(cluster, "pay", "a")["incarnation"] == incarnation
+
+    other.begin("lead boss other")
+    one.do("release")
+    assert int(other.answer()) > first
+    assert cluster.get("/v1/elections/boss")["value"] == "other"
+
+
+def test_all_nodes_are_lost(language: str, cluster: Cluster, programs: Programs) -> None:
+    client = programs.driver(language, endpoints(cluster)).do("register pay a 80", "follow pay")
+    assert client.ask("lock job 0").isdigit()
+    cluster.stop()
+    client.until("registration", "unsafe")
+    client.until("held", "false")
+    assert client.ask("choose") == "a"
+    cluster.start()
+    client.until("registration", "safe")
+    cluster.register("pay", "b")
+    client.until("instances", "a b")
+
+
+def test_the_only_node_that_is_configured_is_lost(language: str, cluster: Cluster, programs: Programs) -> None:
+    client = programs.driver(language, f"127.0.0.1:{cluster.api['1']}").do("register pay a 80", "follow pay")
+    # The client asks for the other nodes after its first answer, which is a heartbeat ago by then.
+    heard = record(cluster, "pay", "a")["last_heartbeat"]
+    wait_until("a heartbeat has arrived", lambda: record(cluster, "pay", "a")["last_heartbeat"] != heard)
+    cluster.kill("1")
+    cluster.register("pay", "b")
+    client.until("instances", "a b")
+    assert client.ask("lock job 30").isdigit()
+
+
+def test_one_address_behind_a_proxy_that_ends_silent_connections(language: str, cluster: Cluster, programs: Programs) -> None:
+    with LoadBalancer(endpoints(cluster), silence=2) as proxy:
+        holder = programs.driver(language, endpoints(cluster)).do("register pay a 80")
+        first = int(holder.ask("lock job 0"))
+        waiter = programs.driver(language, proxy.endpoint).do("follow pay")
+        assert waiter.ask("lock job 0").startswith("error lock-held")
+        waiter.begin("lock job 600")
+        until_queued(cluster, "locks/job", 1)
+        programs.driver(language, endpoints(cluster)).begin("lock job 600")
+        until_queued(cluster, "locks/job", 2)
+        # The watch and the wait are each ended every 2 s, for longer than any client retries a call.
+        silenced = proxy.silenced
+        wait_until("the proxy has ended 16 connections", lambda: proxy.silenced >= silenced + 16)
+        assert not waiter.has_answered()
+        holder.do("release")
+        assert int(waiter.answer()) > first, "it has kept its place"
+        # The acknowledgement goes to whichever node the proxy chooses.
+        assert holder.ask("drain 30") == "true 0"
+        assert waiter.ask("instances") == ""
+
+
+def test_a_twin_takes_over(language: str, cluster: Cluster, programs: Programs) -> None:
+    older = programs.driver(language, endpoints(cluster)).do("register pay a 80")
+    newer = programs.driver(language, endpoints(cluster)).do("register pay a 81")
+    older.until("registration", "replaced")
+    older.do("leave")
+    assert (newer.ask("registration"), record(cluster, "pay", "a")["port"]) == ("safe", 81)
+
+
+def test_an_instance_that_was_removed_returns_with_the_changes_of_others(language: str, cluster: Cluster, programs: Programs) -> None:
+    programs.driver(language, endpoints(cluster)).do("register pay a 80")
+    cluster.call("PATCH", "/v1/apps/pay/instances/a", {"weight": 7})
+    # The first heartbeat tells of the change, and the client has read it before the second.
+    for _ in range(3):
+        heard = record(cluster, "pay", "a")["last_heartbeat"]
+        wait_until("a heartbeat has arrived", lambda: record(cluster, "pay", "a")["last_heartbeat"] != heard)
+    cluster.call("DELETE", "/v1/apps/pay/instances/a")
+    assert wait_until("it is back", lambda: record(cluster, "pay", "a"))["weight"] == 7
+
+
+def test_a_new_cluster_begins_at_the_same_addresses(language: str, cluster: Cluster, programs: Programs) -> None:
+    cluster.register("pay", "gone")
+    client = programs.driver(language, endpoints(cluster)).do("register pay a 80", "follow pay")
+    first = int(client.ask("lock job 0"))
+    cluster.recreate()
+    client.until("instances", "a")
+    client.until("held", "false")
+    assert int(client.ask("lock job 0")) > first
+
+
+def test_the_changes_that_a_watch_needs_are_compacted(language: str, cluster: Cluster, programs: Programs) -> None:
+    cluster.register("pay", "gone")
+    client = programs.driver(language, endpoints(cluster)).do("follow pay")
+    position = cluster.get("/v1/apps/pay/instances")["revision"]
+    with client.frozen():
+        cluster.stop()
+        for node in NODES:
+            cluster.start_node(node, "--watch-cache-size", "100", "--history-mib", "0")
+        for node in NODES:
+            cluster.wait_until_ready(node)
+        cluster.call("DELETE", "/v1/apps/pay/instances/gone")
+        for weight in range(1, 300):
+            cluster.register("pay", "new", weight=weight)
+        with pytest.raises(ApiError, match="compacted"):
+            cluster.get(f"/v1/changes?app=pay&index={position}")
+    client.until("instances", "new")
+
+
+def test_a_token_is_rotated_and_revoked(language: str, programs: Programs, tmp_path: Path) -> None:
+    with running_cluster(SecuredCluster) as cluster:
+        file = tmp_path / "token"
+
+        def issue() -> None:
+            token = f"rst_pay_{secrets.token_hex(32)}"
+            file.with_suffix(".new").write_text(token)
+            file.with_suffix(".new").rename(file)
+            cluster.call("PUT", "/v1/tokens/pay", {"grants": ["join pay"], "sha256": hashlib.sha256(token.encode()).hexdigest()})
+
+        issue()
+        settings = {"ROSTER_TOKEN_FILE": str(file), "ROSTER_CA_FILE": str(cluster.ca_file)}
+        client = programs.driver(language, endpoints(cluster), **settings).do("register pay a 80", "follow pay")
+        assert client.ask("lock other 0").startswith("error forbidden")
+        issue()
+        cluster.register("pay", "b")
+        client.until("instances", "a b")
+
+        cluster.call("DELETE", "/v1/tokens/pay")
+        client.until("refused", "true")
+        client.until("registration", "unsafe")
+        wait_until("its instance is evicted", lambda: not record(cluster, "pay", "a"))
+        assert client.ask("instances") == "a b"
+
+        cluster.call("DELETE", "/v1/apps/pay/instances/b")
+        issue()
+        client.until("instances", "a")
+        assert (client.ask("refused"), client.ask("registration")) == ("false", "safe")
+
+
+def test_an_operator_takes_a_lock_away(language: str, cluster: Cluster, programs: Programs) -> None:
+    holder = programs.driver(language, endpoints(cluster))
+    assert holder.ask("lock job 0").isdigit() and holder.ask("held") == "true"
+    cluster.call("DELETE", "/v1/locks/job")
+    holder.until("held", "false")
+
+
+def test_a_ring_has_the_owners_that_the_nodes_compute(language: str, cluster: Cluster, programs: Programs) -> None:
+    for weight, worker in enumerate("abc", 1):
+        cluster.register("cache", worker, weight=weight)
+    cluster.call("PUT", "/v1/apps/cache/ring", {"seed": 7})
+    client, keys = programs.driver(language, endpoints(cluster)).do("ring cache"), [f"key-{n}" for n in range(50)]
+    for leaves in "cb":
+        cluster.call("DELETE", f"/v1/apps/cache/instances/{leaves}")
+        owners = [it["owners"][0] for it in cluster.call("POST", "/v1/apps/cache/ring/owners", {"keys": keys})["results"]]
+        wait_until("the client has the new ring", lambda: [client.ask(f"owner {key}") for key in keys] == owners)
+
+
+def test_workers_hand_shards_over_and_stop_when_they_are_cut_off(language: str, cluster: Cluster, programs: Programs, tmp_path: Path) -> None:
+    journal = Journal(tmp_path)
+    cluster.call("PUT", "/v1/apps/workers", {})
+    cluster.call("PUT", "/v1/shard-sets/jobs", {"workers": "workers", "shards": 8})
+
+    def worker(name: str, nodes: str) -> Driver:
+        return programs.driver(language, nodes).do(f"work jobs workers {name} {journal.path}")
+
+    first = worker("first", endpoints(cluster))
+    journal.until_shared(8, ["first"])
+    worker("second", endpoints(cluster))
+    journal.until_shared(8, ["first", "second"])
+    cluster.call("PUT", "/v1/shard-sets/jobs", {"workers": "workers", "shards": ["0", "tenant-a"]})
+    journal.until_shared(2, ["first", "second"])
+    first.do("stop-working")
+    journal.until_shared(2, ["second"])
+    cluster.stop()
+    wait_until("all work has stopped", lambda: not journal.holders())
+    cluster.start()
+    journal.until_shared(2, ["second"])

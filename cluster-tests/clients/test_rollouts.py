@@ -1,0 +1,163 @@
+"""Services are replaced under load while Roster's leader is killed, and workers share shards while they are killed."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import random
+import socket
+import subprocess
+import threading
+import time
+import urllib.request
+from collections import Counter
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from cluster import TIMEOUT, ApiError, Cluster, free_ports, wait_until
+from conftest import Programs, endpoints, go, java
+from journal import Journal
+
+# The time that changes take from the nodes to the callers, in seconds: a far network, or a pause of the caller.
+DELAY = 0.25
+
+
+@contextlib.contextmanager
+def far_from(cluster: Cluster, first: str) -> Iterator[str]:
+    """Yields addresses of the nodes at which all that they send is late."""
+
+    def relay(source: socket.socket, target: socket.socket, delay: float) -> None:
+        with contextlib.suppress(OSError):
+            while data := source.recv(65_536):
+                time.sleep(delay)
+                target.sendall(data)
+        for side in (source, target):
+            with contextlib.suppress(OSError):
+                side.shutdown(socket.SHUT_RDWR)
+
+    def accept(listener: socket.socket, node: str) -> None:
+        with contextlib.suppress(OSError):
+            while client := listener.accept()[0]:
+                try:
+                    upstream = socket.create_connection(("127.0.0.1", cluster.api[node]))
+                except OSError:
+                    client.close()
+                    continue
+                threading.Thread(target=relay, args=(client, upstream, 0), daemon=True).start()
+                threading.Thread(target=relay, args=(upstream, client, DELAY), daemon=True).start()
+
+    with contextlib.ExitStack() as listeners:
+        addresses = []
+        for node in sorted(cluster.api, key=lambda node: node != first):
+            listener = listeners.enter_context(socket.create_server(("127.0.0.1", 0)))
+            threading.Thread(target=accept, args=(listener, node), daemon=True).start()
+            addresses.append(f"127.0.0.1:{listener.getsockname()[1]}")
+        yield ",".join(addresses)
+
+
+def state(cluster: Cluster, instance: str) -> str | None:
+    with contextlib.suppress(ApiError):
+        return cluster.get(f"/v1/apps/pay/instances/{instance}")["state"]
+    return None
+
+
+def roll_out(cluster: Cluster, programs: Programs, count: int, service: Callable[[str], list[str]], caller: list[str], *, until_a_failure: bool = False) -> list[str]:  # fmt: skip
+    """Replaces each of `count` services three times, and returns the calls that have failed."""
+    leader, calls = cluster.leader(), programs.folder / "calls"
+
+    def start(*names: str) -> list[subprocess.Popen[bytes]]:
+        started = [programs.start(service(name), endpoints(cluster, leader)) for name in names]
+        for name in names:
+            wait_until(f"{name} is up", lambda: state(cluster, name) == "up", TIMEOUT * len(names))
+        return started
+
+    def lines(word: str) -> list[str]:
+        return [line for line in calls.read_text().splitlines() if line.startswith(word)]
+
+    running = start(*(f"v0-{number}" for number in range(count)))
+    with far_from(cluster, leader) as nodes, open(calls, "a") as output:
+        programs.start(caller, nodes, output)
+        wait_until("calls are made", lambda: len(lines("ok")) > 20)
+        for step in range(3 * count):
+            succeeded, old = len(lines("ok")), running.pop(0)
+            running += start(f"v{1 + step // count}-{step % count}")
+            if step == count:
+                # The service and the caller both lose their node, and the drain begins without a leader.
+                cluster.kill(leader)
+                old.terminate()
+                cluster.leader()
+                cluster.start_node(leader)
+                cluster.wait_until_ready(leader)
+            else:
+                old.terminate()
+            assert old.wait(TIMEOUT) in (0, 143)
+            wait_until("the calls go on", lambda: len(lines("ok")) > succeeded + 10)
+            if until_a_failure and lines("failed"):
+                break
+    print(f"{len(lines('ok'))} calls succeeded, {len(lines('failed'))} failed")
+    assert len(cluster.get("/v1/apps/pay/instances")["instances"]) == count
+    return lines("failed")
+
+
+def spring(app: str, name: str, *more: str) -> list[str]:
+    own = [f"--spring.application.name={app}", f"--roster.instance.id={name}", "--roster.instance.ip=127.0.0.1"]
+    return [*java("Service"), "--server.address=127.0.0.1", "--logging.level.root=warn", "--spring.main.banner-mode=off", *own, *more]
+
+
+@pytest.mark.parametrize("wait", ["30s", "0s"])
+def test_spring_boot_services_lose_calls_only_without_the_wait(wait: str, cluster: Cluster, programs: Programs) -> None:
+    count = int(os.environ.get("SPRING_SERVICES", 2))
+    caller = spring("shop", "shop", "--server.port=0", "--calls=true")
+    service = lambda name: spring("pay", name, "--server.port=0", f"--roster.drain-wait={wait}")  # noqa: E731
+    failed = roll_out(cluster, programs, count, service, caller, until_a_failure=True)
+    assert bool(failed) == (wait == "0s"), failed[:5]
+
+
+@pytest.mark.parametrize("wait", ["30s", "0s"])
+def test_ten_grpc_servers_lose_calls_only_without_the_wait(wait: str, cluster: Cluster, programs: Programs) -> None:
+    failed = roll_out(cluster, programs, 10, lambda name: [*go("grpc-server"), "-id", name, "-wait", wait], go("grpc-caller"))
+    assert bool(failed) == (wait == "0s"), failed[:5]
+
+
+def test_a_java_client_of_grpc_loses_no_call(cluster: Cluster, programs: Programs) -> None:
+    service = lambda name: [*go("grpc-server"), "-id", name, "-wait", "30s", "-graceful"]  # noqa: E731
+    assert roll_out(cluster, programs, 2, service, java("GrpcCaller")) == []
+
+
+def test_a_spring_boot_service_finds_others_and_reports_its_readiness(cluster: Cluster, programs: Programs) -> None:
+    [port] = free_ports(1)
+    group = "--management.endpoint.health.group.readiness.include=readinessState,database"
+    programs.start(spring("pay", "a", f"--server.port={port}", group), endpoints(cluster))
+    wait_until("it is up", lambda: state(cluster, "a") == "up")
+    http = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    assert http.open(f"http://127.0.0.1:{port}/found").read() == b"[pay] [a]"
+    http.open(f"http://127.0.0.1:{port}/lose-database")
+    wait_until("it is unhealthy", lambda: state(cluster, "a") == "unhealthy")
+
+
+def test_workers_in_go_and_java_share_64_static_shards_under_kills(cluster: Cluster, programs: Programs, tmp_path: Path) -> None:
+    journal, workers, chance = Journal(tmp_path), {}, random.Random(53)
+    cluster.call("PUT", "/v1/apps/workers", {})
+    cluster.call("PUT", "/v1/shard-sets/jobs", {"workers": "workers", "shards": 64})
+
+    def add(language: str) -> None:
+        name = f"{language}-{len(programs.started)}"
+        workers[name] = programs.driver(language, endpoints(cluster)).do(f"work jobs workers {name} {journal.path}")
+
+    for language in ["go", "java"] * 2:
+        add(language)
+    journal.until_shared(64, list(workers))
+    for step, language in enumerate(["go", "java"] * 2):
+        name = chance.choice([name for name in workers if name.startswith(language)])
+        process = workers.pop(name).process
+        process.kill()
+        process.wait()
+        journal.died(name)
+        # The new worker gets shards from those that live on, while the dead one still has its own.
+        add(language)
+        if step == 1:
+            cluster.kill(cluster.leader())
+        journal.until_shared(64, list(workers))
+    assert Counter(journal.holders().values()) == dict.fromkeys(workers, 16)

@@ -1,0 +1,157 @@
+//! Lets the conformance suite in `cluster-tests/clients/` drive the Rust client. `driver.py` there
+//! describes the commands.
+
+use std::error::Error;
+use std::fs::File;
+use std::future::pending;
+use std::io::{Write, stdin, stdout};
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use roster_client::{
+    Chosen, Client, Ended, HeldLock, InstanceCache, KeepAlive, LockSettings, Options, Registration,
+    RingFollower, SessionSettings, ShardToken, ShardWork, ShardWorker, ShardWorkerSettings, Status,
+    Token,
+};
+use tokio::task::block_in_place;
+use tokio::time::timeout;
+
+type Failure = Box<dyn Error>;
+
+const TTL: Option<Duration> = Some(Duration::from_secs(5));
+
+#[derive(Default)]
+struct Driver {
+    registration: Option<KeepAlive>,
+    cache: Option<InstanceCache>,
+    chosen: Option<Chosen>,
+    lock: Option<HeldLock>,
+    is_lost: bool,
+    ring: Option<RingFollower>,
+    worker: Option<ShardWorker>,
+}
+
+/// Appends a line to a file whenever work begins or ends.
+struct Journal(File, String);
+
+impl Journal {
+    fn write(&self, what: &str, ShardToken { shard, fencing_token }: &ShardToken) {
+        let line = format!("{what} {} {shard} {fencing_token}\n", self.1);
+        (&self.0).write_all(line.as_bytes()).expect("the journal is writable");
+    }
+}
+
+#[async_trait]
+impl ShardWork for Journal {
+    fn start(&self, shard: &ShardToken) {
+        self.write("start", shard);
+    }
+
+    async fn stop(&self, shard: &ShardToken) {
+        self.write("stop", shard);
+    }
+}
+
+fn some<T>(value: Option<T>) -> Result<T, Failure> {
+    value.ok_or_else(|| "nothing".into())
+}
+
+impl Driver {
+    async fn run(&mut self, client: &Client, words: &[&str]) -> Result<String, Failure> {
+        let session = SessionSettings { ttl: TTL, ..SessionSettings::default() };
+        match *words {
+            ["register", app, id, port] => {
+                let (ip, port) = ("127.0.0.1".into(), port.parse()?);
+                let registration = Registration { ip, port, ttl: TTL, ..Registration::default() };
+                self.registration = Some(client.keep_alive(app, id, registration).await?);
+            }
+            ["registration"] => {
+                let registration = some(self.registration.as_ref())?;
+                return Ok(match registration.status() {
+                    Status::Ended(Ended::Replaced { .. }) => "replaced".into(),
+                    _ if registration.lease().is_safe() => "safe".into(),
+                    _ => "unsafe".into(),
+                });
+            }
+            ["drain", seconds] => {
+                let wait = Duration::from_secs(seconds.parse()?);
+                let drain = some(self.registration.as_ref())?.drain(wait).await?;
+                return Ok(format!("{} {}", drain.complete, drain.lacking.len()));
+            }
+            ["leave"] => some(self.registration.take())?.leave().await?,
+            ["follow", app] => self.cache = Some(client.follow_instances(app).await?),
+            ["instances"] => {
+                let instances = some(self.cache.as_ref())?.instances();
+                return Ok(Vec::from_iter(instances.iter().map(|it| it.id.as_str())).join(" "));
+            }
+            ["refused"] => return Ok(some(self.cache.as_ref())?.refusal().is_some().to_string()),
+            ["choose"] => {
+                self.chosen = some(self.cache.as_ref())?.choose();
+                return Ok(self.chosen.as_ref().map(|it| it.id.to_string()).unwrap_or_default());
+            }
+            ["call-ended"] => self.chosen = None,
+            ["unfollow"] => some(self.cache.take())?.close().await?,
+            ["lock", name, seconds] => {
+                let wait = Duration::from_secs(seconds.parse()?);
+                let settings = LockSettings { session, wait, ..LockSettings::default() };
+                return Ok(self.hold(client.lock(name, &settings).await?));
+            }
+            ["lead", name, value] => {
+                let never = pending::<roster_client::Error>();
+                return Ok(self.hold(client.lead_unless(name, &session, value, never).await?));
+            }
+            ["held"] => {
+                let lock = some(self.lock.as_mut())?;
+                if !self.is_lost {
+                    self.is_lost = timeout(Duration::from_millis(20), lock.lost()).await.is_ok();
+                }
+                return Ok((!self.is_lost).to_string());
+            }
+            ["release"] => some(self.lock.take())?.release().await?,
+            ["ring", app] => self.ring = Some(client.follow_ring(app).await?),
+            ["owner", key] => {
+                let view = some(self.ring.as_ref())?.view();
+                return Ok(view.owner(key.as_bytes()).unwrap_or_default().into());
+            }
+            ["work", set, app, id, journal] => {
+                let journal = Journal(File::options().append(true).open(journal)?, id.into());
+                let registration = Registration { ttl: TTL, ..Registration::default() };
+                let (set, app, id) = (set.into(), app.into(), id.into());
+                let settings = ShardWorkerSettings { set, app, id, registration };
+                self.worker = Some(client.work_on_shards(settings, Arc::new(journal)).await?);
+            }
+            ["stop-working"] => some(self.worker.take())?.leave().await?,
+            _ => return Err("unknown-command".into()),
+        }
+        Ok("ok".into())
+    }
+
+    fn hold(&mut self, lock: HeldLock) -> String {
+        self.is_lost = false;
+        self.lock.insert(lock).fencing_token().to_string()
+    }
+}
+
+#[tokio::main]
+async fn main() -> Result<(), Failure> {
+    let file = |name| std::env::var_os(name).map(Into::into);
+    let options = Options {
+        ca_file: file("ROSTER_CA_FILE"),
+        token: file("ROSTER_TOKEN_FILE").map(Token::File),
+        app: Some("driver".into()),
+        ..Options::default()
+    };
+    let client = Client::with(&std::env::var("ROSTER_ENDPOINT")?, options)?;
+    let (mut driver, mut lines) = (Driver::default(), stdin().lines());
+    while let Some(line) = block_in_place(|| lines.next()) {
+        let answer = driver.run(&client, &Vec::from_iter(line?.split(' '))).await;
+        let answer =
+            answer.unwrap_or_else(|why| match why.downcast_ref::<roster_client::Error>() {
+                Some(error) => format!("error {} {error}", error.code()),
+                None => format!("error {why}"),
+            });
+        writeln!(stdout(), "{answer}")?;
+    }
+    Ok(())
+}

@@ -1,0 +1,109 @@
+//! Subscribers: the clients that follow the instances of an app.
+
+use roster_registry::names::Revision;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::scalar::Integer;
+
+/// A client that follows the instances of an app.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+pub struct SubscriberView {
+    /// The app that the subscriber says it belongs to.
+    #[schema(required)]
+    pub app: Option<String>,
+    /// The name of a subscriber that acknowledges changes; null for all others.
+    #[schema(required)]
+    pub id: Option<String>,
+    /// The name of its token.
+    #[schema(required)]
+    pub token: Option<String>,
+    /// The IP address from which it connects, which may be that of a proxy.
+    #[schema(required)]
+    pub address: Option<String>,
+    /// `watch`, `long-poll`, `consul` or `eureka`.
+    pub protocol: String,
+    /// The node that serves it.
+    pub node: String,
+    /// False between two requests, and while it reconnects.
+    pub connected: bool,
+    /// It is known to have all changes of the app's instances up to this revision. A subscriber with
+    /// an `id` is asked only during a drain, so it may have more.
+    #[schema(required, value_type = Option<u64>)]
+    pub revision: Option<Revision>,
+}
+
+/// The subscribers of an app on all nodes.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct SubscriberList {
+    /// The first 10,000, by the apps that they belong to.
+    pub subscribers: Vec<SubscriberView>,
+    /// Number of further subscribers.
+    pub left_off: usize,
+    /// Nodes whose subscribers are unknown: they did not answer, or have just started.
+    pub unanswered_nodes: Vec<String>,
+}
+
+/// The end of a wait for the subscribers of an app.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct DrainView {
+    /// True if every subscriber on every node has the change; false if the wait was over first.
+    pub complete: bool,
+    /// The first 100 subscribers that lack the change.
+    pub lacking: Vec<SubscriberView>,
+    /// Number of further subscribers that lack it.
+    pub left_off: usize,
+    /// Nodes whose subscribers are unknown: they did not answer, or have just started.
+    pub unanswered_nodes: Vec<String>,
+}
+
+impl DrainView {
+    /// Says who lacks the change, for people. The names are those that the subscribers gave.
+    pub fn describe(&self) -> String {
+        let subscribers = self.lacking.iter().map(|it| {
+            let of_app = it.app.as_ref().map(|app| format!(" of app {app}")).unwrap_or_default();
+            let name = it.id.as_ref().unwrap_or(&it.protocol);
+            format!("{name}{of_app} at {}", it.address.as_deref().unwrap_or("the admin socket"))
+        });
+        let more = (self.left_off > 0).then(|| format!("{} more", self.left_off));
+        let nodes = self.unanswered_nodes.iter();
+        let nodes = nodes.map(|node| format!("the subscribers of node {node} (no answer)"));
+        Vec::from_iter(subscribers.chain(more).chain(nodes)).join(", ")
+    }
+}
+
+/// The apps that follow other apps, as the edges of a graph.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct DependencyList {
+    /// At most 10,000.
+    pub dependencies: Vec<Dependency>,
+    /// Nodes whose subscribers are unknown: they did not answer, or have just started.
+    pub unanswered_nodes: Vec<String>,
+}
+
+/// The subscribers of one app that follow another one.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct Dependency {
+    /// The app that the subscribers say they belong to; null for those that name none.
+    #[schema(required)]
+    pub from: Option<String>,
+    /// The app that they follow; null for all that their token may read.
+    #[schema(required)]
+    pub to: Option<String>,
+    pub subscribers: usize,
+}
+
+/// A subscriber's answer to an `ack-request` in its watch.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct AckBody {
+    /// The subscriber has stopped using the instances that were out of service at this revision.
+    #[schema(value_type = u64)]
+    pub revision: Integer<u64>,
+}
+
+/// The answer to a subscriber that acknowledges a revision, or leaves.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct SubscriberChanged {
+    pub id: String,
+}
