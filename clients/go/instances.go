@@ -181,8 +181,10 @@ func (i *Instances) watch(ctx context.Context) error {
 			defer response.Body.Close()
 			defer cancel()
 			i.failure.Store(nil)
+			began := time.Now()
 			i.read(ctx, response.Body, func() { silence.Reset(watchSilenceMax) })
-			if ctx.Err() == nil {
+			// Proxies end connections that are silent. If the node is gone, the next attempt shows it.
+			if ctx.Err() == nil && time.Since(began) < servedAfter {
 				i.client.nodes.leave(node)
 			}
 		}

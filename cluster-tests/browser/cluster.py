@@ -5,8 +5,10 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import http.client
+import itertools
 import json
 import os
+import random
 import shutil
 import signal
 import socket
@@ -34,6 +36,10 @@ LONG = "24h"
 
 # Number of instances in one batch request.
 BATCH = 5_000
+
+# Each pytest worker has ports of its own, below those that the kernel hands out.
+FIRST_PORT = 10_000 + int(os.environ.get("PYTEST_XDIST_WORKER", "gw0")[2:]) % 8 * 2_500
+PORTS = itertools.cycle(random.sample(range(FIRST_PORT, FIRST_PORT + 2_500), 2_500))
 
 PR_SET_PDEATHSIG = 1
 
@@ -180,6 +186,9 @@ class Cluster:
     def get(self, path: str, node: str | None = None) -> Any:
         return self.call("GET", path, node=node)
 
+    def metrics(self, node: str) -> str:
+        return self._send(node, "GET", "/metrics")[1].decode()
+
     def register(self, app: str, instance: str, **fields: Any) -> Json:
         body = {"ip": "10.0.0.1", "port": 8080, "ttl": LONG, **fields}
         return self.call("PUT", to("apps", app, "instances", instance), body)
@@ -219,12 +228,16 @@ class SecuredCluster(Cluster):
 
 
 def free_ports(count: int) -> list[int]:
-    """Returns ports that are free at the moment."""
-    with contextlib.ExitStack() as held:
-        sockets = [held.enter_context(socket.socket()) for _ in range(count)]
-        for each in sockets:
-            each.bind(("127.0.0.1", 0))
-        return [each.getsockname()[1] for each in sockets]
+    """Returns ports that are free at the moment, and that neither an outgoing connection nor a test of another pytest
+    worker takes while a node is stopped."""
+
+    def is_free(port: int) -> bool:
+        with socket.socket() as probe, contextlib.suppress(OSError):
+            probe.bind(("127.0.0.1", port))
+            return True
+        return False
+
+    return list(itertools.islice(filter(is_free, PORTS), count))
 
 
 def end_with_parent() -> None:

@@ -7,6 +7,7 @@ import hashlib
 import secrets
 import time
 from collections import Counter
+from datetime import datetime
 from pathlib import Path
 
 import pytest
@@ -26,6 +27,15 @@ def record(cluster: Cluster, app: str, instance: str) -> dict:
     with contextlib.suppress(ApiError):
         return cluster.get(f"/v1/apps/{app}/instances/{instance}")
     return {}
+
+
+def until_heartbeat(cluster: Cluster) -> None:
+    def heard() -> float:
+        return datetime.fromisoformat(record(cluster, "pay", "a")["last_heartbeat"]).timestamp()
+
+    # The time of one heartbeat varies by a millisecond from read to read.
+    before = heard()
+    wait_until("a heartbeat has arrived", lambda: heard() > before + 0.1)
 
 
 def until_queued(cluster: Cluster, what: str, count: int) -> None:
@@ -105,9 +115,8 @@ def test_all_nodes_are_lost(language: str, cluster: Cluster, programs: Programs)
 
 def test_the_only_node_that_is_configured_is_lost(language: str, cluster: Cluster, programs: Programs) -> None:
     client = programs.driver(language, f"127.0.0.1:{cluster.api['1']}").do("register pay a 80", "follow pay")
-    # The client asks for the other nodes after its first answer, which is a heartbeat ago by then.
-    heard = record(cluster, "pay", "a")["last_heartbeat"]
-    wait_until("a heartbeat has arrived", lambda: record(cluster, "pay", "a")["last_heartbeat"] != heard)
+    wait_until("the client has asked the others", lambda: all('route="/v1/node"' in cluster.metrics(node) for node in "23"))
+    until_heartbeat(cluster)
     cluster.kill("1")
     cluster.register("pay", "b")
     client.until("instances", "a b")
@@ -146,10 +155,9 @@ def test_a_twin_takes_over(language: str, cluster: Cluster, programs: Programs) 
 def test_an_instance_that_was_removed_returns_with_the_changes_of_others(language: str, cluster: Cluster, programs: Programs) -> None:
     programs.driver(language, endpoints(cluster)).do("register pay a 80")
     cluster.call("PATCH", "/v1/apps/pay/instances/a", {"weight": 7})
-    # The first heartbeat tells of the change, and the client has read it before the second.
+    # One heartbeat may be on its way. The second tells of the change, and the client has read it before the third.
     for _ in range(3):
-        heard = record(cluster, "pay", "a")["last_heartbeat"]
-        wait_until("a heartbeat has arrived", lambda: record(cluster, "pay", "a")["last_heartbeat"] != heard)
+        until_heartbeat(cluster)
     cluster.call("DELETE", "/v1/apps/pay/instances/a")
     assert wait_until("it is back", lambda: record(cluster, "pay", "a"))["weight"] == 7
 

@@ -27,13 +27,6 @@ fn gone(code: &str) -> Action {
     problem(404, code, "none")
 }
 
-fn stale() -> Action {
-    let mut body = json!({"code": "stale-incarnation", "detail": "", "outcome": "none"});
-    body["retryable"] = json!(false);
-    body["incarnation"] = json!(42);
-    Action::Answer(409, body)
-}
-
 const REGISTER: &str = "PUT /v1/apps/pay/instances/a";
 
 fn heartbeat(incarnation: u64) -> String {

@@ -18,7 +18,7 @@ final class Call {
     static final Duration POLL_WAIT = Duration.ofSeconds(10);
     private static final long RETRY_MS = 5_000;
     /** A request that a node has held for this long does not count as a failure when it breaks. */
-    private static final long SERVED_AFTER_MS = 1_000;
+    static final long SERVED_AFTER_MS = 1_000;
 
     private final Nodes nodes;
     private final String method;

@@ -5,6 +5,7 @@ import com.google.gson.JsonParser;
 import java.io.BufferedReader;
 import java.io.IOException;
 import java.io.InputStreamReader;
+import java.net.SocketTimeoutException;
 import java.nio.charset.StandardCharsets;
 import java.time.Instant;
 import java.util.ArrayList;
@@ -175,6 +176,8 @@ public final class Instances implements AutoCloseable {
         for (int failures = 0; !isClosed; Call.sleep(Call.random(100 << Math.min(failures++, 5)))) {
             String path = position == null ? watch : watch + "&from=" + position;
             String node = null;
+            long began = Call.nowMs();
+            boolean isSilent = false;
             try (BufferedReader lines = new BufferedReader(new InputStreamReader(
                 nodes.open(path, SILENCE_MS_MAX, "Accept", "application/x-ndjson"), StandardCharsets.UTF_8))) {
                 node = nodes.current();
@@ -182,6 +185,7 @@ public final class Instances implements AutoCloseable {
                 failures = 0;
                 read(lines);
             } catch (IOException | RuntimeException e) {
+                isSilent = e instanceof SocketTimeoutException;
                 if (node == null && failure == null) {
                     Background.LOG.warning("the instances of " + app + " may be outdated: " + e.getMessage());
                 }
@@ -190,7 +194,10 @@ public final class Instances implements AutoCloseable {
                     return;
                 }
             }
-            nodes.leave(node);
+            // Proxies end connections that are quiet. If the node is gone, the next attempt shows it.
+            if (isSilent || Call.nowMs() - began < Call.SERVED_AFTER_MS) {
+                nodes.leave(node);
+            }
         }
     }
 
