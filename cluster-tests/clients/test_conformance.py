@@ -7,7 +7,6 @@ import hashlib
 import secrets
 import time
 from collections import Counter
-from datetime import datetime
 from pathlib import Path
 
 import pytest
@@ -30,12 +29,12 @@ def record(cluster: Cluster, app: str, instance: str) -> dict:
 
 
 def until_heartbeat(cluster: Cluster) -> None:
-    def heard() -> float:
-        return datetime.fromisoformat(record(cluster, "pay", "a")["last_heartbeat"]).timestamp()
+    def count() -> float:
+        lines = (line for node in NODES for line in cluster.metrics(node).splitlines())
+        return sum(float(line.split()[-1]) for line in lines if line.startswith("roster_http_requests_total") and '/heartbeat"' in line)
 
-    # The time of one heartbeat varies by a millisecond from read to read.
-    before = heard()
-    wait_until("a heartbeat has arrived", lambda: heard() > before + 0.1)
+    before = count()
+    wait_until("a heartbeat has arrived", lambda: count() > before)
 
 
 def until_queued(cluster: Cluster, what: str, count: int) -> None:
