@@ -25,8 +25,8 @@ const NO_CONTROLS: &str = r"^[^\u0000-\u001f\u007f-\u009f]*$";
 const BASE64: &str =
     r"^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/][AQgw]==|[A-Za-z0-9+/]{2}[AEIMQUYcgkosw048]=)?$";
 
-/// Durations: numbers, each with a unit.
-const DURATION: &str = "^ *([0-9]+ *(ns|nsec|us|usec|ms|msec|s|sec|secs|second|seconds|m|min|mins|minute|minutes|h|hr|hrs|hour|hours|d|day|days|w|week|weeks) *)+$";
+/// Durations: numbers, each with a unit, or 0.
+const DURATION: &str = "^0$|^ *([0-9]+ *(ns|nsec|us|usec|ms|msec|s|sec|secs|second|seconds|m|min|mins|minute|minutes|h|hr|hrs|hour|hours|d|day|days|w|week|weeks) *)+$";
 
 /// Maximum length of a duration in bytes.
 const DURATION_BYTES_MAX: usize = 64;

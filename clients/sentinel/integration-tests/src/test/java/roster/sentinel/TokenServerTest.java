@@ -57,9 +57,10 @@ class TokenServerTest {
             }
             List<Long> last = new ArrayList<>(passed.descendingKeySet()).subList(0, 5);
             long sum = last.stream().mapToLong(passed::get).sum();
-            // The server's window slides, so a call may count for the second next to it.
+            // The server passes the limit every 0.9 s, so five seconds touch up to seven of its windows. Two services
+            // without a server would pass ten times the limit.
             return last.stream().allMatch(second -> reports.get(second) == services.size())
-                && sum >= 4 * LIMIT && sum <= 5 * LIMIT + LIMIT / 2;
+                && sum >= 4 * LIMIT && sum <= 7 * LIMIT;
         });
         System.out.println("Calls passed in each second after " + after + ": " + passed.values());
     }
