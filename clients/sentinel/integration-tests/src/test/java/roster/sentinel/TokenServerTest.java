@@ -57,8 +57,8 @@ class TokenServerTest {
             }
             List<Long> last = new ArrayList<>(passed.descendingKeySet()).subList(0, 5);
             long sum = last.stream().mapToLong(passed::get).sum();
-            // The server passes the limit every 0.9 s, so five seconds touch up to seven of its windows. Two services
-            // without a server would pass ten times the limit.
+            // The five seconds of the reports and the server's windows do not begin together, and a call whose token
+            // comes late is decided locally. Two services without a server would pass ten times the limit.
             return last.stream().allMatch(second -> reports.get(second) == services.size())
                 && sum >= 4 * LIMIT && sum <= 7 * LIMIT;
         });
