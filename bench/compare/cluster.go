@@ -78,6 +78,11 @@ func (c *cluster) startAll() error {
 			}
 		}
 	}
+	if secured, ok := c.system.(*securedRoster); ok {
+		if err := secured.createToken(c.nodes[0]); err != nil {
+			return err
+		}
+	}
 	for begun := time.Now(); time.Since(begun) < maxWait; time.Sleep(20 * time.Millisecond) {
 		for i, n := range c.nodes {
 			if c.isLeader(n.client) {

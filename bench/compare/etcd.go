@@ -15,8 +15,6 @@ import (
 // etcd is etcd with its gRPC API. An instance is a key with a lease of its own.
 type etcd struct{}
 
-const leaseSeconds = 24 * 60 * 60
-
 func etcdProgram() string { return filepath.Join(*work, "etcd") }
 
 func (etcd) install(source string) error {
@@ -75,11 +73,11 @@ func lease(app, id string) clientv3.LeaseID {
 
 func (c *etcdConnection) put(app, id, metadata string) error {
 	granted := lease(app, id)
-	request := pb.LeaseGrantRequest{ID: int64(granted), TTL: leaseSeconds}
+	request := pb.LeaseGrantRequest{ID: int64(granted), TTL: ttl(app)}
 	if _, err := c.leases.LeaseGrant(c.Ctx(), &request); err != nil {
 		return err
 	}
-	value := "{" + fields(metadata) + "}"
+	value := "{" + fields(app, metadata) + "}"
 	_, err := c.Put(c.Ctx(), key(app, id), value, clientv3.WithLease(granted))
 	return err
 }
@@ -112,14 +110,14 @@ func (c *etcdConnection) list(app string) error {
 	return err
 }
 
-func (c *etcdConnection) watch(app string, changed func()) error {
+func (c *etcdConnection) watch(app string, changed func(int)) error {
 	changes := c.Watch(c.Ctx(), key(app, ""), clientv3.WithPrefix(), clientv3.WithCreatedNotify())
 	if created := <-changes; !created.Created {
 		return fmt.Errorf("the watch has ended: %v", created.Err())
 	}
 	go func() {
-		for range changes {
-			changed()
+		for change := range changes {
+			changed(len(change.Events))
 		}
 	}()
 	return nil

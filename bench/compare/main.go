@@ -16,11 +16,13 @@ import (
 )
 
 var (
-	source   = flag.String("source", "", "`FOLDER` of this module; set by the script")
-	work     = flag.String("work", "", "temporary `FOLDER`, deleted at the end; set by the script")
-	only     = flag.String("only", "", "measure only this `SYSTEM`: roster, etcd or zookeeper")
-	duration = flag.Duration("duration", 5*time.Second, "duration of each load")
-	program  string
+	source                  = flag.String("source", "", "`FOLDER` of this module; set by the script")
+	work                    = flag.String("work", "", "temporary `FOLDER`, deleted at the end; set by the script")
+	only                    = flag.String("only", "", "only these `SYSTEMS`: roster,secured,before,etcd,zookeeper,floor")
+	parts                   = flag.String("measure", "", "only these `MEASUREMENTS`: fleet,rollout,memory,loops,outages")
+	duration                = flag.Duration("duration", 5*time.Second, "of a closed loop; a rollout takes two, the fleet three")
+	instances               = flag.Int("instances", 6000, "`NUMBER` of instances in the fleet, each with a connection")
+	program, earlierProgram string
 )
 
 func main() {
@@ -28,7 +30,8 @@ func main() {
 	// as soon as the thread that started them ends.
 	runtime.LockOSThread()
 	log.SetFlags(log.Ltime)
-	flag.Func("roster", "measure the Roster at `PATH` instead of building one", setProgram)
+	flag.Func("roster", "measure the Roster at `PATH` instead of building one", setPath(&program))
+	flag.Func("before", "also measure the earlier Roster at `PATH`", setPath(&earlierProgram))
 	// Handle invalid flags here: by default, the flag package would end the program and leave the
 	// temporary folder behind.
 	flag.CommandLine.Init("run", flag.ContinueOnError)
@@ -52,9 +55,16 @@ func main() {
 	exit(0)
 }
 
-func setProgram(path string) (err error) {
-	program, err = filepath.Abs(path)
-	return err
+func setPath(variable *string) func(string) error {
+	return func(path string) (err error) {
+		*variable, err = filepath.Abs(path)
+		return err
+	}
+}
+
+// isChosen returns whether a list of names with commas has this one, or is empty.
+func isChosen(list, name string) bool {
+	return list == "" || slices.Contains(strings.Split(strings.ToLower(list), ","), strings.ToLower(name))
 }
 
 // exit ends all processes and deletes the temporary folder before this program ends.
@@ -82,19 +92,22 @@ type figures map[*figure]float64
 
 // columns returns the systems to measure.
 func columns() []column {
-	return []column{
-		{"Roster", &roster{program}, figures{}},
+	all := []column{
+		{"Roster", &roster{program: program}, figures{}},
+		{"secured", &securedRoster{roster{program: program}}, figures{}},
+		{"before", &roster{program: earlierProgram}, figures{}},
 		{"etcd", etcd{}, figures{}},
 		{"ZooKeeper", zookeeper{}, figures{}},
+		{"floor", &floor{}, figures{}},
 	}
+	return slices.DeleteFunc(all, func(one column) bool {
+		return !isChosen(*only, one.name) || one.name == "before" && earlierProgram == ""
+	})
 }
 
 // compare measures the systems and prints the table. It returns false if something has failed.
 func compare() bool {
-	all := columns()
-	chosen := slices.DeleteFunc(slices.Clone(all), func(one column) bool {
-		return *only != "" && !strings.EqualFold(*only, one.name)
-	})
+	chosen := columns()
 	if len(chosen) == 0 {
 		log.Printf("--only %s: no such system", *only)
 		return false
@@ -110,6 +123,9 @@ func compare() bool {
 	// before the next one begins.
 	for _, measurement := range measurements {
 		for _, one := range chosen {
+			if !isChosen(*parts, measurement.name) || one.name == "floor" && measurement.name != "fleet" {
+				continue
+			}
 			log.Printf("%s: %s", one.name, measurement.name)
 			if err := measure(one, measurement.run); err != nil {
 				log.Printf("%s: %v", one.name, err)
@@ -117,7 +133,7 @@ func compare() bool {
 			}
 		}
 	}
-	printTable(all)
+	printTable(chosen)
 	return complete
 }
 

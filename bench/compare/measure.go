@@ -29,8 +29,10 @@ var measurements = []struct {
 	name string
 	run  func(*cluster, figures) error
 }{
-	{"idle nodes, memory, restart", memoryAndRestart},
-	{"loads", loads},
+	{"fleet", liveFleet},
+	{"rollout", rollout},
+	{"memory", memoryAndRestart},
+	{"loops", loads},
 	{"outages", outages},
 }
 
@@ -196,7 +198,7 @@ func fanOut(c *cluster, f figures) error {
 	}
 	arrived := make(chan struct{}, watchers)
 	for _, one := range opened[1:] {
-		if err := one.watch("watched", func() { arrived <- struct{}{} }); err != nil {
+		if err := one.watch("watched", func(int) { arrived <- struct{}{} }); err != nil {
 			return err
 		}
 	}

@@ -3,6 +3,7 @@ package main
 import (
 	"bufio"
 	"bytes"
+	"crypto/tls"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -17,6 +18,9 @@ import (
 type roster struct {
 	// program is the path of the server's binary. If it is empty, install builds one.
 	program string
+	// tls and token are set if the nodes are secured.
+	tls   *tls.Config
+	token string
 }
 
 // fleetReaders is the number of apps whose instance lists listFleet reads in parallel.
@@ -41,9 +45,13 @@ func (r *roster) command(n *node, all []*node) ([]string, error) {
 		"--peer-listen", n.peer, "--cluster", strings.Join(members, ","), "--data-dir", n.folder}, nil
 }
 
-func (*roster) connect(address string) (connection, error) {
-	transport := http.Transport{MaxIdleConnsPerHost: fleetReaders}
-	return &rosterConnection{"http://" + address, http.Client{Transport: &transport}}, nil
+func (r *roster) connect(address string) (connection, error) {
+	transport := http.Transport{MaxIdleConnsPerHost: fleetReaders, TLSClientConfig: r.tls}
+	base := "http://" + address
+	if r.tls != nil {
+		base = "https://" + address
+	}
+	return &rosterConnection{base, r.token, http.Client{Transport: &transport}}, nil
 }
 
 func (r *roster) isLeader(address string) bool {
@@ -58,6 +66,7 @@ func (*roster) memory(pid int) (float64, error) { return residentMemory(pid) }
 
 type rosterConnection struct {
 	base   string
+	token  string
 	client http.Client
 }
 
@@ -65,6 +74,9 @@ func (c *rosterConnection) send(method, path, body string) (*http.Response, erro
 	request, err := http.NewRequest(method, c.base+path, strings.NewReader(body))
 	if err != nil {
 		return nil, err
+	}
+	if c.token != "" {
+		request.Header.Set("Authorization", "Bearer "+c.token)
 	}
 	if body != "" {
 		request.Header.Set("Content-Type", "application/json")
@@ -100,7 +112,7 @@ func instance(app, id string) string { return "/v1/apps/" + app + "/instances/" 
 var incarnations sync.Map
 
 func (c *rosterConnection) register(app, id string) error {
-	answer, err := c.call("PUT", instance(app, id), "{"+fields(shortMetadata)+"}")
+	answer, err := c.call("PUT", instance(app, id), "{"+fields(app, shortMetadata)+"}")
 	if err != nil {
 		return err
 	}
@@ -127,7 +139,7 @@ func (c *rosterConnection) list(app string) error {
 	return err
 }
 
-func (c *rosterConnection) watch(app string, changed func()) error {
+func (c *rosterConnection) watch(app string, changed func(int)) error {
 	response, err := c.send("GET", "/v1/watch?kind=instance&app="+app, "")
 	if err != nil {
 		return err
@@ -143,7 +155,7 @@ func (c *rosterConnection) watch(app string, changed func()) error {
 		for lines.Scan() {
 			line := lines.Text()
 			if strings.Contains(line, `"event":"put"`) || strings.Contains(line, `"event":"delete"`) {
-				changed()
+				changed(1)
 			}
 		}
 	}()
@@ -156,7 +168,7 @@ func (c *rosterConnection) fill(app int) error {
 		var items []string
 		for number := first; number < first+batch; number++ {
 			items = append(items, fmt.Sprintf(`{"op":"register","app":"%s","id":"%d",%s}`,
-				fleetApp(app), number, fields(metadata(number))))
+				fleetApp(app), number, fields(fleetApp(app), metadata(number))))
 		}
 		body := `{"items":[` + strings.Join(items, ",") + `]}`
 		if _, err := c.call("POST", "/v1/instances:batch", body); err != nil {

@@ -29,8 +29,9 @@ type connection interface {
 	heartbeat(app, id string) error
 	// list reads all instances of an app with a linearizable read.
 	list(app string) error
-	// watch returns when the watch has started, and calls `changed` after each change of the app.
-	watch(app string, changed func()) error
+	// watch returns when the watch has started, and calls `changed` with the number of changes of
+	// the app that have arrived together.
+	watch(app string, changed func(count int)) error
 	// fill registers the instances of one app of the fleet (the 100,000 instances with which memory
 	// and restarts are measured).
 	fill(app int) error
@@ -62,10 +63,18 @@ func metadata(number int) string {
 		4700+number%10, number, hash, number%28+1, number%60, number)
 }
 
+// ttl returns the TTL of an app's instances in seconds. Only those of liveApp can expire in a run.
+func ttl(app string) int64 {
+	if app == liveApp {
+		return int64(liveTTL.Seconds())
+	}
+	return 24 * 60 * 60
+}
+
 // fields returns the fields of an instance as JSON, without the braces.
-func fields(metadata string) string {
+func fields(app, metadata string) string {
 	return `"ip":"10.0.0.1","port":8080,"hostname":"host-1","version":"1.8.9","zone":"a",` +
-		`"ttl":"24h","metadata":` + metadata
+		fmt.Sprintf(`"ttl":"%ds","metadata":%s`, ttl(app), metadata)
 }
 
 // countFleet counts the instances in all apps of the fleet. `readers` goroutines share the apps.

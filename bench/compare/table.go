@@ -3,6 +3,7 @@ package main
 import (
 	"fmt"
 	"os"
+	"slices"
 	"strings"
 	"text/tabwriter"
 )
@@ -16,6 +17,10 @@ type figure struct {
 }
 
 var (
+	liveCPU        = &figure{"fleet: CPU s per 1,000 heartbeats", 4, false}
+	liveMemory     = &figure{"fleet: memory per instance and its connection, KiB", 1, false}
+	rolloutCPU     = &figure{"rollout to 1,000 watchers: CPU ms per change", 2, false}
+	rolloutDelay   = &figure{"rollout: delay of an event, p99, ms", 0, false}
 	idleCPU        = &figure{"three idle nodes: CPU, cores", 4, false}
 	emptyMemory    = &figure{"empty node: resident memory, MiB", 1, false}
 	instanceMemory = &figure{"memory per instance and node, of 100,000, bytes", 0, false}
@@ -31,15 +36,20 @@ var (
 )
 
 // rows are the figures in their order in the table.
-var rows = []*figure{idleCPU, emptyMemory, instanceMemory, outage, registerCPU, registerRate,
-	registerOne, heartbeatCPU, listCPU, changeTime, changeCPU, restart}
+var rows = []*figure{liveCPU, liveMemory, rolloutCPU, rolloutDelay, idleCPU, emptyMemory,
+	instanceMemory, outage, registerCPU, registerRate, registerOne,
+	heartbeatCPU, listCPU, changeTime, changeCPU, restart}
 
 const notes = `
-- Ratio: how many times better %s is than the best other column.
+- To peers, to floor: how many times better the first column is than the better of etcd and
+  ZooKeeper, and than a responder in C without parser, peers or disk.
+- Secured: Roster with TLS and tokens. The others have neither.
+- Fleet: each instance has its own connection and sends a heartbeat every 3 s. Its memory is the growth
+  of the resident memory of all three nodes. Rollout: 100 registrations per second.
 - Lists of 100 are linearizable. A restarted follower lists its own state.
 - CPU: user and system time of all three nodes, without the load generator.
-- Memory per instance: growth of the resident memory; for ZooKeeper, growth of the heap after a full
-  collection.
+- Memory per instance and node: growth of the resident memory; for ZooKeeper, growth of the heap
+  after a full collection.
 - ZooKeeper's clients send heartbeats by themselves. A list is a sync and a read of each instance. A
   watcher has a change when it has read the new list of IDs.
 `
@@ -54,43 +64,54 @@ func (f *figure) timesBetter(value, other float64) float64 {
 
 func (f *figure) show(value float64) string { return fmt.Sprintf("%.*f", f.decimals, value) }
 
-// row returns the cells of this figure's row. Each column is one measured system. The cell "ratio"
-// compares the first system with the best other one.
-func (f *figure) row(columns []column) []string {
-	best, values := 0.0, []string{}
-	for i, one := range columns {
-		value, measured := one.figures[f]
-		if !measured {
-			values = append(values, "-")
-			continue
-		}
-		values = append(values, f.show(value))
-		if i > 0 && (best == 0 || f.timesBetter(value, best) > 1) {
-			best = value
-		}
-	}
-	ratio := "-"
+// ratio compares the first column with the best of those that have these names.
+func (f *figure) ratio(columns []column, names ...string) string {
+	var ratios []float64
 	value, measured := columns[0].figures[f]
-	if measured && best > 0 {
-		ratio = fmt.Sprintf("%.2f", f.timesBetter(value, best))
+	for _, one := range columns {
+		if other, found := one.figures[f]; measured && found && slices.Contains(names, one.name) {
+			ratios = append(ratios, f.timesBetter(value, other))
+		}
 	}
-	return append([]string{f.name, ratio}, values...)
+	if ratios == nil {
+		return "-"
+	}
+	return fmt.Sprintf("%.2f", slices.Min(ratios))
+}
+
+// row returns the cells of this figure's row, or nil if no system has the figure.
+func (f *figure) row(columns []column) []string {
+	cells := []string{f.name, f.ratio(columns, "etcd", "ZooKeeper"), f.ratio(columns, "floor")}
+	found := false
+	for _, one := range columns {
+		cell := "-"
+		if value, measured := one.figures[f]; measured {
+			cell, found = f.show(value), true
+		}
+		cells = append(cells, cell)
+	}
+	if !found {
+		return nil
+	}
+	return cells
 }
 
 // printTable prints the results as a table in Markdown.
 func printTable(columns []column) {
-	header := []string{"", "ratio"}
+	header := []string{"", "to peers", "to floor"}
 	for _, one := range columns {
 		header = append(header, one.name)
 	}
 	table := [][]string{header, strings.Split(strings.Repeat("-", len(header)), "")}
 	for _, one := range rows {
-		table = append(table, one.row(columns))
+		if cells := one.row(columns); cells != nil {
+			table = append(table, cells)
+		}
 	}
 	aligned := tabwriter.NewWriter(os.Stdout, 0, 0, 1, ' ', 0)
 	for _, row := range table {
 		fmt.Fprintln(aligned, "| "+strings.Join(row, "\t| ")+"\t|")
 	}
 	aligned.Flush()
-	fmt.Printf(notes, columns[0].name)
+	fmt.Print(notes)
 }

@@ -8,9 +8,9 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
-	"time"
 
 	"github.com/go-zookeeper/zk"
 )
@@ -48,7 +48,10 @@ func (zookeeper) command(n *node, all []*node) ([]string, error) {
 }
 
 func (zookeeper) connect(address string) (connection, error) {
-	session, events, err := zk.Connect([]string{address}, 10*time.Second, zk.WithLogger(silent{}))
+	// By default, each connection has two buffers of 1.5 MiB.
+	const buffer = 64 << 10
+	session, events, err := zk.Connect([]string{address}, liveTTL, zk.WithLogger(silent{}),
+		zk.WithMaxBufferSize(buffer), zk.WithMaxConnBufferSize(buffer))
 	if err != nil {
 		return nil, err
 	}
@@ -100,7 +103,7 @@ func (c zookeeperConnection) check() error {
 }
 
 func (c zookeeperConnection) register(app, id string) error {
-	data := []byte("{" + fields(shortMetadata) + "}")
+	data := []byte("{" + fields(app, shortMetadata) + "}")
 	_, err := c.Create("/"+app+"/"+id, data, zk.FlagEphemeral, zk.WorldACL(zk.PermAll))
 	if errors.Is(err, zk.ErrNoNode) {
 		if err := c.create(app); err != nil {
@@ -148,21 +151,22 @@ func (c zookeeperConnection) read(app string) (int, error) {
 	return len(children), nil
 }
 
-func (c zookeeperConnection) watch(app string, changed func()) error {
+func (c zookeeperConnection) watch(app string, changed func(int)) error {
 	if err := c.create(app); err != nil {
 		return err
 	}
-	_, _, events, err := c.ChildrenW("/" + app)
+	known, _, events, err := c.ChildrenW("/" + app)
 	if err != nil {
 		return err
 	}
 	go func() {
 		for {
 			<-events
-			if _, _, events, err = c.ChildrenW("/" + app); err != nil {
+			before := len(known)
+			if known, _, events, err = c.ChildrenW("/" + app); err != nil {
 				return
 			}
-			changed()
+			changed(max(len(known)-before, before-len(known)))
 		}
 	}()
 	return nil
@@ -178,12 +182,16 @@ func (c zookeeperConnection) fill(app int) error {
 	for number := app * perApp; number < (app+1)*perApp; number++ {
 		instances = append(instances, &zk.CreateRequest{
 			Path: fmt.Sprintf("/%s/%d", fleetApp(app), number),
-			Data: []byte("{" + fields(metadata(number)) + "}"),
+			Data: []byte("{" + fields(fleetApp(app), metadata(number)) + "}"),
 			Acl:  zk.WorldACL(zk.PermAll),
 		})
 	}
-	_, err := c.Multi(instances...)
-	return err
+	for some := range slices.Chunk(instances, 100) {
+		if _, err := c.Multi(some...); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 func (c zookeeperConnection) listFleet() (int, error) { return countFleet(fleetApps, c.read) }

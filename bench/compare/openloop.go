@@ -1,0 +1,141 @@
+package main
+
+// The loads in this file are open loops, like those of a real fleet: requests are sent on a schedule,
+// however fast the nodes answer.
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+)
+
+const (
+	// liveApp is the app whose instances have the TTL liveTTL, and send a heartbeat after a third of it.
+	liveApp = "live"
+	liveTTL = 9 * time.Second
+	// openLoopWarmUp is long enough for a JVM to compile what the load runs.
+	openLoopWarmUp  = 12 * time.Second
+	rolloutWatchers = 1000
+	// rolloutEvery is the time from one registration of a rollout to the next.
+	rolloutEvery   = 10 * time.Millisecond
+	rolloutWriters = 20
+)
+
+// liveFleet runs instances that have a connection each and do nothing but send heartbeats.
+func liveFleet(c *cluster, f figures) error {
+	const every = liveTTL / 3
+	time.Sleep(settleTime)
+	empty, err := c.mean(residentMemory)
+	if err != nil {
+		return err
+	}
+	running, stop := context.WithCancelCause(context.Background())
+	defer stop(nil)
+	begun, joining := time.Now(), make(chan struct{}, 16)
+	var joined sync.WaitGroup
+	live := func(number int) error {
+		id, slot := fmt.Sprint(number), begun.Add(every*time.Duration(number)/time.Duration(*instances))
+		// ZooKeeper's clients keep the rhythm in which they have connected.
+		time.Sleep(time.Until(slot))
+		joining <- struct{}{}
+		one, err := c.open(c.nodes[number%3])
+		if err == nil {
+			defer one.close()
+			err = one.register(liveApp, id)
+		}
+		<-joining
+		joined.Done()
+		for err == nil || errors.Is(err, errors.ErrUnsupported) {
+			select {
+			case <-running.Done():
+				return nil
+			case <-time.After(every - time.Since(slot)%every):
+				err = one.heartbeat(liveApp, id)
+			}
+		}
+		return err
+	}
+	joined.Add(*instances)
+	for number := range *instances {
+		go func() { stop(live(number)) }()
+	}
+	joined.Wait()
+	time.Sleep(openLoopWarmUp)
+	before, measured := c.cpu(), 3**duration
+	time.Sleep(measured)
+	cpu := c.cpu() - before
+	full, err := c.mean(residentMemory)
+	if err := errors.Join(err, context.Cause(running)); err != nil {
+		return err
+	}
+	f[liveCPU] = cpu / (float64(*instances) * measured.Seconds() / every.Seconds()) * 1000
+	// The floor keeps nothing outside the kernel.
+	if _, isFloor := c.system.(*floor); !isFloor {
+		f[liveMemory] = 3 * (full - empty) / float64(*instances) / 1024
+	}
+	return nil
+}
+
+// rollout registers instances of an app that many watch. The delay of an event counts from the time
+// for which its registration was scheduled.
+func rollout(c *cluster, f figures) error {
+	opened, err := openAll(c, rolloutWriters+rolloutWatchers)
+	defer closeAll(opened)
+	if err != nil {
+		return err
+	}
+	unmeasured := int(openLoopWarmUp / 3 / rolloutEvery)
+	changes := unmeasured + int(2**duration/rolloutEvery)
+	arrivals := make(chan []time.Time, rolloutWatchers)
+	for _, one := range opened[rolloutWriters:] {
+		times := make([]time.Time, 0, changes)
+		err := one.watch("rolled", func(count int) {
+			if times = append(times, slices.Repeat([]time.Time{time.Now()}, count)...); len(times) == changes {
+				arrivals <- times
+			}
+		})
+		if err != nil {
+			return err
+		}
+	}
+	c.waitUntilIdle()
+	begun, before := time.Now(), 0.0
+	scheduled := func(change int) time.Time { return begun.Add(time.Duration(change) * rolloutEvery) }
+	err = parallel(rolloutWriters, func(writer int) error {
+		for change := writer; change < changes; change += rolloutWriters {
+			time.Sleep(time.Until(scheduled(change)))
+			if change == unmeasured {
+				before = c.cpu()
+			}
+			if err := opened[writer].register("rolled", fmt.Sprint(change)); err != nil {
+				return err
+			}
+		}
+		return nil
+	})
+	if err != nil {
+		return err
+	}
+	var all [][]time.Time
+	for range rolloutWatchers {
+		select {
+		case times := <-arrivals:
+			all = append(all, times)
+		case <-time.After(maxWait):
+			return errors.New("the rollout has not reached all watchers")
+		}
+	}
+	f[rolloutCPU] = (c.cpu() - before) / float64(changes-unmeasured) * 1000
+	var delays []float64
+	for _, times := range all {
+		for change := unmeasured; change < changes; change++ {
+			delays = append(delays, times[change].Sub(scheduled(change)).Seconds()*1000)
+		}
+	}
+	slices.Sort(delays)
+	f[rolloutDelay] = delays[len(delays)*99/100]
+	return nil
+}
