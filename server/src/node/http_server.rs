@@ -17,14 +17,13 @@ use axum::response::Response;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use hyper::body::Incoming;
-use hyper::server::conn::{http1, http2};
+use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use hyper_util::server::graceful::GracefulConnection;
 use parking_lot::Mutex;
 use roster_api::log_limiter::LogLimiter;
 use roster_api::{ApiService, ClientConnection, ConnectionKind, InUse};
-use roster_world::{Listener, Socket};
+use roster_world::{Listener, Socket, wall_ms};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::runtime::Handle;
 use tokio::task::yield_now;
@@ -34,6 +33,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tower::Service;
 
+use super::http1::Http1;
 use crate::config::ConfigError;
 use crate::raft::connection::{KEEP_ALIVE_EVERY, KEEP_ALIVE_TIMEOUT};
 use crate::raft::refusals::Refusals;
@@ -67,10 +67,6 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time after which a client is disconnected if it has stopped reading its response or
 /// acknowledging TCP segments.
 const STALLED: Duration = Duration::from_secs(60);
-
-/// Maximum size of an HTTP/1 connection's write buffer, which is also the maximum size of a request
-/// head.
-const CLIENT_BUFFER_BYTES: usize = 128 * 1024;
 
 /// Bytes that a client may send ahead on an HTTP/2 connection, and that are buffered for each of its
 /// answers.
@@ -163,8 +159,9 @@ pub enum Callers {
 
 /// A request handler that the server may call without `poll_ready`.
 pub trait HttpService:
-    Service<Request, Response = Response, Error = Infallible, Future: Send>
+    Service<Request, Response = Response, Error = Infallible, Future: Send + 'static>
     + Clone
+    + Unpin
     + Send
     + Sync
     + 'static
@@ -453,18 +450,18 @@ pub async fn serve_http(
 ) {
     let mut stream = TimeoutStream::new(stream);
     stream.set_write_timeout(Some(STALLED));
-    let stream = TokioIo::new(Box::pin(stream));
+    let stream = Box::pin(stream);
     let Caller { connection, is_peer } = caller;
     let in_use = InUse::default();
     let (handler, mark) = (RefCell::new(handler.clone()), in_use.clone());
-    let service = service_fn(move |mut request: Request<Incoming>| {
+    let call = move |mut request: Request| {
         if is_peer && request.headers().contains_key(FROM) {
             mark.set();
         }
         request.extensions_mut().insert(connection);
         request.extensions_mut().insert(mark.clone());
-        handler.borrow_mut().call(request.map(Body::new))
-    });
+        handler.borrow_mut().call(request)
+    };
     let unused = pin!(until_unused(|| in_use.is_set(), &closed, stop));
     if http2 {
         let mut builder = http2::Builder::new(TokioExecutor::new());
@@ -487,17 +484,12 @@ pub async fn serve_http(
         };
         // Boxed, so that the large HTTP/2 future does not enlarge the task of every HTTP/1
         // connection.
-        let mut served = Box::pin(builder.serve_connection(stream, service));
-        run_connection(served.as_mut(), unused, stop).await;
+        let service = service_fn(move |request: Request<Incoming>| call(request.map(Body::new)));
+        let mut served = Box::pin(builder.serve_connection(TokioIo::new(stream), service));
+        run_connection(served.as_mut(), http2::Connection::graceful_shutdown, unused, stop).await;
     } else {
-        let served = pin!(
-            http1::Builder::new()
-                .timer(TokioTimer::new())
-                .header_read_timeout((!is_peer).then_some(HEAD_TIMEOUT))
-                .max_buf_size(CLIENT_BUFFER_BYTES)
-                .serve_connection(stream, service)
-        );
-        run_connection(served, unused, stop).await;
+        let served = pin!(Http1::new(stream, (!is_peer).then_some(HEAD_TIMEOUT), call));
+        run_connection(served, |served| served.get_mut().graceful_shutdown(), unused, stop).await;
     }
 }
 
@@ -515,7 +507,8 @@ async fn until_unused(
         return Closing::Immediately;
     }
     while is_in_use() {
-        sleep(TOKEN_CHECK_EVERY).await;
+        // All connections wake at whole seconds, so that thousands of them wake the thread seldom.
+        sleep(TOKEN_CHECK_EVERY - Duration::from_millis(wall_ms() % 1_000)).await;
     }
     Closing::AfterResponse
 }
@@ -528,8 +521,9 @@ enum Closing {
 
 /// Drives a connection until it ends, or until `unused` resolves and says how to close it. Once
 /// `stop` is cancelled, the connection finishes its current requests and accepts no new ones.
-async fn run_connection(
-    mut served: Pin<&mut impl GracefulConnection<Error = hyper::Error>>,
+async fn run_connection<C: Future<Output = hyper::Result<()>>>(
+    mut served: Pin<&mut C>,
+    graceful_shutdown: fn(Pin<&mut C>),
     unused: Pin<&mut impl Future<Output = Closing>>,
     stop: &CancellationToken,
 ) {
@@ -540,7 +534,7 @@ async fn run_connection(
     let ended = tokio::select! {
         ended = &mut served => ended,
         Some(closing) = interrupted.next() => {
-            served.as_mut().graceful_shutdown();
+            graceful_shutdown(served.as_mut());
             match closing {
                 None => served.await,
                 Some(Closing::AfterResponse) => {

@@ -7,6 +7,7 @@ pub(crate) mod background;
 pub mod backup;
 pub(crate) mod disk_space;
 mod healing;
+mod http1;
 pub(crate) mod http_server;
 pub(crate) mod identity;
 pub(crate) mod maintenance;

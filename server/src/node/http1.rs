@@ -1,0 +1,338 @@
+//! An HTTP/1 connection that takes hardly any memory between its requests.
+//!
+//! hyper keeps two buffers of 8 KiB and its state for as long as it has a connection, and nearly all
+//! connections of a fleet wait for their next heartbeat. So it gets a client's connection when a request
+//! begins to arrive, and gives it back after the response.
+
+use std::convert::Infallible;
+use std::io::{self, IoSlice};
+use std::mem::{MaybeUninit, replace};
+use std::pin::Pin;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::extract::Request;
+use axum::response::Response;
+use bytes::{Buf, Bytes};
+use futures::future::{BoxFuture, FutureExt};
+use http_body_util::BodyExt;
+use hyper::body::Incoming;
+use hyper::server::conn::http1::{Builder, Connection};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::{Instant, Sleep, sleep};
+
+/// Maximum size of the write buffer, which is also the maximum size of a request head.
+const BUFFER_BYTES: usize = 128 * 1024;
+
+/// Number of bytes that a resting connection reads at once. Most requests are shorter.
+const FIRST_READ_BYTES: usize = 4 * 1024;
+
+/// Counts the requests since hyper got the connection. Whatever is not finished holds a reference to
+/// it: the body of a request, a response, and a write that has to wait.
+type Activity = AtomicUsize;
+
+/// Serves a connection with `call`.
+pub struct Http1<I, F: Call> {
+    builder: Builder,
+    state: State<I, F>,
+    activity: Arc<Activity>,
+    /// The time for which it may rest, and its timer; `None` if it stays with hyper.
+    rest: Option<(Duration, Pin<Box<Sleep>>)>,
+}
+
+/// Answers a request.
+pub trait Call: Fn(Request) -> <Self as Call>::Answer + Unpin {
+    type Answer: Future<Output = Result<Response, Infallible>> + Send + 'static;
+}
+
+impl<F, A> Call for F
+where
+    F: Fn(Request) -> A + Unpin,
+    A: Future<Output = Result<Response, Infallible>> + Send + 'static,
+{
+    type Answer = A;
+}
+
+enum State<I, F: Call> {
+    Resting(Stream<I>, Counted<F>),
+    Serving(Box<Connection<TokioIo<Stream<I>>, Counted<F>>>),
+    Ended,
+}
+
+impl<I: AsyncRead + AsyncWrite + Unpin, F: Call> Http1<I, F> {
+    /// The caller has `idle_max` to begin a request, and as long to finish its head. Without this limit,
+    /// as for another node, the connection keeps its buffers.
+    pub fn new(stream: I, idle_max: Option<Duration>, call: F) -> Self {
+        let mut builder = Builder::new();
+        builder.timer(TokioTimer::new()).header_read_timeout(idle_max).max_buf_size(BUFFER_BYTES);
+        let activity = Arc::<Activity>::default();
+        let weak = Arc::downgrade(&activity);
+        let stream = Stream { stream, unread: Bytes::new(), activity: weak.clone(), blocked: None };
+        let state = State::Resting(stream, Counted { call, activity: weak });
+        let rest = idle_max.map(|limit| (limit, Box::pin(sleep(limit))));
+        Self { builder, state, activity, rest }
+    }
+
+    /// Finishes the current request, and accepts no other.
+    pub fn graceful_shutdown(&mut self) {
+        self.rest = None;
+        self.resume();
+        if let State::Serving(connection) = &mut self.state {
+            Pin::new(&mut **connection).graceful_shutdown();
+        }
+    }
+
+    fn resume(&mut self) {
+        self.state = match replace(&mut self.state, State::Ended) {
+            State::Resting(stream, service) => {
+                self.activity.store(0, Ordering::Relaxed);
+                let connection = self.builder.serve_connection(TokioIo::new(stream), service);
+                State::Serving(Box::new(connection))
+            }
+            other => other,
+        };
+    }
+
+    /// Takes the connection from hyper, with what that has read of the next request.
+    fn begin_rest(&mut self) {
+        let (State::Serving(connection), Some((limit, timer))) =
+            (replace(&mut self.state, State::Ended), &mut self.rest)
+        else {
+            return;
+        };
+        let parts = connection.into_parts();
+        let mut stream = parts.io.into_inner();
+        // This also lets go of hyper's buffer.
+        stream.unread = [&parts.read_buf[..], &stream.unread].concat().into();
+        timer.as_mut().reset(Instant::now() + *limit);
+        self.state = State::Resting(stream, parts.service);
+    }
+}
+
+/// Returns the number of requests if all of them are finished.
+fn finished(activity: &Arc<Activity>) -> Option<usize> {
+    (Arc::strong_count(activity) == 1).then(|| activity.load(Ordering::Relaxed))
+}
+
+impl<I: AsyncRead + AsyncWrite + Unpin, F: Call> Future for Http1<I, F> {
+    type Output = hyper::Result<()>;
+
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let this = self.get_mut();
+        loop {
+            match (&mut this.state, &mut this.rest) {
+                (State::Ended, _) => return Poll::Ready(Ok(())),
+                (State::Resting(..), None) => this.resume(),
+                (State::Resting(stream, _), Some((_, timer))) => match stream.poll_unread(cx) {
+                    Poll::Ready(true) => this.resume(),
+                    Poll::Ready(false) => this.state = State::Ended,
+                    Poll::Pending => return timer.poll_unpin(cx).map(Ok),
+                },
+                (State::Serving(connection), None) => return connection.poll_unpin(cx),
+                (State::Serving(connection), Some(_)) => {
+                    let before = finished(&this.activity);
+                    if let Poll::Ready(ended) = connection.poll_unpin(cx) {
+                        return Poll::Ready(ended);
+                    }
+                    match finished(&this.activity) {
+                        None | Some(0) => return Poll::Pending,
+                        // hyper needs one more turn. It may have to close the connection because of a
+                        // body that nobody has read, whose rest must not be taken for a request.
+                        now if now != before => continue,
+                        Some(_) => {}
+                    }
+                    Pin::new(&mut **connection).graceful_shutdown();
+                    match connection.poll_without_shutdown(cx)? {
+                        Poll::Ready(()) => this.begin_rest(),
+                        Poll::Pending => this.rest = None,
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// Passes requests on, and lets them and their responses hold the [`Activity`].
+struct Counted<F> {
+    call: F,
+    activity: Weak<Activity>,
+}
+
+impl<F: Call> hyper::service::Service<Request<Incoming>> for Counted<F> {
+    type Response = Response;
+    type Error = Infallible;
+    type Future = BoxFuture<'static, Result<Response, Infallible>>;
+
+    fn call(&self, request: Request<Incoming>) -> Self::Future {
+        let activity = self.activity.upgrade();
+        activity.as_ref().inspect(|count| _ = count.fetch_add(1, Ordering::Relaxed));
+        let answer = (self.call)(request.map(|body| holding(body, activity.clone())));
+        Box::pin(async move { Ok(answer.await?.map(|body| holding(body, activity))) })
+    }
+}
+
+/// Returns the same body, which keeps `activity` until it is dropped.
+fn holding<B>(body: B, activity: Option<Arc<Activity>>) -> Body
+where
+    B: hyper::body::Body<Data = Bytes, Error: Into<axum::BoxError>> + Send + 'static,
+{
+    Body::new(body.map_err(move |error| {
+        let _kept = &activity;
+        error
+    }))
+}
+
+/// A stream that can be read ahead.
+struct Stream<I> {
+    stream: I,
+    unread: Bytes,
+    activity: Weak<Activity>,
+    /// Set while the last write has not been taken.
+    blocked: Option<Arc<Activity>>,
+}
+
+impl<I: AsyncRead + AsyncWrite + Unpin> Stream<I> {
+    /// Waits until there are unread bytes. Returns false if the connection has ended.
+    fn poll_unread(&mut self, cx: &mut Context<'_>) -> Poll<bool> {
+        if self.unread.is_empty() {
+            let mut bytes = [MaybeUninit::uninit(); FIRST_READ_BYTES];
+            let mut read = ReadBuf::uninit(&mut bytes);
+            if ready!(Pin::new(&mut self.stream).poll_read(cx, &mut read)).is_ok() {
+                self.unread = Bytes::copy_from_slice(read.filled());
+            }
+        }
+        Poll::Ready(!self.unread.is_empty())
+    }
+
+    fn write<T>(&mut self, write: impl FnOnce(Pin<&mut I>) -> Poll<T>) -> Poll<T> {
+        let written = write(Pin::new(&mut self.stream));
+        self.blocked = written.is_pending().then(|| self.activity.upgrade()).flatten();
+        written
+    }
+}
+
+impl<I: AsyncRead + Unpin> AsyncRead for Stream<I> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        into: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if self.unread.is_empty() {
+            return Pin::new(&mut self.stream).poll_read(cx, into);
+        }
+        let length = self.unread.len().min(into.remaining());
+        into.put_slice(&self.unread[..length]);
+        self.unread.advance(length);
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<I: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Stream<I> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.write(|stream| stream.poll_write(cx, bytes))
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        self.write(|stream| stream.poll_write_vectored(cx, slices))
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.write(|stream| stream.poll_flush(cx))
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.write(|stream| stream.poll_shutdown(cx))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::future::select;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
+
+    use super::*;
+
+    const IDLE_MAX: Duration = Duration::from_secs(30);
+    const MOMENT: Duration = Duration::from_millis(10);
+
+    /// Answers with the path; for `/long`, with more than the connection holds. Reads no body.
+    async fn answer(request: Request) -> Result<Response, Infallible> {
+        let path = request.uri().path();
+        Ok(Response::new(path.repeat(if path == "/long" { 100_000 } else { 1 }).into()))
+    }
+
+    /// Sends the pieces with pauses, reads only then, and returns the bodies of the responses and the
+    /// time at which the server closed the connection.
+    async fn exchange(pieces: &[&str]) -> (Vec<String>, Duration) {
+        let ((mut client, server), began) = (duplex(4_096), Instant::now());
+        tokio::spawn(Http1::new(server, Some(IDLE_MAX), answer));
+        for piece in pieces {
+            drop(client.write_all(piece.as_bytes()).await);
+            sleep(MOMENT).await;
+        }
+        let mut text = String::new();
+        client.read_to_string(&mut text).await.expect("text");
+        let responses = text.split("HTTP/1.1 ").skip(1);
+        let body = |it: &str| it.split_once("\r\n\r\n").map(|(_, body)| body.to_owned());
+        (responses.filter_map(body).collect(), began.elapsed())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_connection_rests_after_each_response() {
+        let (mut client, server): (DuplexStream, _) = duplex(4_096);
+        let mut served = Http1::new(server, Some(IDLE_MAX), answer);
+        for _ in 0..2 {
+            client.write_all(b"GET /a HTTP/1.1\r\n\r\n").await.expect("it is sent");
+            select(&mut served, Box::pin(sleep(MOMENT))).await;
+            assert!(matches!(served.state, State::Resting(..)));
+            assert!(client.read(&mut [0; 200]).await.expect("a response") > 0);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn requests_are_answered_wherever_they_are_cut() {
+        let requests = "GET /a HTTP/1.1\r\n\r\nGET /b HTTP/1.1\r\n\r\nGET /c HTTP/1.1\r\n\r\n";
+        for at in 0..requests.len() {
+            let (first, second) = requests.split_at(at);
+            assert_eq!(exchange(&[first, second]).await.0, ["/a", "/b", "/c"], "cut at {at}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_response_that_is_read_late_is_complete_and_not_the_last() {
+        let (bodies, _) =
+            exchange(&["GET /long HTTP/1.1\r\n\r\n", "GET /b HTTP/1.1\r\n\r\n"]).await;
+        assert_eq!(Vec::from_iter(bodies.iter().map(String::len)), [500_000, 2]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_body_that_nobody_reads_is_not_taken_for_a_request() {
+        let body = "GET /b HTTP/1.1\r\n\r\n";
+        let head = format!("PUT /a HTTP/1.1\r\ncontent-length: {}\r\n\r\n", body.len());
+        assert_eq!(exchange(&[&head, body]).await.0, ["/a"]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_connection_is_closed_if_no_request_begins_or_its_head_does_not_end() {
+        for (pieces, count) in [(&["GET /a HTTP/1.1\r\n\r\n"][..], 1), (&["GET", " /", "a"], 0)] {
+            let (bodies, closed_after) = exchange(pieces).await;
+            assert_eq!((bodies.len(), closed_after.as_secs()), (count, IDLE_MAX.as_secs()));
+        }
+    }
+}
