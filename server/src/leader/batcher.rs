@@ -5,13 +5,14 @@
 //! has passed or whose caller has given up, so no work is done for clients that are gone.
 
 use std::panic::AssertUnwindSafe;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
 use roster_api::registry::Unavailable;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, Sleep, sleep};
 
 /// Maximum total size of all requests that wait or are being processed, in bytes; more are refused.
 const WAITING_BYTES_MAX: usize = 64 << 20;
@@ -22,6 +23,11 @@ const REQUEST_BYTES: usize = 256;
 /// Minimum number of requests in a batch that counts as large. After a large batch, the next one
 /// waits for [`BatchLimits::pause`] to collect more requests.
 const LARGE_BATCH: usize = 4;
+
+/// The longest time from one batch to the next in which requests that may wait gather, and the number
+/// at which they have gathered enough. The first one after a pause does not wait.
+const GATHER: Duration = Duration::from_millis(40);
+const GATHERED_ENOUGH: usize = 16;
 
 /// Limits for batches.
 #[derive(Clone, Copy, Debug)]
@@ -56,6 +62,7 @@ struct QueuedRequest<Q, A> {
     request: Q,
     bytes: usize,
     deadline: Instant,
+    may_wait: bool,
     caller: oneshot::Sender<Result<A, BatchError>>,
     /// Counts the request towards the limits of waiting requests until it is answered.
     room: Permits,
@@ -102,14 +109,19 @@ impl<Q: Send + 'static, A: Send + 'static> Batcher<Q, A> {
         let permits = Arc::new(Semaphore::new(limits.max_in_flight));
         let run = Arc::new(run);
         tokio::spawn(async move {
-            let mut busy = false;
+            let (mut busy, mut gathering) = (false, pin!(sleep(Duration::ZERO)));
             loop {
                 let Ok(permit) = permits.clone().acquire_owned().await else { return };
                 let Some(first) = waiting.recv().await else { return };
+                let mut batch = vec![first];
+                gather(&mut batch, &mut waiting, gathering.as_mut()).await;
                 if busy {
                     sleep(limits.pause).await;
                 }
-                let batch = fill(first, &mut waiting, limits.bytes);
+                fill(&mut batch, &mut waiting, limits.bytes);
+                if batch.iter().any(|one| one.may_wait) {
+                    gathering.as_mut().reset(Instant::now() + GATHER);
+                }
                 busy = batch.len() >= LARGE_BATCH && !limits.pause.is_zero();
                 let run = run.clone();
                 tokio::spawn(async move {
@@ -130,6 +142,17 @@ impl<Q: Send + 'static, A: Send + 'static> Batcher<Q, A> {
     /// its batch begins. Once the batch has begun, meeting the deadline is up to the function that
     /// processes it.
     pub async fn ask(&self, request: Q, bytes: usize, deadline: Instant) -> Result<A, BatchError> {
+        self.ask_or_gather(request, bytes, deadline, false).await
+    }
+
+    /// Like [`Self::ask`]. If the request `may_wait`, it gathers with others for up to [`GATHER`].
+    pub async fn ask_or_gather(
+        &self,
+        request: Q,
+        bytes: usize,
+        deadline: Instant,
+        may_wait: bool,
+    ) -> Result<A, BatchError> {
         let bytes = bytes + REQUEST_BYTES;
         let weight = u32::try_from(bytes).map_err(|_| BatchError::Full)?;
         let full = |_| BatchError::Full;
@@ -138,27 +161,43 @@ impl<Q: Send + 'static, A: Send + 'static> Batcher<Q, A> {
         let room = (slot, room);
         let (caller, answer) = oneshot::channel();
         self.queue
-            .send(QueuedRequest { request, bytes, deadline, caller, room })
+            .send(QueuedRequest { request, bytes, deadline, may_wait, caller, room })
             .map_err(|_| BatchError::Stopped)?;
         answer.await.map_err(|_| BatchError::Stopped)?
     }
 }
 
+/// Adds the requests that arrive until `end`, unless one of them may not wait or there are enough.
+async fn gather<Q, A>(
+    batch: &mut Vec<QueuedRequest<Q, A>>,
+    waiting: &mut mpsc::UnboundedReceiver<QueuedRequest<Q, A>>,
+    mut end: Pin<&mut Sleep>,
+) {
+    while batch.len() < GATHERED_ENOUGH
+        && batch.last().is_some_and(|last| last.may_wait)
+        && Instant::now() < end.deadline()
+    {
+        tokio::select! {
+            biased;
+            Some(next) = waiting.recv() => batch.push(next),
+            () = &mut end => return,
+        }
+    }
+}
+
 /// Takes waiting requests until the batch is full.
 fn fill<Q, A>(
-    first: QueuedRequest<Q, A>,
+    batch: &mut Vec<QueuedRequest<Q, A>>,
     waiting: &mut mpsc::UnboundedReceiver<QueuedRequest<Q, A>>,
     bytes_max: usize,
-) -> Vec<QueuedRequest<Q, A>> {
-    let mut bytes = first.bytes;
-    let mut batch = vec![first];
+) {
+    let mut bytes: usize = batch.iter().map(|one| one.bytes).sum();
     while bytes < bytes_max
         && let Ok(next) = waiting.try_recv()
     {
         bytes += next.bytes;
         batch.push(next);
     }
-    batch
 }
 
 async fn answer<Q, A, R>(
@@ -311,6 +350,26 @@ mod tests {
         assert_eq!(first.await.expect("ran"), Ok(2));
         assert_eq!(second.await.expect("ran"), Ok(4));
         assert_eq!(doubling.batcher.ask(3, 0, soon()).await, Ok(6), "there is room again");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn requests_that_may_wait_gather_except_after_a_pause_or_beside_an_urgent_one() {
+        let batcher = Batcher::start(ONE_IN_FLIGHT, |batch: Vec<()>, _| async move {
+            vec![batch.len(); batch.len()]
+        });
+        let began = Instant::now();
+        // Returns the time of the answer to a request that is sent at `ms`, and the size of its batch.
+        let ask = async |ms, may_wait| {
+            tokio::time::sleep_until(began + Duration::from_millis(ms)).await;
+            let size = batcher.ask_or_gather((), 0, soon(), may_wait).await.expect("an answer");
+            (began.elapsed().as_millis(), size)
+        };
+        let asked = [(0, true), (5, true), (30, true), (50, true), (60, false), (200, true)];
+        let answers =
+            futures::future::join_all(asked.map(|(ms, may_wait)| ask(ms, may_wait))).await;
+        assert_eq!(answers, [(0, 1), (40, 2), (40, 2), (60, 2), (60, 2), (200, 1)]);
+        let many = futures::future::join_all((0..GATHERED_ENOUGH).map(|_| ask(201, true))).await;
+        assert_eq!(many, [(201, GATHERED_ENOUGH); GATHERED_ENOUGH]);
     }
 
     #[tokio::test]

@@ -1,5 +1,5 @@
 //! The way of every heartbeat from this node to the leader, which may be this node itself. The
-//! heartbeats of all requests that wait at one moment go there in one batch.
+//! heartbeats of many requests go there in one batch, for which they gather some tens of milliseconds.
 //!
 //! The queue begins its work before Raft runs. Loading a large state takes seconds, and clients that
 //! know only this node must not lose their sessions meanwhile. Nothing else is forwarded so early: a
@@ -92,7 +92,10 @@ impl HeartbeatQueue {
     pub async fn renew(&self, heartbeats: Vec<Heartbeat>) -> Answer {
         let call = self.calls.begin(heartbeats.len() != 1);
         let bytes = heartbeats.iter().map(weight).sum();
-        let answer = self.batcher.ask(heartbeats, bytes, call.since() + self.timeout).await;
+        // Others wait for an acknowledged epoch, and a request with many heartbeats is a batch already.
+        let may_wait = matches!(&heartbeats[..], [one] if one.acked_epochs.is_empty());
+        let deadline = call.since() + self.timeout;
+        let answer = self.batcher.ask_or_gather(heartbeats, bytes, deadline, may_wait).await;
         let answer = answer.map_err(Unavailable::from).flatten();
         if answer.is_err() {
             call.refused();
