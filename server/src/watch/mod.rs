@@ -6,6 +6,9 @@
 //! encoded once. A watcher whose queue overflows continues from the watch cache, or from the
 //! history on disk if the cache no longer has its next changes. A watcher that stops reading
 //! altogether is notified and closed.
+//!
+//! Many watchers of one topic are woken at most every [`PAUSE_MAX`], so that a stream of changes costs
+//! each of them one write to its socket for several changes.
 
 mod cursor;
 pub mod history_reader;
@@ -13,6 +16,7 @@ pub mod history_writer;
 pub mod trail;
 
 use std::collections::{BTreeMap, VecDeque};
+use std::future::pending;
 use std::path::Path;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -36,7 +40,7 @@ use roster_storage::volume::Volume;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::task::yield_now;
-use tokio::time::{Instant, Sleep, sleep};
+use tokio::time::{Instant, Sleep, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use crate::node::identity::{AUDIT_HISTORY_DIR, HISTORY_DIR, TOKEN_HISTORY_DIR};
@@ -51,6 +55,13 @@ const CHECKED_AT_ONCE: usize = 1_000;
 /// takes about 10 us to write its changes, and a heartbeat that arrives meanwhile waits behind at
 /// most this many watchers.
 const WOKEN_AT_ONCE: usize = 64;
+
+/// When at least [`PAUSE_AFTER_WATCHERS`] watchers of a topic were woken, its next changes wait in
+/// their queues for this time per watcher, about ten times what their writes took, and at most
+/// [`PAUSE_MAX`].
+const PAUSE_PER_WATCHER: Duration = Duration::from_micros(150);
+const PAUSE_AFTER_WATCHERS: usize = 100;
+const PAUSE_MAX: Duration = Duration::from_millis(50);
 
 /// A watcher whose queue overflowed and that read nothing for this long is closed as stalled.
 const STALLED: Duration = Duration::from_secs(10);
@@ -158,6 +169,42 @@ enum Topic {
     Session(SessionId),
     /// One request for a lock or election.
     LockRequest(LockKey, LockOwner),
+}
+
+/// The topics whose watchers were woken a moment ago, each with the end of its pause and the watchers
+/// to wake then.
+#[derive(Default)]
+struct Pauses(BTreeMap<Topic, (Instant, Vec<Arc<Watcher>>)>);
+
+impl Pauses {
+    /// Passes watchers of a topic on to `woken`, or keeps them until its pause ends.
+    fn add(&mut self, topic: Topic, watchers: Vec<Arc<Watcher>>, woken: &mut Vec<Arc<Watcher>>) {
+        if let Some((_, waiting)) = self.0.get_mut(&topic) {
+            return waiting.extend(watchers);
+        }
+        if watchers.len() >= PAUSE_AFTER_WATCHERS {
+            let pause = PAUSE_MAX.min(PAUSE_PER_WATCHER * watchers.len() as u32);
+            self.0.insert(topic, (Instant::now() + pause, Vec::new()));
+        }
+        woken.extend(watchers);
+    }
+
+    /// Returns the watchers of the pauses that are over.
+    fn take_due(&mut self) -> Vec<Arc<Watcher>> {
+        let (now, mut woken) = (Instant::now(), Vec::new());
+        let due = Vec::from_iter(self.0.extract_if(.., |_, (until, _)| *until <= now));
+        for (topic, (_, watchers)) in due {
+            self.add(topic, watchers, &mut woken);
+        }
+        woken
+    }
+
+    async fn next_end(&self) {
+        match self.0.values().map(|(until, _)| *until).min() {
+            Some(until) => sleep_until(until).await,
+            None => pending().await,
+        }
+    }
 }
 
 #[derive(Default)]
@@ -337,7 +384,8 @@ impl Watches {
     }
 
     /// Passes one batch of new changes to the watchers. Returns whether there may be more.
-    async fn dispatch_some(&self) -> bool {
+    async fn dispatch_some(&self, pauses: &mut Pauses) -> bool {
+        wake(&pauses.take_due()).await;
         if self.skip_if_unwatched() {
             return false;
         }
@@ -351,7 +399,7 @@ impl Watches {
         let mut checked = 0;
         for change in &changes {
             let mut woken = Vec::new();
-            checked += self.dispatch_change(change, &mut woken);
+            checked += self.dispatch_change(change, pauses, &mut woken);
             self.dispatched.fetch_max(change.at.revision.0, Ordering::AcqRel);
             wake(&woken).await;
             if checked >= CHECKED_AT_ONCE {
@@ -378,20 +426,27 @@ impl Watches {
         all
     }
 
-    /// Queues a change for the watchers that want it, and adds those watchers to `woken`. Returns
+    /// Queues a change for the watchers that want it, and adds those to wake now to `woken`. Returns
     /// the number of events and filters checked, so that the caller knows when to yield.
-    fn dispatch_change(&self, change: &Arc<Change>, woken: &mut Vec<Arc<Watcher>>) -> usize {
+    fn dispatch_change(
+        &self,
+        change: &Arc<Change>,
+        pauses: &mut Pauses,
+        woken: &mut Vec<Arc<Watcher>>,
+    ) -> usize {
         let watchers = self.watchers.read();
         let mut count = change.events.len();
         for (topic, kinds) in touched(change, &watchers) {
+            let mut to_wake = Vec::new();
             for watcher in watchers.by_topic[&topic].values() {
                 let narrow = match &topic {
                     Topic::Everything => watcher.interest.is_narrow(),
                     Topic::App(_) | Topic::LockQueue(_) => watcher.interest.filters_by_id(),
                     Topic::Session(_) | Topic::LockRequest(..) => false,
                 };
-                count += self.offer(watcher, change, kinds, narrow, woken);
+                count += self.offer(watcher, change, kinds, narrow, &mut to_wake);
             }
+            pauses.add(topic, to_wake, woken);
         }
         count
     }
@@ -410,8 +465,12 @@ impl Watches {
     ) -> usize {
         let interest = &watcher.interest;
         if interest.kinds.intersects(kinds) && (!narrow || interest.matches_change(change)) {
-            watcher.queue.lock().push(change, &self.limits);
-            woken.push(watcher.clone());
+            let mut queue = watcher.queue.lock();
+            // Otherwise it will be woken for an earlier change.
+            if queue.changes.is_empty() && !queue.overflowed {
+                woken.push(watcher.clone());
+            }
+            queue.push(change, &self.limits);
         }
         if narrow { change.events.len().max(1) } else { 1 }
     }
@@ -442,9 +501,14 @@ async fn wake(watchers: &[Arc<Watcher>]) {
 
 /// Passes applied changes to the watchers until the node stops.
 pub async fn dispatch(watches: Arc<Watches>) {
+    let mut pauses = Pauses::default();
     loop {
-        watches.grown.notified().await;
-        while watches.dispatch_some().await {}
+        tokio::select! {
+            biased;
+            () = watches.grown.notified() => {}
+            () = pauses.next_end() => {}
+        }
+        while watches.dispatch_some(&mut pauses).await {}
     }
 }
 
@@ -801,6 +865,30 @@ impl Feed for Subscription {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn many_watchers_of_a_topic_are_woken_at_once_and_then_only_after_a_pause() {
+        let mut pauses = Pauses::default();
+        let mut add = |topic: Topic, count| {
+            let mut woken = Vec::new();
+            pauses.add(topic, vec![Arc::default(); count], &mut woken);
+            woken.len()
+        };
+        let other = || Topic::Session(SessionId(1));
+        let woken = [
+            add(Topic::Everything, 1_000),
+            add(Topic::Everything, 1_000),
+            add(other(), 2),
+            add(other(), 2),
+        ];
+        assert_eq!(woken, [1_000, 0, 2, 2]);
+        let began = Instant::now();
+        for (rounds, count) in [(1, 1_000), (2, 0)] {
+            pauses.next_end().await;
+            assert_eq!((began.elapsed(), pauses.take_due().len()), (PAUSE_MAX * rounds, count));
+        }
+        assert!(pauses.0.is_empty());
+    }
 
     #[tokio::test]
     async fn waking_thousands_of_watchers_lets_other_tasks_run_in_between() {
