@@ -44,7 +44,9 @@ func main() {
 	// This program deletes that folder even if they are interrupted.
 	os.Setenv("TMPDIR", *work)
 	signals := make(chan os.Signal, 1)
-	signal.Notify(signals, syscall.SIGHUP, syscall.SIGINT, syscall.SIGPIPE, syscall.SIGTERM)
+	signal.Notify(signals, syscall.SIGHUP, syscall.SIGINT, syscall.SIGTERM)
+	// A closed output must not end the program before it has cleaned up, nor must a killed node's socket.
+	signal.Notify(make(chan os.Signal, 1), syscall.SIGPIPE)
 	go func() {
 		<-signals
 		exit(130)

@@ -33,9 +33,10 @@ func liveFleet(c *cluster, f figures) error {
 		return err
 	}
 	running, stop := context.WithCancelCause(context.Background())
+	var joined, ended sync.WaitGroup
+	defer ended.Wait()
 	defer stop(nil)
 	begun, joining := time.Now(), make(chan struct{}, 16)
-	var joined sync.WaitGroup
 	live := func(number int) error {
 		id, slot := fmt.Sprint(number), begun.Add(every*time.Duration(number)/time.Duration(*instances))
 		// ZooKeeper's clients keep the rhythm in which they have connected.
@@ -60,7 +61,7 @@ func liveFleet(c *cluster, f figures) error {
 	}
 	joined.Add(*instances)
 	for number := range *instances {
-		go func() { stop(live(number)) }()
+		ended.Go(func() { stop(live(number)) })
 	}
 	joined.Wait()
 	time.Sleep(openLoopWarmUp)
