@@ -31,6 +31,10 @@ const BUFFER_BYTES: usize = 128 * 1024;
 /// Number of bytes that a resting connection reads at once. Most requests are shorter.
 const FIRST_READ_BYTES: usize = 4 * 1024;
 
+/// A connection whose requests are closer together than this stays with hyper until it pauses as long,
+/// since giving it back and forth costs a fifth of a heartbeat's CPU time.
+const BUSY: Duration = Duration::from_millis(100);
+
 /// Counts the requests since hyper got the connection. Whatever is not finished holds a reference to
 /// it: the body of a request, a response, and a write that has to wait.
 type Activity = AtomicUsize;
@@ -42,6 +46,8 @@ pub struct Http1<I, F: Call> {
     activity: Arc<Activity>,
     /// The time for which it may rest, and its timer; `None` if it stays with hyper.
     rest: Option<(Duration, Pin<Box<Sleep>>)>,
+    /// If its last rest was shorter than [`BUSY`], the number of requests when the timer was set.
+    busy: Option<usize>,
 }
 
 /// Answers a request.
@@ -74,7 +80,7 @@ impl<I: AsyncRead + AsyncWrite + Unpin, F: Call> Http1<I, F> {
         let stream = Stream { stream, unread: Bytes::new(), activity: weak.clone(), blocked: None };
         let state = State::Resting(stream, Counted { call, activity: weak });
         let rest = idle_max.map(|limit| (limit, Box::pin(sleep(limit))));
-        Self { builder, state, activity, rest }
+        Self { builder, state, activity, rest, busy: None }
     }
 
     /// Finishes the current request, and accepts no other.
@@ -127,23 +133,32 @@ impl<I: AsyncRead + AsyncWrite + Unpin, F: Call> Future for Http1<I, F> {
             match (&mut this.state, &mut this.rest) {
                 (State::Ended, _) => return Poll::Ready(Ok(())),
                 (State::Resting(..), None) => this.resume(),
-                (State::Resting(stream, _), Some((_, timer))) => match stream.poll_unread(cx) {
-                    Poll::Ready(true) => this.resume(),
+                (State::Resting(stream, _), Some((limit, timer))) => match stream.poll_unread(cx) {
+                    Poll::Ready(true) => {
+                        let is_busy = Instant::now() + *limit < timer.deadline() + BUSY;
+                        this.busy = is_busy.then_some(0);
+                        this.resume();
+                    }
                     Poll::Ready(false) => this.state = State::Ended,
                     Poll::Pending => return timer.poll_unpin(cx).map(Ok),
                 },
                 (State::Serving(connection), None) => return connection.poll_unpin(cx),
-                (State::Serving(connection), Some(_)) => {
+                (State::Serving(connection), Some((_, timer))) => {
                     let before = finished(&this.activity);
                     if let Poll::Ready(ended) = connection.poll_unpin(cx) {
                         return Poll::Ready(ended);
                     }
-                    match finished(&this.activity) {
-                        None | Some(0) => return Poll::Pending,
-                        // hyper needs one more turn. It may have to close the connection because of a
-                        // body that nobody has read, whose rest must not be taken for a request.
-                        now if now != before => continue,
-                        Some(_) => {}
+                    let Some(count @ 1..) = finished(&this.activity) else { return Poll::Pending };
+                    if let Some(counted) = &mut this.busy {
+                        if replace(counted, count) != count {
+                            timer.as_mut().reset(Instant::now() + BUSY);
+                        }
+                        ready!(timer.poll_unpin(cx));
+                    }
+                    // hyper needs one more turn. It may have to close the connection because of a body
+                    // that nobody has read, whose rest must not be taken for a request.
+                    if before != Some(count) {
+                        continue;
                     }
                     Pin::new(&mut **connection).graceful_shutdown();
                     match connection.poll_without_shutdown(cx)? {
@@ -282,6 +297,8 @@ mod tests {
     async fn exchange(pieces: &[&str]) -> (Vec<String>, Duration) {
         let ((mut client, server), began) = (duplex(4_096), Instant::now());
         tokio::spawn(Http1::new(server, Some(IDLE_MAX), answer));
+        // So the connection is not busy, and rests as early as it can.
+        sleep(BUSY).await;
         for piece in pieces {
             drop(client.write_all(piece.as_bytes()).await);
             sleep(MOMENT).await;
@@ -294,13 +311,17 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_connection_rests_after_each_response() {
+    async fn a_connection_rests_after_a_response_and_a_busy_one_after_a_pause() {
         let (mut client, server): (DuplexStream, _) = duplex(4_096);
         let mut served = Http1::new(server, Some(IDLE_MAX), answer);
-        for _ in 0..2 {
+        let mut wait = async |time| {
+            select(&mut served, Box::pin(sleep(time))).await;
+            matches!(served.state, State::Resting(..))
+        };
+        for (pause, rests) in [(BUSY, true), (MOMENT, false), (MOMENT, false), (BUSY * 3, true)] {
+            wait(pause).await;
             client.write_all(b"GET /a HTTP/1.1\r\n\r\n").await.expect("it is sent");
-            select(&mut served, Box::pin(sleep(MOMENT))).await;
-            assert!(matches!(served.state, State::Resting(..)));
+            assert_eq!(wait(MOMENT).await, rests, "after {pause:?}");
             assert!(client.read(&mut [0; 200]).await.expect("a response") > 0);
         }
     }
