@@ -32,7 +32,7 @@ const BUFFER_BYTES: usize = 128 * 1024;
 const FIRST_READ_BYTES: usize = 4 * 1024;
 
 /// A connection whose requests are closer together than this stays with hyper until it pauses as long,
-/// since giving it back and forth costs a fifth of a heartbeat's CPU time.
+/// since giving it back and forth costs some microseconds for each request.
 const BUSY: Duration = Duration::from_millis(100);
 
 /// Counts the requests since hyper got the connection. Whatever is not finished holds a reference to
