@@ -2,23 +2,17 @@
 //! with 36 µs in reqwest. That leaves more of the machine to the servers being measured.
 
 use std::fmt;
-use std::sync::Arc;
+use std::net::SocketAddr;
 
 use bytes::Bytes;
-use http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HOST, HeaderValue};
+use http::header::{ACCEPT, CONTENT_TYPE, HOST};
 use http::{Method, Response, StatusCode};
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
 use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper_util::rt::TokioIo;
-use roster_cli::connection::Connection as ClusterConnection;
-use roster_client::{Error, Token, tls_config};
 use serde::de::DeserializeOwned;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
-use tokio_rustls::TlsConnector;
-use tokio_rustls::rustls::client::Resumption;
-use tokio_rustls::rustls::pki_types::ServerName;
 
 #[derive(Clone)]
 pub struct Request {
@@ -68,53 +62,21 @@ impl fmt::Display for Answer {
     }
 }
 
-/// A node's API, with the TLS settings and the token for requests to it.
-#[derive(Clone)]
-pub struct Endpoint {
-    /// HOST:PORT
-    host: String,
-    tls: Option<TlsConnector>,
-    /// The `Authorization` header.
-    token: Option<HeaderValue>,
-}
+/// A node's API.
+#[derive(Clone, Copy)]
+pub struct Endpoint(pub SocketAddr);
 
 impl Endpoint {
-    /// Returns an endpoint for each address of `cluster`.
-    pub fn all_of(cluster: &ClusterConnection) -> Result<Vec<Self>, Error> {
-        let mut tls = None;
-        if cluster.endpoints.starts_with("https://") {
-            let mut config = tls_config(cluster.ca_file.as_deref())?;
-            // Each connection stands for a client of its own, which has no session to resume.
-            config.resumption = Resumption::disabled();
-            tls = Some(TlsConnector::from(Arc::new(config)));
-        }
-        let token = cluster.token.as_ref().map(Token::header).transpose()?;
-        let endpoint = |address: String| {
-            let host = address.split_once("://").map_or(address.as_str(), |(_, host)| host);
-            Self { host: host.trim_end_matches('/').into(), tls: tls.clone(), token: token.clone() }
-        };
-        Ok(cluster.nodes().into_iter().map(endpoint).collect())
-    }
-
-    pub fn host(&self) -> &str {
-        &self.host
-    }
-
     pub async fn connect(&self) -> Result<Connection, String> {
-        let host = self.host();
+        let host = self.0.to_string();
         let error_text = |e: &dyn fmt::Display| format!("{host}: {e}");
-        let stream = TcpStream::connect(host).await.map_err(|e| error_text(&e))?;
+        let stream = TcpStream::connect(self.0).await.map_err(|e| error_text(&e))?;
         stream.set_nodelay(true).map_err(|e| error_text(&e))?;
-        let sender = match &self.tls {
-            None => start(stream).await,
-            Some(tls) => {
-                let name = host.rsplit_once(':').map_or(host, |(name, _)| name);
-                let name = ServerName::try_from(name.trim_matches(['[', ']']).to_owned());
-                let name = name.map_err(|e| error_text(&e))?;
-                start(tls.connect(name, stream).await.map_err(|e| error_text(&e))?).await
-            }
-        };
-        Ok(Connection { endpoint: self.clone(), sender: sender.map_err(|e| error_text(&e))? })
+        let (sender, driver) = handshake(TokioIo::new(stream)).await.map_err(|e| error_text(&e))?;
+        // The task drives the connection and ends when the sender is dropped. Errors of the
+        // connection also appear as errors of its requests.
+        tokio::spawn(async move { drop(driver.await) });
+        Ok(Connection { host, sender })
     }
 
     /// Sends a request on a new connection. Any status other than success is an error.
@@ -123,19 +85,9 @@ impl Endpoint {
     }
 }
 
-async fn start(
-    stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
-) -> hyper::Result<SendRequest<Full<Bytes>>> {
-    let (sender, connection) = handshake(TokioIo::new(stream)).await?;
-    // The task drives the connection and ends when the sender is dropped. Errors of the connection
-    // also appear as errors of its requests.
-    tokio::spawn(async move { drop(connection.await) });
-    Ok(sender)
-}
-
 /// A keep-alive connection to a node.
 pub struct Connection {
-    endpoint: Endpoint,
+    host: String,
     sender: SendRequest<Full<Bytes>>,
 }
 
@@ -168,13 +120,10 @@ impl Connection {
         let mut sent = http::Request::builder()
             .method(&request.method)
             .uri(&request.path)
-            .header(HOST, self.endpoint.host())
+            .header(HOST, &self.host)
             .header(ACCEPT, accept);
         if !request.content_type.is_empty() {
             sent = sent.header(CONTENT_TYPE, request.content_type);
-        }
-        if let Some(token) = &self.endpoint.token {
-            sent = sent.header(AUTHORIZATION, token);
         }
         let sent = sent.body(Full::new(request.body.clone()));
         let sent = sent.map_err(|e| self.error_text(request, &e))?;
@@ -183,7 +132,7 @@ impl Connection {
     }
 
     fn error_text(&self, request: &Request, e: &dyn fmt::Display) -> String {
-        format!("{}{}: {e}", self.endpoint.host, request.path)
+        format!("{}{}: {e}", self.host, request.path)
     }
 }
 

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use roster_cli::event_lines::escaped;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
@@ -17,18 +16,12 @@ pub type Job = Arc<dyn Fn(usize, usize) -> Request + Send + Sync>;
 pub struct Load {
     pub name: String,
     pub connections: usize,
-    /// Number of operations that one request counts for, such as the keys of a lookup.
-    pub per_call: usize,
-    /// Number of calls that belong together, such as acquiring and releasing a lock. A connection
-    /// stops only after a complete round.
-    pub round: usize,
     pub job: Job,
 }
 
 impl Load {
-    /// Creates a load in which each request is one operation and stands alone.
     pub fn new(name: impl Into<String>, connections: usize, job: Job) -> Self {
-        Self { name: name.into(), connections, per_call: 1, round: 1, job }
+        Self { name: name.into(), connections, job }
     }
 }
 
@@ -47,14 +40,6 @@ pub struct Measured {
 impl Measured {
     pub fn percentile_ms(&self, part: f64) -> f64 {
         percentile(&self.latencies, part) * 1000.0
-    }
-
-    /// Returns a note on the failed calls, to append to a line of results; empty if none failed.
-    pub fn failures(&self) -> String {
-        match &self.failure {
-            Some(first) => format!("   {} failed, first error: {}", self.failed, escaped(first)),
-            None => String::new(),
-        }
     }
 
     fn add(&mut self, other: Self) {
@@ -88,9 +73,7 @@ impl Clients {
         Ok(Self(clients))
     }
 
-    /// Runs the load, or continues it. When `stop` is cancelled, each connection still completes its
-    /// current [round](Load::round). So no request is left in flight that could create something
-    /// after the caller has cleaned up.
+    /// Runs the load, or continues it, for `duration` or until `stop` is cancelled.
     pub async fn run(
         &mut self,
         duration: Duration,
@@ -118,15 +101,14 @@ impl Client {
         let mut measured = Measured::default();
         loop {
             let begun = Instant::now();
-            if (begun >= until || stop.is_cancelled()) && self.calls.is_multiple_of(self.load.round)
-            {
+            if begun >= until || stop.is_cancelled() {
                 return Ok(measured);
             }
             let request = (self.load.job)(self.worker, self.calls);
             self.calls += 1;
             match self.connection.send(&request).await?.ok() {
                 Ok(_) => {
-                    measured.operations += self.load.per_call;
+                    measured.operations += 1;
                     measured.latencies.push(begun.elapsed().as_secs_f64());
                 }
                 Err(failure) => {

@@ -17,21 +17,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::ValueEnum;
+use http::Method;
 use parking_lot::Mutex;
-use roster_cli::output::write_line;
-use roster_registry::duration::Span;
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
-use crate::basic::{App, registrations};
+use crate::connection::Request;
 use crate::load::{Clients, Load, Measured as Loaded, percentile};
-use crate::runner::delete_app;
+use crate::requests::{App, registrations};
 use crate::scale::figures::{Figure, HEADER, Line, Measured, grouped};
 use crate::scale::fleet::{Fleet, METADATA_BYTES, WRITERS};
 use crate::scale::idle::{memory_when_idle, wait_until_idle};
 use crate::scale::machine::Machine;
-use crate::servers::{self, Security, Servers};
-use crate::{MANY, until};
+use crate::servers::{Servers, program};
+use crate::{print_line, until_interrupted};
 
 /// Number of instances at which memory and restart time are measured a first time, before the
 /// remaining instances are registered.
@@ -45,11 +44,12 @@ const BUSY_MAX: Duration = Duration::from_secs(3_600);
 
 #[derive(Debug, clap::Args)]
 pub struct Options {
-    #[command(flatten)]
-    servers: servers::Options,
+    /// Measure this `roster` binary [default: the one beside this program]
+    #[arg(long, value_name = "FILE")]
+    program: Option<PathBuf>,
     /// Duration of each load
     #[arg(long, default_value = "5s", value_name = "DURATION")]
-    duration: Span,
+    duration: humantime::Duration,
     /// Measure only figures whose names contain this text, such as memory
     #[arg(long, value_name = "TEXT")]
     only: Option<String>,
@@ -78,7 +78,6 @@ struct Plan {
     evictions: usize,
     duration: Duration,
     figures: Vec<Figure>,
-    folder: PathBuf,
     /// The binary that the nodes run.
     program: PathBuf,
 }
@@ -90,13 +89,13 @@ impl Plan {
 }
 
 /// Runs the benchmarks and prints the results. The error is a message for the terminal.
-pub async fn run(options: &Options, stop: &CancellationToken) -> Result<(), String> {
+pub async fn run(options: &Options) -> Result<(), String> {
     let plan = plan(options)?;
-    let machine = Machine::inspect(&plan.folder);
+    let machine = Machine::inspect(&std::env::temp_dir());
     print_environment(&machine, &plan);
     let sink = Sink::default();
     // On Ctrl-C, dropping `measure_roster` stops the servers.
-    let end = until(stop, measure_roster(&plan, &sink)).await;
+    let end = until_interrupted(measure_roster(&plan, &sink)).await;
     let measured = sink.taken();
     let figures = plan.figures.iter();
     let lines: Vec<Line> =
@@ -125,10 +124,9 @@ fn plan(options: &Options) -> Result<Plan, String> {
         kills: options.kills as usize,
         transfers: options.transfers as usize,
         evictions: options.evictions as usize,
-        duration: options.duration.0,
+        duration: *options.duration,
         figures,
-        folder: options.servers.folder()?,
-        program: options.servers.program()?,
+        program: program(options.program.as_deref())?,
     })
 }
 
@@ -155,7 +153,7 @@ fn print_environment(machine: &Machine, plan: &Plan) {
     if machine.writes_to_memory() {
         print_line(
             "\nTHE DATA IS IN MEMORY, where syncs cost nothing, so the results are too good. Choose a \
-             directory on a disk with --data-dir.\n",
+             directory on a disk with TMPDIR.\n",
         );
     }
 }
@@ -184,12 +182,6 @@ impl Sink {
         }
         let _ = writeln!(io::stderr(), "{}", measured.progress(figures));
     }
-}
-
-/// Prints a line. Ignores errors, so that the results still reach the JSON file after the terminal
-/// was closed.
-fn print_line(text: &str) {
-    let _ = write_line(text);
 }
 
 #[derive(Serialize)]
@@ -226,13 +218,13 @@ fn write_json(
 /// need all of them, and last the failovers, the disk replacement and the backup.
 async fn measure_roster(plan: &Plan, sink: &Sink) -> Result<(), String> {
     use Figure::{Memory, MemorySmall, Restart, RestartSmall};
-    let mut servers = Servers::start(&plan.program, &plan.folder, Security::Open).await?;
+    let mut servers = Servers::start(&plan.program).await;
     outages(plan, &mut servers, sink).await;
     let outages_only = [Figure::OutageMedian, Figure::OutageWorst];
     if plan.figures.iter().all(|figure| outages_only.contains(figure)) {
         return Ok(());
     }
-    servers.ensure_up().await?;
+    servers.ensure_up().await;
     let empty = memory_when_idle(&servers).await;
     let mut fleet = Fleet::default();
     let small = plan.fleet.min(SMALL);
@@ -242,7 +234,7 @@ async fn measure_roster(plan: &Plan, sink: &Sink) -> Result<(), String> {
     let grown = (&empty[..], small);
     memory_and_restart(plan, &mut servers, grown, [MemorySmall, RestartSmall], sink).await;
     if plan.fleet > small {
-        servers.ensure_up().await?;
+        servers.ensure_up().await;
         let busy = servers.cpu_seconds();
         took += fleet.grow_to(plan.fleet, &servers.nodes).await?;
         cpu += servers.cpu_seconds() - busy;
@@ -277,7 +269,7 @@ struct Loading {
 }
 
 async fn load(plan: &Plan, servers: &mut Servers, load: &Load) -> Result<Loading, String> {
-    servers.ensure_up().await?;
+    servers.ensure_up().await;
     wait_until_idle(servers).await;
     let mut clients = Clients::connect(&servers.nodes, load).await?;
     let before = servers.cpu_seconds();
@@ -389,14 +381,14 @@ async fn loads(plan: &Plan, servers: &mut Servers, fleet: &Fleet, sink: &Sink) {
 }
 
 async fn list(plan: &Plan, servers: &mut Servers) -> Result<Loading, String> {
-    servers.ensure_up().await?;
+    servers.ensure_up().await;
     let app = App::create(&servers.nodes[0], "listed").await?;
     load(plan, servers, &app.lists()).await
 }
 
 async fn register(plan: &Plan, servers: &mut Servers) -> Result<Loading, String> {
-    let loaded = load(plan, servers, &registrations("single", MANY)).await?;
-    delete_app(&servers.nodes[0], "single").await;
+    let loaded = load(plan, servers, &registrations("single")).await?;
+    servers.nodes[0].send(Request::new(Method::DELETE, "/v1/apps/single?cascade=true")).await?;
     Ok(loaded)
 }
 
@@ -406,7 +398,7 @@ async fn evictions(plan: &Plan, servers: &mut Servers, sink: &Sink) {
         return;
     }
     let evicted = async {
-        servers.ensure_up().await?;
+        servers.ensure_up().await;
         wait_until_idle(servers).await;
         lateness::evictions(servers, plan.evictions).await
     }
@@ -430,7 +422,7 @@ async fn evictions_under_load(plan: &Plan, servers: &mut Servers, fleet: &Fleet,
         return;
     }
     let evicted = async {
-        servers.ensure_up().await?;
+        servers.ensure_up().await;
         let mut clients = Clients::connect(&servers.nodes, &fleet.heartbeats()).await?;
         let stop = CancellationToken::new();
         let evictions = async {

@@ -6,13 +6,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
 use std::time::Duration;
 
-use cluster_tests::cluster::{Cluster, Plan};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
-use tokio::signal::unix::{SignalKind, signal};
 
 /// Generous limit: the benchmark takes half a minute on an idle machine.
 const LIMIT: Duration = Duration::from_secs(300);
@@ -21,11 +19,12 @@ fn roster() -> PathBuf {
     Path::new(env!("CARGO_BIN_EXE_roster-bench")).with_file_name("roster")
 }
 
-fn bench(arguments: &[&str]) -> Command {
+fn bench(folder: &Path, arguments: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_roster-bench"));
     command
         .args(arguments)
         .env_clear()
+        .env("TMPDIR", folder)
         // An invalid value, so that the servers fail to start if the benchmark wrongly passes its
         // environment on to them.
         .env("ROSTER_ELECTION_TIMEOUT", "no duration")
@@ -37,17 +36,11 @@ fn bench(arguments: &[&str]) -> Command {
 }
 
 fn bench_scale(folder: &Path, arguments: &[&str]) -> Child {
-    bench(&["scale", "--instances", "2000", "--duration", "300ms"])
+    bench(folder, &["scale", "--instances", "2000", "--duration", "300ms"])
         .args(["--kills", "1", "--transfers", "2", "--evictions", "5"])
         .args(arguments)
-        .arg("--data-dir")
-        .arg(folder)
         .spawn()
         .expect("it starts")
-}
-
-fn bench_on(cluster: &Cluster, arguments: &[&str]) -> Child {
-    bench(arguments).args(["--endpoint", &cluster.endpoints(0)]).spawn().expect("it starts")
 }
 
 fn send(signal: Signal, process: &Child) {
@@ -133,9 +126,8 @@ async fn an_unknown_figure_is_an_error_that_lists_all_figures() {
 #[tokio::test]
 async fn two_builds_are_compared_in_each_load() {
     let folder = TempDir::new().expect("a folder");
-    let mut versus = bench(&["versus", "--pairs", "1", "--duration", "200ms", "--data-dir"]);
-    let (output, text) =
-        ended(versus.arg(folder.path()).arg(roster()).spawn().expect("it starts")).await;
+    let mut versus = bench(folder.path(), &["versus", "--pairs", "1", "--duration", "200ms"]);
+    let (output, text) = ended(versus.arg(roster()).spawn().expect("it starts")).await;
     assert!(output.status.success(), "{text}");
     for load in ["heartbeat", "register", "list"] {
         assert!(
@@ -144,48 +136,4 @@ async fn two_builds_are_compared_in_each_load() {
         );
     }
     assert_nothing_is_left(folder.path());
-}
-
-#[tokio::test]
-async fn an_interrupted_benchmark_deletes_what_it_created() {
-    // Children inherit that SIGHUP is ignored, as under `nohup`, but not a handler.
-    drop(signal(SignalKind::hangup()).expect("signals"));
-    let cluster = Plan::new(roster()).nodes(1).start().await;
-    let apps = async || {
-        let list = ["app", "list", "-o", "name"];
-        let listed = cluster.run(&list).await;
-        assert!(listed.status.success(), "{listed:?}");
-        String::from_utf8(listed.stdout).expect("text")
-    };
-    for suite in ["basic", "ring"] {
-        let mut process = bench_on(&cluster, &[suite, "--duration", "10m"]);
-        let created = async { while apps().await.is_empty() {} };
-        tokio::time::timeout(LIMIT, created).await.expect("an app of the benchmark");
-        // The terminal is closed.
-        drop((process.stdout.take(), process.stderr.take()));
-        send(Signal::HUP, &process);
-        assert_eq!(ended(process).await.0.status.code(), Some(1), "{suite}");
-        assert_eq!(apps().await, "", "{suite}");
-    }
-}
-
-#[tokio::test]
-async fn the_exit_code_is_5_without_a_leader_and_without_a_node() {
-    let mut cluster = Plan::new(roster()).start().await;
-    for killed in [&[1, 2][..], &[3]] {
-        killed.iter().for_each(|node| cluster.kill(*node));
-        let (output, text) = ended(bench_on(&cluster, &["basic"])).await;
-        assert_eq!(output.status.code(), Some(5), "{text}");
-    }
-}
-
-#[tokio::test]
-async fn the_agents_suite_measures_every_figure() {
-    let run = bench(&["agents", "--agents", "3", "--duration", "200ms"]).output();
-    let output = tokio::time::timeout(LIMIT, run).await.expect("it ends").expect("it runs");
-    let text = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success(), "{text}{}", String::from_utf8_lossy(&output.stderr));
-    for figure in ["100 HTTP checks", "A of 10 ", "SRV of 1000 ", "reaches DNS", "3 idle agents"] {
-        assert!(text.contains(figure), "{figure}: {text}");
-    }
 }

@@ -205,16 +205,33 @@ impl Cluster {
     pub fn create_certificates(&self, name: &str, more: &[&str]) -> PathBuf {
         let folder = self.folder.path().join(name);
         let hosts = self.nodes.iter().map(|node| format!("{}={}", node.id, node.api.ip()));
-        let mut command = Command::new(&self.plan.binary);
+        let mut command = self.command();
         command.args(["cert", "create"]).arg(&folder).args(hosts).args(more);
         let made = command.output().expect("the binary starts");
         assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
         folder
     }
 
+    /// Returns a `roster` command that has no settings of this user, and ends with this thread.
+    fn command(&self) -> Command {
+        let mut command = Command::new(&self.plan.binary);
+        command.args(["run-for", &std::process::id().to_string(), "--"]).arg(&self.plan.binary);
+        let variables = std::env::vars_os().map(|(name, _)| name);
+        for name in variables.filter(|name| name.as_encoded_bytes().starts_with(b"ROSTER_")) {
+            command.env_remove(name);
+        }
+        command.env("XDG_CONFIG_HOME", self.folder());
+        command
+    }
+
+    /// Returns the temporary folder, which has the nodes' data folders and logs.
+    pub fn folder(&self) -> &Path {
+        self.folder.path()
+    }
+
     /// Runs a `roster` command against this cluster.
     pub async fn run(&self, arguments: &[&str]) -> Output {
-        let mut command = tokio::process::Command::new(&self.plan.binary);
+        let mut command = tokio::process::Command::from(self.command());
         let command = command.args(arguments).env("ROSTER_ENDPOINT", self.endpoints(0));
         command.output().await.expect("the binary starts")
     }
@@ -379,7 +396,7 @@ impl Cluster {
             NodeProcess::simulate(id, arguments.map(String::from).collect(), node.disk.clone())
         } else {
             let log = format!("node-{id}-life-{}.log", node.processes.len() + 1);
-            let mut command = Command::new(&plan.binary);
+            let mut command = self.command();
             command.arg("serve").args(arguments).envs(self.environment.clone());
             NodeProcess::spawn(command, self.folder.path().join(log))
         };
@@ -390,6 +407,11 @@ impl Cluster {
 
     pub fn runs(&self, id: u64) -> bool {
         self.node(id).is_running
+    }
+
+    /// Returns the process id of a real node.
+    pub fn pid(&self, id: u64) -> u32 {
+        self.process(id).id()
     }
 
     fn process(&self, id: u64) -> &NodeProcess {
@@ -505,7 +527,7 @@ impl Cluster {
     /// Makes the threads that serve a node's clients stand still, or lets them go on. Its other
     /// threads run meanwhile. Needs [`Plan::may_stall`].
     pub fn stall_clients(&self, id: u64, is_stalled: bool) {
-        self.stall(self.process(id).id(), is_stalled);
+        self.stall(self.pid(id), is_stalled);
     }
 
     /// Makes all nodes stand still in the middle of loading a snapshot of some megabytes, or lets

@@ -13,9 +13,9 @@ use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
 use crate::MANY;
-use crate::basic::{PAGE, batch, heartbeats_after};
 use crate::connection::{Endpoint, Request};
 use crate::load::Load;
+use crate::requests::{PAGE, batch, heartbeats_after};
 
 /// Number of instances in one batched registration, as `roster instance register --file` sends them.
 const REGISTERED_AT_ONCE: usize = 5_000;

@@ -14,8 +14,8 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use crate::basic::heartbeat;
 use crate::connection::{Endpoint, Lines, Request};
+use crate::requests::heartbeat;
 use crate::servers::{NODES, Servers};
 
 /// Number of instances that are registered together and then left to expire.
@@ -59,7 +59,7 @@ async fn round(servers: &Servers, numbers: Range<usize>) -> Result<Vec<f64>, Str
     }
     let mut instances = JoinSet::new();
     for number in numbers.clone() {
-        let node = servers.nodes[number % NODES].clone();
+        let node = servers.nodes[number % NODES];
         instances.spawn(async move { run_instance(&node, number).await.map(|end| (number, end)) });
     }
     let mut late = Vec::new();

@@ -14,7 +14,7 @@ use crate::connection::{Endpoint, Request};
 use crate::load::{Clients, Load};
 use crate::scale::idle::wait_until_idle;
 use crate::scale::outage::{wait_for_fleet, write};
-use crate::servers::{NODES, Servers, output_of};
+use crate::servers::{NODES, Servers};
 
 /// Time limit for a backup, and for a node with a new disk to become a voter.
 const TIME_MAX: Duration = Duration::from_secs(600);
@@ -37,11 +37,11 @@ pub struct Backup {
 /// First restarts the nodes with periodic snapshots turned off. A snapshot slows writes more than a
 /// backup does, so it would distort the write rate measured before, during or after the backup.
 pub async fn back_up(servers: &mut Servers, duration: Duration) -> Result<Backup, String> {
-    for node in 0..NODES {
-        servers.kill(node).await?;
-        servers.start_node(node, &["--snapshot-every".as_ref(), "10000000".as_ref()])?;
+    for node in servers.cluster.ids() {
+        servers.cluster.kill(node);
+        servers.cluster.start(node, &["--snapshot-every", "10000000"]);
     }
-    servers.ensure_up().await?;
+    servers.ensure_up().await;
     wait_until_idle(servers).await;
     let ((), before) = write_during(servers, sleep(duration)).await?;
     let begun = Instant::now();
@@ -72,35 +72,37 @@ async fn write_during<T>(
 
 /// Runs `roster backup` and returns the path of the file that it wrote.
 async fn run_backup(servers: &Servers) -> Result<PathBuf, String> {
-    let mut command = servers.roster();
-    command.arg("backup").arg(servers.folder()).args(["--endpoint", servers.nodes[0].host()]);
-    output_of(&mut command).await.map(PathBuf::from)
+    let made = servers.cluster.run(&["backup", &servers.cluster.folder().to_string_lossy()]).await;
+    match String::from_utf8_lossy(&made.stdout).lines().next() {
+        Some(file) if made.status.success() => Ok(file.into()),
+        _ => Err(format!("`roster backup` failed: {}", String::from_utf8_lossy(&made.stderr))),
+    }
 }
 
 /// Empties all disks and restores a backup. Returns the seconds from the start of the nodes until a
 /// linearizable read counts all instances.
 pub async fn restore(servers: &mut Servers, backup: &Path, fleet: usize) -> Result<f64, String> {
-    for node in 0..NODES {
-        servers.wipe(node).await?;
-    }
+    servers.cluster.kill_all();
+    servers.cluster.ids().into_iter().for_each(|node| servers.cluster.wipe(node));
     let begun = Instant::now();
-    for node in 0..NODES {
-        servers.start_node(node, &["--restore".as_ref(), backup.as_ref()])?;
+    for node in servers.cluster.ids() {
+        servers.cluster.start(node, &["--restore", &backup.to_string_lossy()]);
     }
-    wait_for_fleet(servers, 0, fleet).await?;
+    wait_for_fleet(servers, 1, fleet).await?;
     Ok(begun.elapsed().as_secs_f64())
 }
 
 /// Empties the disk of a follower. Returns the seconds from its start until it is a voter again.
 pub async fn replace_disk(servers: &mut Servers) -> Result<f64, String> {
-    servers.ensure_up().await?;
+    servers.ensure_up().await;
     wait_until_idle(servers).await;
-    let node = (servers.leader().await? + 1) % NODES;
-    servers.wipe(node).await?;
+    let node = servers.follower().await;
+    servers.cluster.kill(node);
+    servers.cluster.wipe(node);
     let begun = Instant::now();
-    servers.start_node(node, &["--replace-disk".as_ref()])?;
+    servers.cluster.start(node, &["--replace-disk"]);
     let voting = async {
-        while !(servers.is_ready(node).await && all_vote(&servers.nodes[node]).await) {
+        while !is_ready_and_all_vote(servers.node(node)).await {
             sleep(POLL_INTERVAL).await;
         }
     };
@@ -108,7 +110,10 @@ pub async fn replace_disk(servers: &mut Servers) -> Result<f64, String> {
     Ok(begun.elapsed().as_secs_f64())
 }
 
-async fn all_vote(node: &Endpoint) -> bool {
+async fn is_ready_and_all_vote(node: Endpoint) -> bool {
+    if node.send(Request::get("/readyz")).await.is_err() {
+        return false;
+    }
     let cluster = node.send(Request::get("/v1/cluster")).await.and_then(|it| it.json());
     cluster.is_ok_and(|ClusterView { nodes, .. }| {
         nodes.iter().filter(|node| node.votes).count() == NODES

@@ -54,20 +54,20 @@ pub async fn after_kills(
 ) -> Result<Vec<f64>, String> {
     let mut outages = Vec::new();
     for _ in 0..kills {
-        servers.ensure_up().await?;
+        servers.ensure_up().await;
         outages.push(after_kill(servers, probe).await?);
     }
-    servers.ensure_up().await?;
+    servers.ensure_up().await;
     outages.sort_by(f64::total_cmp);
     Ok(outages)
 }
 
 async fn after_kill(servers: &mut Servers, probe: &Probe) -> Result<f64, String> {
-    let leader = servers.leader().await?;
+    let leader = servers.cluster.leader().await;
     let (_probes, mut probed) = start_probes(servers, probe);
     probed.wait_for(Option::is_some).await.map_err(broken)?;
     sleep(Duration::from_millis(fastrand::u64(100..300))).await;
-    servers.kill(leader).await?;
+    servers.cluster.kill(leader);
     let killed = Instant::now();
     let last = probed.borrow().map_or(killed, |call: Call| call.answered);
     let first = probed.wait_for(|call| call.is_some_and(|call| call.sent > killed));
@@ -86,14 +86,14 @@ pub async fn during_transfers(
     transfers: usize,
     probe: &Probe,
 ) -> Result<Vec<f64>, String> {
-    servers.ensure_up().await?;
+    servers.ensure_up().await;
     let (_probes, mut probed) = start_probes(servers, probe);
     let mut outages = Vec::new();
     for _ in 0..transfers {
-        let next = (servers.leader().await? + 1) % NODES;
-        let lead = Request::new(Method::POST, format!("/v1/cluster/nodes/{}/lead", next + 1));
+        let next = servers.follower().await;
+        let lead = Request::new(Method::POST, format!("/v1/cluster/nodes/{next}/lead"));
         let transfer = async {
-            servers.nodes[next].send(lead).await?;
+            servers.node(next).send(lead).await?;
             sleep(AFTER_TRANSFER).await;
             Ok(())
         };
@@ -191,14 +191,14 @@ pub struct Restart {
 
 /// Kills a follower and starts it again.
 pub async fn restart(servers: &mut Servers, fleet: usize) -> Result<Restart, String> {
-    servers.ensure_up().await?;
-    let node = (servers.leader().await? + 1) % NODES;
-    servers.kill(node).await?;
+    servers.ensure_up().await;
+    let node = servers.follower().await;
+    servers.cluster.kill(node);
     let begun = Instant::now();
-    servers.start_node(node, &[])?;
+    servers.cluster.start(node, &[]);
     wait_for_fleet(servers, node, fleet).await?;
     let counted = begun.elapsed().as_secs_f64();
-    let read = fleet::read_all(&servers.nodes[node]).await?;
+    let read = fleet::read_all(&servers.node(node)).await?;
     if read != fleet {
         return Err(format!("only {read} of {fleet} instances were read"));
     }
@@ -207,10 +207,10 @@ pub async fn restart(servers: &mut Servers, fleet: usize) -> Result<Restart, Str
 
 /// Waits until a starting node serves a linearizable read. Fails unless the node then reports
 /// `fleet` instances.
-pub async fn wait_for_fleet(servers: &Servers, node: usize, fleet: usize) -> Result<(), String> {
+pub async fn wait_for_fleet(servers: &Servers, node: u64, fleet: usize) -> Result<(), String> {
     let begun = Instant::now();
     loop {
-        match fleet::count(&servers.nodes[node]).await {
+        match fleet::count(&servers.node(node)).await {
             Ok(count) if count == fleet => return Ok(()),
             Ok(count) => return Err(format!("only {count} of {fleet} instances are left")),
             Err(e) if begun.elapsed() > RESTART_TIMEOUT => return Err(e),

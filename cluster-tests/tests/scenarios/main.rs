@@ -39,7 +39,6 @@ mod self_preservation;
 mod sentinel;
 mod shard_sets;
 mod snapshots;
-mod soak;
 mod stalls;
 mod start_up;
 mod storms;

@@ -18,8 +18,8 @@ const OTHER_VARIABLES: [&str; 9] = [
     "ROSTER_BINARY",
 ];
 
-/// Prefixes of the environment variables that Roster's tests use.
-const TEST_PREFIXES: [&str; 2] = ["ROSTER_TEST_", "ROSTER_SOAK_"];
+/// Prefix of the environment variables that Roster's tests use.
+const TEST_PREFIX: &str = "ROSTER_TEST_";
 
 /// Returns a warning for each `ROSTER_` variable in `names` that Roster does not know.
 pub fn unknown_variables(names: impl IntoIterator<Item = String>) -> Vec<String> {
@@ -28,7 +28,7 @@ pub fn unknown_variables(names: impl IntoIterator<Item = String>) -> Vec<String>
         name.starts_with(PREFIX)
             && !settings.contains(name)
             && !OTHER_VARIABLES.contains(&name.as_str())
-            && !TEST_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+            && !name.starts_with(TEST_PREFIX)
             && !is_from_kubernetes(name)
     };
     let mut unknown: Vec<String> = names.into_iter().filter(is_unknown).collect();

@@ -1,62 +1,58 @@
-//! Compares the CPU time of two clusters. The speed of a shared machine changes within seconds, so
-//! they take short turns, and both see the same speed.
+//! `roster-bench versus`: compares the CPU time of two builds. The speed of a shared machine changes
+//! within seconds, so their clusters take short turns, and both see the same speed.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use roster_cli::output::{CommandError, print};
-use roster_registry::duration::Span;
 use tokio_util::sync::CancellationToken;
 
-use crate::MANY;
-use crate::basic::{App, registrations};
 use crate::load::{Clients, Load, percentile};
-use crate::servers::{self, Security, Servers};
+use crate::print_line;
+use crate::requests::{App, registrations};
+use crate::servers::{Servers, program};
 
 const TURN: Duration = Duration::from_millis(50);
 
 /// Chooses a load for a cluster that has this app.
-pub type Choice = fn(&App) -> Load;
+type Choice = fn(&App) -> Load;
 
 #[derive(Debug, clap::Args)]
 pub struct Options {
-    #[command(flatten)]
-    pub servers: servers::Options,
+    /// The `roster` binary to compare with
+    #[arg(value_name = "FILE")]
+    baseline: PathBuf,
+    /// Measure this `roster` binary [default: the one beside this program]
+    #[arg(long, value_name = "FILE")]
+    program: Option<PathBuf>,
     /// Number of pairs of new clusters for each comparison
     #[arg(long, default_value_t = 8, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..))]
     pairs: u16,
     /// Time in which the two clusters of a pair run a load
     #[arg(long, default_value = "4s", value_name = "DURATION")]
-    duration: Span,
+    duration: humantime::Duration,
 }
 
-/// `roster-bench versus`: compares the heartbeats, registrations and lists of two builds.
-pub async fn versus(baseline: &Path, options: &Options) -> Result<(), CommandError> {
-    let baseline = baseline.canonicalize().map_err(|e| format!("{}: {e}", baseline.display()))?;
-    let program = options.servers.program()?;
-    print(&format!("{}, compared with {}", program.display(), baseline.display()))?;
-    let sides = [(&*baseline, Security::Open), (&*program, Security::Open)];
-    for choice in [App::heartbeats, |_: &App| registrations("many", MANY), App::lists] {
-        print(&compare(sides, choice, options).await?)?;
+/// Compares the heartbeats, registrations and lists of two builds.
+pub async fn run(options: &Options) -> Result<(), String> {
+    let baseline = program(Some(&options.baseline))?;
+    let program = program(options.program.as_deref())?;
+    print_line(&format!("{}, compared with {}", program.display(), baseline.display()));
+    for choice in [App::heartbeats, |_: &App| registrations("many"), App::lists] {
+        print_line(&compare([&baseline, &program], choice, options).await?);
     }
     Ok(())
 }
 
 /// Runs a load on pairs of new clusters. Returns a line that says how much more CPU time an
 /// operation takes on the second side than on the first.
-pub async fn compare(
-    sides: [(&Path, Security); 2],
-    choice: Choice,
-    options: &Options,
-) -> Result<String, String> {
-    let folder = options.servers.folder()?;
+async fn compare(sides: [&Path; 2], choice: Choice, options: &Options) -> Result<String, String> {
     let (mut name, mut costs) = (String::new(), Vec::new());
     for _ in 0..options.pairs {
-        let mut first = Side::start(sides[0], &folder, choice).await?;
-        let mut second = Side::start(sides[1], &folder, choice).await?;
+        let mut first = Side::start(sides[0], choice).await?;
+        let mut second = Side::start(sides[1], choice).await?;
         let before = [&first, &second].map(|side| side.servers.cpu_seconds());
         let begun = Instant::now();
-        while begun.elapsed() < options.duration.0 {
+        while begun.elapsed() < *options.duration {
             first.take_turn().await?;
             second.take_turn().await?;
         }
@@ -85,12 +81,8 @@ struct Side {
 }
 
 impl Side {
-    async fn start(
-        (program, security): (&Path, Security),
-        folder: &Path,
-        choice: Choice,
-    ) -> Result<Self, String> {
-        let servers = Servers::start(program, folder, security).await?;
+    async fn start(program: &Path, choice: Choice) -> Result<Self, String> {
+        let servers = Servers::start(program).await;
         let load = choice(&App::create(&servers.nodes[0], "listed").await?);
         let clients = Clients::connect(&servers.nodes, &load).await?;
         Ok(Self { servers, name: load.name, clients, operations: 0 })

@@ -1,9 +1,8 @@
-//! `roster-bench basic`: registrations, heartbeats and lists. The other suites use these loads too.
+//! The requests of the benchmarks: registrations, heartbeats and lists.
 
 use std::sync::Arc;
 
 use http::Method;
-use roster_cli::output::CommandError;
 use roster_wire::batch::{BatchView, ItemView};
 use roster_wire::instance::RegisteredView;
 use serde_json::{Value, json};
@@ -11,7 +10,6 @@ use serde_json::{Value, json};
 use crate::MANY;
 use crate::connection::{Answer, Endpoint, Request};
 use crate::load::Load;
-use crate::runner::{Runner, delete_app, line};
 
 /// Number of instances in the app that is listed and whose heartbeats are sent.
 const LISTED: usize = 100;
@@ -19,39 +17,16 @@ const LISTED: usize = 100;
 /// The size of a page of instances that our clients ask for.
 pub const PAGE: usize = 10_000;
 
-/// Runs all basic loads and prints a line for each.
-pub async fn run(runner: &Runner) -> Result<(), CommandError> {
-    runner.print_header()?;
-    let apps = ["listed", "one", "many"].map(|name| format!("bench-{}-{name}", std::process::id()));
-    let [listed, one, many] = &apps;
-    let ended = async {
-        let app = App::create(&runner.nodes[0], listed).await?;
-        let loads = vec![
-            registrations(one, 1),
-            registrations(many, MANY),
-            app.heartbeats(),
-            app.lists(),
-            app.stale_lists(),
-        ];
-        runner.run(loads, line).await
-    };
-    let ended = ended.await;
-    for app in &apps {
-        delete_app(&runner.nodes[0], app).await;
-    }
-    ended
-}
-
 /// Returns a load that registers a different instance with every request.
-pub fn registrations(app: &str, writers: usize) -> Load {
-    let name = format!("register, {writers} writer{}", if writers == 1 { "" } else { "s" });
+pub fn registrations(app: &str) -> Load {
+    let name = format!("register, {MANY} writers");
     let app = app.to_owned();
-    Load::new(name, writers, Arc::new(move |worker, call| registration(&app, worker, call)))
+    Load::new(name, MANY, Arc::new(move |worker, call| registration(&app, worker, call)))
 }
 
 /// Returns a request that registers a new instance. Its id is made from the index of the connection
 /// (`worker`) and of the request (`call`).
-pub fn registration(app: &str, worker: usize, call: usize) -> Request {
+fn registration(app: &str, worker: usize, call: usize) -> Request {
     let path = format!("/v1/apps/{app}/instances/10.{worker}.{}.{call}:8080", call / 250 % 250);
     Request::new(Method::PUT, path).json(
         br#"{"ip":"10.0.0.1","port":8080,"hostname":"host-1","version":"1.8.9","zone":"a","metadata":{"build":"4711"},"payload":"","ttl":"10m"}"#.as_slice(),
@@ -106,16 +81,8 @@ impl App {
     }
 
     pub fn lists(&self) -> Load {
-        self.lists_with("linearizable", "")
-    }
-
-    fn stale_lists(&self) -> Load {
-        self.lists_with("stale", "&consistency=stale")
-    }
-
-    fn lists_with(&self, kind: &str, query: &str) -> Load {
-        let list = Request::get(format!("/v1/apps/{}/instances?limit={PAGE}{query}", self.name));
-        let name = format!("list {LISTED}, {kind}, {MANY} connections");
+        let list = Request::get(format!("/v1/apps/{}/instances?limit={PAGE}", self.name));
+        let name = format!("list {LISTED}, linearizable, {MANY} connections");
         Load::new(name, MANY, Arc::new(move |_, _| list.clone()))
     }
 }
