@@ -74,6 +74,9 @@ pub struct Dev {
     /// use them
     #[arg(long)]
     secure: bool,
+    /// Start no agent, and so neither DNS nor the API of Consul's agent
+    #[arg(long)]
+    no_agent: bool,
     /// Directory for the nodes' data [default: a temporary one, deleted at the end]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
@@ -103,11 +106,12 @@ pub async fn run(dev: Dev) -> Result<(), CommandError> {
     };
     let result = match ready {
         Ok(true) => {
-            let agent = cluster
-                .start_agent()
-                .await
-                .inspect_err(|why| note(&format!("no agent runs: {why}")))
-                .ok();
+            let agent = if cluster.dev.no_agent {
+                None
+            } else {
+                let started = cluster.start_agent().await;
+                started.inspect_err(|why| note(&format!("no agent runs: {why}"))).ok()
+            };
             print_welcome(&cluster, agent.as_ref());
             let result = tokio::select! {
                 () = asked.stop.cancelled() => Ok(()),
@@ -143,8 +147,15 @@ impl LocalCluster {
     pub async fn start() -> Result<Self, CommandError> {
         const NODES: u16 = 3;
         let log = "error".into();
-        let dev =
-            Dev { nodes: NODES, secure: false, data_dir: None, log, api_port: 0, peer_port: None };
+        let dev = Dev {
+            nodes: NODES,
+            secure: false,
+            no_agent: true,
+            data_dir: None,
+            log,
+            api_port: 0,
+            peer_port: None,
+        };
         let mut cluster = Self::launch(dev)?;
         cluster.wait_ready().await?;
         Ok(cluster)
@@ -382,6 +393,8 @@ fn has_cluster(folder: &Path) -> bool {
 struct DevNode {
     id: NodeId,
     process: Child,
+    /// The command that started it, for a shell.
+    command: String,
 }
 
 fn start_node(dev: &Dev, id: u16, peer_port: u16, folder: &Path) -> Result<DevNode, String> {
@@ -421,7 +434,8 @@ fn start_node(dev: &Dev, id: u16, peer_port: u16, folder: &Path) -> Result<DevNo
         tokio::spawn(pass_on(id, out));
         tokio::spawn(pass_on(id, err));
     }
-    Ok(DevNode { id: id.into(), process })
+    let words: Vec<_> = command.iter().map(|word| shell_word(&word.to_string_lossy())).collect();
+    Ok(DevNode { id: id.into(), process, command: words.join(" ") })
 }
 
 /// Prints a node's log lines with the node's name, in colour on a terminal.
@@ -544,7 +558,8 @@ fn shell_word(text: &str) -> String {
 async fn all_ended(nodes: &mut [DevNode]) {
     let ends = nodes.iter_mut().map(async |node| {
         if let Ok(status) = node.process.wait().await {
-            note(&format!("node {} exited: {status}", node.id));
+            let DevNode { id, command, .. } = node;
+            note(&format!("node {id} exited: {status}; start it again with: {command}"));
         }
     });
     join_all(ends).await;

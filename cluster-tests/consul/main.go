@@ -1,6 +1,5 @@
 // Checks a node with HashiCorp's client for Consul: what the client reads, and that its watches report each change.
-//
-//	go run . target/debug/roster
+// Its argument is the address of a new node.
 package main
 
 import (
@@ -8,14 +7,10 @@ import (
 	"fmt"
 	"io"
 	"log"
-	"net"
 	"net/http"
 	"os"
-	"os/exec"
-	"runtime"
 	"slices"
 	"strings"
-	"syscall"
 	"time"
 
 	"github.com/hashicorp/consul/api"
@@ -27,28 +22,11 @@ const patience = 30 * time.Second
 
 func main() {
 	log.SetFlags(0)
-	data, err := os.MkdirTemp("", "roster-consul-")
-	must(err)
-	ports := freePorts(2)
-	process := exec.Command(os.Args[1], "dev", "--nodes", "1", "--api-port", ports[0], "--peer-port", ports[1],
-		"--data-dir", data, "--log", "warn")
-	process.Stderr = os.Stderr
-	// Pdeathsig kills the node when the OS thread that started it ends, so keep that thread until main returns.
-	runtime.LockOSThread()
-	process.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
-	must(process.Start())
-	err = check("127.0.0.1:" + ports[0])
-	_ = process.Process.Signal(os.Interrupt)
-	_ = process.Wait()
-	_ = os.RemoveAll(data)
-	must(err)
+	must(check(os.Args[1]))
 }
 
 func check(address string) error {
 	roster := node{"http://" + address}
-	if err := eventually("the node is ready", func() bool { return roster.call("GET", "/readyz", "") == nil }); err != nil {
-		return err
-	}
 	client, err := api.NewClient(&api.Config{Address: address})
 	if err != nil {
 		return err
@@ -308,18 +286,6 @@ func eventually(what string, condition func() bool) error {
 		}
 	}
 	return nil
-}
-
-func freePorts(count int) []string {
-	var ports []string
-	for range count {
-		listener, err := net.Listen("tcp", "127.0.0.1:0")
-		must(err)
-		defer listener.Close()
-		_, port, _ := net.SplitHostPort(listener.Addr().String())
-		ports = append(ports, port)
-	}
-	return ports
 }
 
 func must(err error) {

@@ -51,7 +51,7 @@ pub fn run(seed: u64) -> Run {
 
 /// Describes the failure of a run, if it has failed.
 pub fn report(seed: u64, run: &Run) -> Option<String> {
-    run.report(&format!("cargo run --release -p cluster-tests --bin fuzz -- {seed}"))
+    run.report(&format!("cargo xtask fuzz {seed}"))
 }
 
 struct Fuzzer {

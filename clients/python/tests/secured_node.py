@@ -7,13 +7,14 @@ import hashlib
 import http.client
 import json
 import os
+import re
 import secrets
 import socket
 import subprocess
 import time
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Optional, Type
+from typing import Any, List, Optional, Type
 
 ROSTER = os.environ.get("ROSTER_BINARY", "")
 
@@ -21,38 +22,26 @@ TIMEOUT_SECONDS = 30.0
 
 
 class SecuredNode:
-    """A node that `roster serve --certs` runs. Tokens are managed through its admin socket."""
+    """A node that `roster dev --secure` runs. Tokens are managed through its admin socket."""
 
     def __init__(self, folder: Path) -> None:
-        certificates = folder / "certs"
-        subprocess.run(
-            [ROSTER, "cert", "create", certificates, "1=127.0.0.1"],
-            check=True,
-            stdout=subprocess.DEVNULL,
-            stderr=subprocess.DEVNULL,
-        )
-        api, peer = _free_address(), _free_address()
-        self.endpoints = [api]
-        self.ca_file = str(certificates / "ca.crt")
+        data = folder / "data"
+        self.endpoints: List[str] = []
+        self.ca_file = str(data / "certs" / "ca.crt")
         self._log = folder / "node.log"
-        self._socket = folder / "data" / "admin.sock"
+        self._socket = data / "node-1" / "admin.sock"
+        options = ["--secure", "--nodes=1", "--no-agent", "--api-port=0", "--log=warn"]
         with open(self._log, "wb") as log:
             self._process = subprocess.Popen(
-                [
-                    *(ROSTER, "serve", "--node-id", "1", "--cluster", f"1={peer}"),
-                    *("--listen", api, "--peer-listen", peer, "--log", "warn"),
-                    *("--data-dir", folder / "data", "--certs", certificates / "1"),
-                ],
-                stdout=log,
-                stderr=log,
+                [ROSTER, "dev", *options, f"--data-dir={data}"], stdout=log, stderr=log
             )
 
     def __enter__(self) -> SecuredNode:
-        until = time.monotonic() + TIMEOUT_SECONDS
-        while not self._is_ready():
+        # `roster dev` ends by itself if the node does not become ready.
+        while not self.endpoints:
             assert self._process.poll() is None, f"the node exited: {self._log.read_text()}"
-            assert time.monotonic() < until, f"the node is not ready: {self._log.read_text()}"
             time.sleep(0.05)
+            self.endpoints = re.findall(r"https://(\S+) +\(pid", self._log.read_text())
         return self
 
     def __exit__(
@@ -77,12 +66,6 @@ class SecuredNode:
     def revoke_token(self, name: str) -> None:
         assert self._call("DELETE", f"/v1/tokens/{name}") == 200
 
-    def _is_ready(self) -> bool:
-        try:
-            return self._call("GET", "/readyz") == 200
-        except OSError:
-            return False
-
     def _call(self, method: str, path: str, body: Any = None) -> int:
         """Sends a request to the admin socket and returns the status of the response."""
         connection = http.client.HTTPConnection("localhost")
@@ -94,9 +77,3 @@ class SecuredNode:
             return connection.getresponse().status
         finally:
             connection.close()
-
-
-def _free_address() -> str:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return f"127.0.0.1:{probe.getsockname()[1]}"

@@ -3,8 +3,7 @@
 //!
 //! ```text
 //! git worktree add /tmp/last-release TAG && cargo build --manifest-path /tmp/last-release/Cargo.toml
-//! ROSTER_OLD_BINARY=/tmp/last-release/target/debug/roster \
-//!     cargo test --workspace --test scenarios -- --ignored --nocapture upgraded
+//! ROSTER_OLD_BINARY=/tmp/last-release/target/debug/roster cargo xtask upgrade
 //! ```
 
 use std::path::Path;

@@ -64,17 +64,3 @@ fn loads_differ_from_the_weights_only_by_chance() {
         assert!(deviation.abs() < 4.0, "{name}: {deviation:.1} deviations");
     }
 }
-
-/// Measures the ratio of the largest load to the mean load for a million keys, for docs/ring.md.
-/// Slow.
-#[test]
-#[ignore = "measures; run with --ignored --nocapture"]
-fn the_largest_load_of_a_million_keys() {
-    for (workers, limit) in [(10, 1.02), (100, 1.05), (1_000, 1.15)] {
-        let ring = ring(workers, &[1], |_| true);
-        let largest = loads(&ring, 1_000_000).into_values().max().expect("there are workers");
-        let ratio = f64::from(largest) * workers as f64 / 1e6;
-        println!("{workers} workers: {ratio:.3}");
-        assert!(ratio <= limit, "{workers} workers: {ratio}");
-    }
-}

@@ -5,8 +5,7 @@
 //! time. The commands are described in `scripts/actions.rs`, the effects in `scripts/effects.rs`.
 //! After every entry, both the catalogue and a copy loaded from its snapshot must pass `verify`.
 //!
-//! `UPDATE_SCRIPTS=1 cargo test -p roster-registry --test scripts` writes the actual effects to the
-//! files.
+//! `cargo xtask scripts` writes the actual effects to the files.
 
 mod actions;
 mod effects;

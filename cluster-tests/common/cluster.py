@@ -1,4 +1,4 @@
-"""A cluster of three real nodes, and requests to fill and to read it."""
+"""A cluster of three real nodes, which `roster dev` starts, and requests to fill and to read it."""
 
 from __future__ import annotations
 
@@ -8,7 +8,8 @@ import http.client
 import itertools
 import json
 import os
-import random
+import re
+import shlex
 import shutil
 import signal
 import socket
@@ -37,9 +38,9 @@ LONG = "24h"
 # Number of instances in one batch request.
 BATCH = 5_000
 
-# Each pytest worker has ports of its own, below those that the kernel hands out.
-FIRST_PORT = 10_000 + int(os.environ.get("PYTEST_XDIST_WORKER", "gw0")[2:]) % 8 * 2_500
-PORTS = itertools.cycle(random.sample(range(FIRST_PORT, FIRST_PORT + 2_500), 2_500))
+# Each process takes its ports from a block of this size. They are below those that `roster dev` and the kernel pick.
+BLOCK = 250
+BLOCKS = range(10_000, 20_000, BLOCK)
 
 PR_SET_PDEATHSIG = 1
 
@@ -72,72 +73,99 @@ def to(*parts: str) -> str:
 class Cluster:
     """Three node processes, each with its own data directory."""
 
+    OPTIONS: tuple[str, ...] = ()
+
     def __init__(self, roster: str, folder: Path) -> None:
         self._roster = roster
         self._folder = folder
-        ports = free_ports(2 * len(NODES))
-        self.api = dict(zip(NODES, ports[: len(NODES)]))
-        self._peers = dict(zip(NODES, ports[len(NODES) :]))
-        self._running: dict[str, subprocess.Popen[bytes]] = {}
+        self._log = folder / "log"
+        self._processes: list[subprocess.Popen[bytes]] = []
+        self._commands: dict[str, list[str]] = {}
+        api, self._peer = free_row(len(NODES)), free_row(len(NODES))
+        self.api = dict(zip(NODES, itertools.count(api)))
+        dev = self._spawn(
+            roster, "dev", f"--api-port={api}", f"--peer-port={self._peer}", f"--data-dir={folder}", "--log=warn",
+            "--no-agent", *self.OPTIONS,
+        )  # fmt: skip
+        wait_until("the cluster is ready", lambda: "Stop with Ctrl-C" in self._log.read_text() or dev.poll())
+        listed = re.findall(r"node (\d+) +\S+ +\(pid (\d+)\)", self._log.read_text())
+        assert listed, f"roster dev exited:\n{self._log.read_text()}"
+        self._running = {node: int(pid) for node, pid in listed}
+
+    def _spawn(self, *command: str) -> subprocess.Popen[bytes]:
+        environment = {name: value for name, value in os.environ.items() if not name.startswith("ROSTER")}
+        environment["ROSTER_ELECTION_TIMEOUT"] = ELECTION_TIMEOUT
+        with open(self._log, "ab") as log:
+            process = subprocess.Popen(
+                command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment, preexec_fn=end_with_parent
+            )
+        self._processes.append(process)
+        return process
 
     def start(self) -> None:
+        """Starts all nodes again."""
         for node in NODES:
             self.start_node(node)
         for node in NODES:
             self.wait_until_ready(node)
 
     def start_node(self, node: str, *settings: str) -> None:
-        members = ",".join(f"{each}=127.0.0.1:{self._peers[each]}" for each in NODES)
-        origin = ["--cluster", members] if node in NODES else ["--join", f"127.0.0.1:{self._peers[NODES[0]]}"]
-        environment = {name: value for name, value in os.environ.items() if not name.startswith("ROSTER")}
-        with open(self.log(node), "ab") as log:
-            self._running[node] = subprocess.Popen(
-                [
-                    self._roster, "serve", "--node-id", node, *origin, "--log", "warn",
-                    "--election-timeout", ELECTION_TIMEOUT,
-                    "--data-dir", str(self._folder / f"node-{node}"),
-                    "--listen", f"127.0.0.1:{self.api[node]}",
-                    "--peer-listen", f"127.0.0.1:{self._peers[node]}", *settings,
-                ],
-                stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment, preexec_fn=end_with_parent,
-            )  # fmt: skip
+        """Starts a node again that was killed."""
+        self._running[node] = self._spawn(*self._commands[node], *settings).pid
 
     def join(self, node: str) -> None:
         """Adds a node to the running cluster, as a non-voting member (a standby)."""
-        self.api[node], self._peers[node] = free_ports(2)
+        self.api[node], peer = free_ports(2)
+        self._commands[node] = [
+            self._roster, "serve", f"--node-id={node}", f"--join=127.0.0.1:{self._peer}", "--log=warn",
+            f"--data-dir={self._folder}/node-{node}", f"--listen=127.0.0.1:{self.api[node]}", f"--peer-listen=127.0.0.1:{peer}",
+        ]  # fmt: skip
         self.start_node(node)
         self.wait_until_ready(node)
 
     def wait_until_ready(self, node: str) -> None:
         def ready() -> bool:
-            if self._running[node].poll() is not None:
-                raise AssertionError(f"node {node} exited:\n{self.log(node).read_text()}")
+            assert not self._has_ended(self._running[node]), f"node {node} exited:\n{self._log.read_text()}"
             with contextlib.suppress(OSError):
                 return self._send(node, "GET", "/readyz")[0] == 200
             return False
 
         wait_until(f"node {node} is ready", ready)
 
+    def _has_ended(self, pid: int) -> bool:
+        return any(process.pid == pid and process.poll() is not None for process in self._processes)
+
     def kill(self, node: str) -> None:
         """Kills a node without notice, like the loss of a machine."""
-        process = self._running.pop(node)
-        process.send_signal(signal.SIGKILL)
-        process.wait()
+        pid = self._running.pop(node)
+        os.kill(pid, signal.SIGKILL)
+        if node in self._commands:
+            wait_until(f"node {node} has ended", lambda: self._has_ended(pid))
+        else:
+            advice = re.compile(rf"node {node} exited: .* start it again with: (.*)\n")
+            found = wait_until(f"node {node} has ended", lambda: advice.search(self._log.read_text()))
+            self._commands[node] = shlex.split(found[1])
 
     @contextlib.contextmanager
     def frozen(self, node: str) -> Iterator[None]:
         """Stops a node like a machine that hangs: its connections stay open, but it does not answer."""
-        process = self._running.pop(node)
-        process.send_signal(signal.SIGSTOP)
+        pid = self._running.pop(node)
+        os.kill(pid, signal.SIGSTOP)
         try:
             yield
         finally:
-            process.send_signal(signal.SIGCONT)
-            self._running[node] = process
+            os.kill(pid, signal.SIGCONT)
+            self._running[node] = pid
 
     def stop(self) -> None:
         for node in list(self._running):
             self.kill(node)
+
+    def close(self) -> None:
+        """Ends all processes. The kernel ends those of `roster dev` with it."""
+        for process in self._processes:
+            process.kill()
+            process.wait()
 
     def recreate(self) -> None:
         """Empties all disks, and starts a new cluster at the same addresses."""
@@ -145,9 +173,6 @@ class Cluster:
         for node in NODES:
             shutil.rmtree(self._folder / f"node-{node}")
         self.start()
-
-    def log(self, node: str) -> Path:
-        return self._folder / f"node-{node}.log"
 
     def base(self, node: str) -> str:
         return f"http://127.0.0.1:{self.api[node]}"
@@ -205,13 +230,7 @@ class Cluster:
 class SecuredCluster(Cluster):
     """Nodes that require TLS and tokens. The tests' own requests use each node's Unix socket, which needs neither."""
 
-    def start(self) -> None:
-        nodes = [f"{node}=127.0.0.1" for node in NODES]
-        subprocess.run([self._roster, "cert", "create", self._folder / "certs", *nodes], check=True, stdout=subprocess.DEVNULL)
-        super().start()
-
-    def start_node(self, node: str, *settings: str) -> None:
-        super().start_node(node, "--certs", str(self._folder / "certs" / node), *settings)
+    OPTIONS = ("--secure",)
 
     @property
     def ca_file(self) -> Path:
@@ -227,17 +246,36 @@ class SecuredCluster(Cluster):
         return connection
 
 
+def listen(port: int) -> socket.socket | None:
+    with contextlib.suppress(OSError):
+        return socket.create_server(("127.0.0.1", port))
+    return None
+
+
+def own_ports() -> Iterator[int]:
+    """Yields the free ports of a block in turn. Its first port stays in use, so that no other process takes the block."""
+    with next(filter(None, map(listen, BLOCKS))) as claim:
+        first = claim.getsockname()[1]
+        for port in itertools.cycle(range(first + 1, first + BLOCK)):
+            if probe := listen(port):
+                probe.close()
+                yield port
+
+
+PORTS = own_ports()
+
+
 def free_ports(count: int) -> list[int]:
-    """Returns ports that are free at the moment, and that neither an outgoing connection nor a test of another pytest
-    worker takes while a node is stopped."""
+    """Returns ports that are free at the moment, and that neither an outgoing connection nor another test takes while a
+    node is stopped."""
+    return list(itertools.islice(PORTS, count))
 
-    def is_free(port: int) -> bool:
-        with socket.socket() as probe, contextlib.suppress(OSError):
-            probe.bind(("127.0.0.1", port))
-            return True
-        return False
 
-    return list(itertools.islice(filter(is_free, PORTS), count))
+def free_row(count: int) -> int:
+    """Returns the first of `count` consecutive free ports."""
+    while (ports := free_ports(count))[-1] != ports[0] + count - 1:
+        pass
+    return ports[0]
 
 
 def end_with_parent() -> None:
@@ -248,11 +286,6 @@ def end_with_parent() -> None:
 @contextlib.contextmanager
 def running_cluster(kind: type[Cluster] = Cluster) -> Iterator[Cluster]:
     """Runs a cluster. The environment variable ROSTER is the path of the program `roster`."""
-    folder = Path(tempfile.mkdtemp(prefix="cluster-"))
-    cluster = kind(os.environ["ROSTER"], folder)
-    try:
-        cluster.start()
-        yield cluster
-    finally:
-        cluster.stop()
-        shutil.rmtree(folder, ignore_errors=True)
+    with tempfile.TemporaryDirectory(prefix="cluster-", ignore_cleanup_errors=True) as folder:
+        with contextlib.closing(kind(os.environ["ROSTER"], Path(folder))) as cluster:
+            yield cluster

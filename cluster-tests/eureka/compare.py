@@ -1,32 +1,22 @@
-#!/usr/bin/env python3
 """Sends the same generated calls to Eureka's own server and to Roster, and fails if their answers differ in a way that
-docs/discovery/eureka.md does not list.
-
-    cluster-tests/eureka/compare target/debug/roster [SEED]
-
-Requires a JDK 17 or newer, and Maven with access to Maven Central. The exit code is 77 if one of them is missing.
+docs/discovery/eureka.md does not list. The arguments are the address of a new node, and a seed.
 """
 
 import contextlib
 import difflib
 import http.client
 import json
-import os
 import random
 import re
-import shutil
-import signal
-import socket
 import subprocess
 import sys
-import tempfile
 import time
-from pathlib import Path
 from urllib.parse import quote, urlencode
 from xml.etree import ElementTree
 from xml.sax.saxutils import escape
 
-HERE = Path(__file__).resolve().parent
+from cluster import end_with_parent, free_ports, wait_until
+
 CALLS = 1500
 STATUSES = ["UP", "DOWN", "STARTING", "OUT_OF_SERVICE", "UNKNOWN"]
 APPS = ["PAY", "CART"]
@@ -236,81 +226,34 @@ def compare(eureka_port, roster_port, seed):
     print(f"compare: the answers to {len(done)} calls are the same")
 
 
-def wait_for(what, process, log, port, path):
-    deadline = time.monotonic() + 600
-    while process.poll() is None and time.monotonic() < deadline:
-        with contextlib.suppress(OSError, http.client.HTTPException):
-            if call((port, "/eureka/"), "GET", path)["status"] == 200:
-                return
-        time.sleep(0.2)
-    sys.exit(f"compare: {what} did not start:\n{log.read_text()[-4000:]}")
+def is_ready(eureka, port):
+    if eureka.poll() is not None:
+        sys.exit("compare: Eureka has exited")
+    with contextlib.suppress(OSError, http.client.HTTPException):
+        return call((port, "/eureka/"), "GET", "apps")["status"] == 200
+    return False
 
 
-def free_ports(count):
-    """Returns ports below those that the system gives to outgoing connections."""
-    ports = []
-    for port in random.sample(range(21000, 30000), 1000):
-        with socket.socket() as probe, contextlib.suppress(OSError):
-            probe.bind(("127.0.0.1", port))
-            ports.append(port)
-        if len(ports) == count:
-            return ports
-    sys.exit("compare: there are no free ports")
-
-
-def has_tools():
-    if not all(map(shutil.which, ["java", "javac", "mvn"])):
-        return False
-    version = re.search(r"javac (\d+)", subprocess.run(["javac", "-version"], capture_output=True, text=True).stdout)
-    return bool(version) and int(version[1]) >= 17
-
-
-def main():
-    if len(sys.argv) not in (2, 3) or not os.access(sys.argv[1], os.X_OK):
-        print("compare: name the program to test: compare target/debug/roster", file=sys.stderr)
-        sys.exit(2)
-    if not has_tools():
-        print("compare: needs a JDK 17 or newer, and Maven", file=sys.stderr)
-        sys.exit(77)
-    seed = int(sys.argv[2]) if len(sys.argv) == 3 else 1
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
-    with contextlib.ExitStack() as stack:
-        work = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-
-        def start(name, command, stop, **environment):
-            log = work / f"{name}.log"
-            with log.open("w") as output:
-                process = subprocess.Popen(command, stdout=output, stderr=output, env=os.environ | environment)
-            stack.callback(process.wait)
-            stack.callback(process.send_signal, stop)
-            return name, process, log
-
-        shutil.copy(HERE / "server/pom.xml", work)
-        maven = ["mvn", "--quiet", "--batch-mode", "dependency:build-classpath", "-Dmdep.outputFile=jars"]
-        subprocess.run(maven, cwd=work, check=True)
-        jars = (work / "jars").read_text()
-        subprocess.run(["javac", "-proc:none", "-cp", jars, "-d", work, HERE / "server/Server.java"], check=True)
-        port, api, peer = free_ports(3)
-        settings = [
-            f"--server.port={port}",
-            "--server.address=127.0.0.1",
-            # One server without peers, whose lists show each change at once, and whose instances do not expire.
-            "--eureka.instance.hostname=127.0.0.1",
-            f"--eureka.client.service-url.defaultZone=http://127.0.0.1:{port}/eureka/",
-            "--eureka.client.register-with-eureka=false",
-            "--eureka.client.fetch-registry=false",
-            "--eureka.server.use-read-only-response-cache=false",
-            "--eureka.server.response-cache-auto-expiration-in-seconds=0",
-            "--eureka.server.eviction-interval-timer-in-ms=86400000",
-        ]
-        java = ["java", "-Xmx300m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-cp", f"{work}:{jars}", "demo.Server"]
-        eureka = start("Eureka", java + settings, signal.SIGKILL)
-        node = [sys.argv[1], "dev", "--nodes=1", f"--api-port={api}", f"--peer-port={peer}", f"--data-dir={work}/data"]
-        roster = start("Roster", node, signal.SIGTERM, ROSTER_EUREKA="true")
-        wait_for(*eureka, port, "apps")
-        wait_for(*roster, api, "apps")
-        compare(port, api, seed)
+def main(node, seed="1"):
+    [port] = free_ports(1)
+    settings = [
+        f"--server.port={port}",
+        "--server.address=127.0.0.1",
+        "--logging.level.root=error",
+        # One server without peers, whose lists show each change at once, and whose instances do not expire.
+        "--eureka.instance.hostname=127.0.0.1",
+        f"--eureka.client.service-url.defaultZone=http://127.0.0.1:{port}/eureka/",
+        "--eureka.client.register-with-eureka=false",
+        "--eureka.client.fetch-registry=false",
+        "--eureka.server.use-read-only-response-cache=false",
+        "--eureka.server.response-cache-auto-expiration-in-seconds=0",
+        "--eureka.server.eviction-interval-timer-in-ms=86400000",
+    ]
+    java = ["java", "-Xmx300m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "demo.Server"]
+    eureka = subprocess.Popen(java + settings, preexec_fn=end_with_parent)
+    wait_until("Eureka answers", lambda: is_ready(eureka, port), 600)
+    compare(port, int(node.rpartition(":")[2]), int(seed))
 
 
 if __name__ == "__main__":
-    main()
+    main(*sys.argv[1:])

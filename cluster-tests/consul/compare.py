@@ -1,26 +1,18 @@
-#!/usr/bin/env python3
-"""Sends the same generated calls to Consul and to Roster, and fails if their answers differ.
-
-    cluster-tests/consul/compare target/debug/roster [SEED]
-
-`expected_to_differ` and `comparable` hold the differences that docs/discovery/consul.md lists. Requires micromamba with access to
-conda-forge. The exit code is 77 if Consul cannot be installed.
+"""Sends the same generated calls to Consul and to Roster, and fails if their answers differ. The arguments are the address of
+a new node, and a seed. `expected_to_differ` and `comparable` hold the differences that docs/discovery/consul.md lists.
 """
 
 import contextlib
 import gzip
 import json
 import random
-import shutil
-import socket
 import subprocess
 import sys
-import tempfile
-import time
 import urllib.error
 import urllib.request
 
-CONSUL = "consul=1.7.3"
+from cluster import end_with_parent, free_ports, wait_until
+
 ROUNDS = 40
 READS_PER_ROUND = 20
 PATIENCE = 120
@@ -141,49 +133,24 @@ def compare(consul, roster, seed):
     return 1 if differences else 0
 
 
-def free_ports(count):
-    with contextlib.ExitStack() as held:
-        sockets = [held.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)]
-        return [str(one.getsockname()[1]) for one in sockets]
-
-
-@contextlib.contextmanager
-def running(command, port):
-    """Starts a server, and yields its address once it has a leader."""
-    base, deadline = f"http://127.0.0.1:{port}", time.monotonic() + PATIENCE
-    with subprocess.Popen(command, stdout=subprocess.DEVNULL) as process:
-        try:
-            while not is_ready(base):
-                if process.poll() is not None or time.monotonic() > deadline:
-                    sys.exit(f"compare: {command[0]} did not become ready")
-                time.sleep(0.1)
-            yield base
-        finally:
-            process.terminate()
-
-
 def is_ready(base):
     with contextlib.suppress(OSError):
         return call(base, "GET", "/v1/catalog/services?consistent")[0] == 200
     return False
 
 
-def main(roster, seed="1"):
-    with tempfile.TemporaryDirectory() as work:
-        install = ["micromamba", "create", "--yes", "--quiet", "--prefix", f"{work}/consul", "--channel", "conda-forge", CONSUL]
-        if not shutil.which("micromamba") or subprocess.run(install, stdout=subprocess.DEVNULL).returncode:
-            print(f"compare: needs micromamba, to install {CONSUL} from conda-forge", file=sys.stderr)
-            return 77
-        api, peer, web, server, serf = free_ports(5)
-        consul = [
-            f"{work}/consul/bin/consul", "agent", "-dev", "-node=consul", "-bind=127.0.0.1", "-log-level=err", f"-http-port={web}",
-            f"-server-port={server}", f"-serf-lan-port={serf}", "-serf-wan-port=-1", "-dns-port=-1", "-grpc-port=-1",
-            "-hcl=disable_update_check=true",
-        ]
-        node = [roster, "dev", "--nodes=1", f"--api-port={api}", f"--peer-port={peer}", f"--data-dir={work}/data", "--log=error"]
-        with running(consul, web) as theirs, running(node, api) as ours:
-            return compare(theirs, ours, int(seed))
+def main(node, seed="1"):
+    web, server, serf = free_ports(3)
+    command = [
+        "consul", "agent", "-dev", "-node=consul", "-bind=127.0.0.1", "-log-level=err", f"-http-port={web}",
+        f"-server-port={server}", f"-serf-lan-port={serf}", "-serf-wan-port=-1", "-dns-port=-1", "-grpc-port=-1",
+        "-hcl=disable_update_check=true",
+    ]
+    consul = f"http://127.0.0.1:{web}"
+    subprocess.Popen(command, stdout=subprocess.DEVNULL, preexec_fn=end_with_parent)
+    wait_until("Consul has a leader", lambda: is_ready(consul), PATIENCE)
+    return compare(consul, f"http://{node}", int(seed))
 
 
 if __name__ == "__main__":
-    sys.exit(main(*sys.argv[1:]) if 2 <= len(sys.argv) <= 3 else __doc__)
+    sys.exit(main(*sys.argv[1:]))

@@ -1,0 +1,166 @@
+//! Runs steps, and reports how each has ended.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitStatus};
+use std::time::{Duration, Instant};
+use std::{env, fmt, thread};
+
+use crate::tasks::{BUILD, PROGRAM, Plan, Task};
+
+/// The exit code of a script that lacks a tool, as in automake.
+const LACKS_TOOL: i32 = 77;
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Ended {
+    Passed,
+    Failed,
+    /// A tool is missing.
+    Skipped,
+}
+
+pub struct Step {
+    name: &'static str,
+    pub ended: Ended,
+    took: Duration,
+}
+
+impl fmt::Display for Step {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let ended = match self.ended {
+            Ended::Passed => "passed",
+            Ended::Failed => "FAILED",
+            Ended::Skipped => "NOT RUN",
+        };
+        write!(f, "{:<14}{ended:<8}{:>5} s", self.name, self.took.as_secs())
+    }
+}
+
+/// Returns the root of the repository.
+pub fn root() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("this package is in the repository")
+}
+
+fn target() -> PathBuf {
+    root().join(env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into()))
+}
+
+/// Runs a task. With a `log`, its output goes to that file first, and is printed in one piece.
+pub fn step(task: &Task, arguments: &[&str], log: Option<&Path>) -> Step {
+    println!("== {} begins", task.name);
+    let begun = Instant::now();
+    let status = execute(task, arguments, log).inspect_err(|e| eprintln!("{}: {e}", task.name));
+    let ended = match status.map(|status| status.code()) {
+        Ok(Some(0)) => Ended::Passed,
+        Ok(Some(LACKS_TOOL)) => Ended::Skipped,
+        _ => Ended::Failed,
+    };
+    let step = Step { name: task.name, ended, took: begun.elapsed() };
+    let output = log.and_then(|log| fs::read(log).ok()).unwrap_or_default();
+    println!("{}== {step}", String::from_utf8_lossy(&output));
+    step
+}
+
+fn execute(task: &Task, arguments: &[&str], log: Option<&Path>) -> io::Result<ExitStatus> {
+    let mut shell = Command::new("sh");
+    shell.args(["-c", &format!(r#"{} "$@""#, task.command), task.name]).args(arguments);
+    shell.current_dir(root()).env("target", target()).env("roster", target().join("debug/roster"));
+    // What `cargo run` says about this package would make build scripts of dependencies run again.
+    for (name, _) in env::vars_os() {
+        let is_about_this = |prefix: &&str| name.to_string_lossy().starts_with(*prefix);
+        if ["CARGO_PKG_", "CARGO_MANIFEST_"].iter().any(is_about_this) {
+            shell.env_remove(name);
+        }
+    }
+    if task.has_clippy {
+        shell.env("RUSTC_WORKSPACE_WRAPPER", root().join("xtask/clippy-rustc"));
+    }
+    if let Some(log) = log {
+        fs::create_dir_all(log.parent().expect("it is in a folder"))?;
+        let file = File::create(log)?;
+        shell.stdout(file.try_clone()?).stderr(file);
+    }
+    io::stdout().flush()?;
+    shell.status()
+}
+
+/// How the steps of a plan have ended.
+pub struct Report {
+    steps: Vec<Step>,
+    took: Duration,
+}
+
+impl Report {
+    /// Runs a plan. It goes on after a step has failed, unless the code does not compile.
+    pub fn of(plan: Plan) -> Self {
+        let (begun, mut steps) = (Instant::now(), Vec::new());
+        for lanes in plan {
+            let run = |task: &Task| {
+                let log = target().join("xtask").join(task.name).with_extension("log");
+                step(task, &[], (lanes.len() > 1).then_some(&log))
+            };
+            thread::scope(|scope| {
+                let start =
+                    |at: usize| scope.spawn(move || lanes[at].iter().map(run).collect::<Vec<_>>());
+                let running: Vec<_> = (0..lanes.len()).map(start).collect();
+                steps.extend(running.into_iter().flat_map(|lane| lane.join().expect("no panic")));
+            });
+            let builds = [PROGRAM.name, BUILD.name];
+            if steps.iter().any(|step| step.ended == Ended::Failed && builds.contains(&step.name)) {
+                break;
+            }
+        }
+        Self { steps, took: begun.elapsed() }
+    }
+
+    /// Returns the names of the steps that have failed, or were skipped without permission.
+    pub fn failed(&self, may_skip: &[&str]) -> Vec<&'static str> {
+        let has_failed = |step: &&Step| match step.ended {
+            Ended::Passed => false,
+            Ended::Failed => true,
+            Ended::Skipped => !may_skip.contains(&step.name),
+        };
+        self.steps.iter().filter(has_failed).map(|step| step.name).collect()
+    }
+
+    /// Returns a line for each step, and the result.
+    pub fn summary(&self, may_skip: &[&str]) -> String {
+        let steps: String = self.steps.iter().map(|step| format!("{step}\n")).collect();
+        let (failed, not_passed) = (self.failed(may_skip).join(", "), self.failed(&[]).join(", "));
+        let result = match (failed.is_empty(), not_passed.is_empty()) {
+            (true, true) => "all passed".into(),
+            (true, false) => format!("passed without {not_passed}"),
+            (false, _) => format!("NOT PASSED: {failed}; `cargo xtask STEP` runs one again"),
+        };
+        format!("{steps}== after {} s: {result}", self.took.as_secs())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tasks::task;
+
+    const fn exits(name: &'static str, command: &'static str) -> Task {
+        task(name, "", command)
+    }
+
+    #[test]
+    fn a_skipped_step_fails_unless_the_caller_has_allowed_that_one() {
+        let report = Report::of(&[&[&[exits("a", "exit 77"), exits("b", "exit 77")]]]);
+        assert_eq!(report.failed(&[]), ["a", "b"]);
+        assert_eq!(report.failed(&["a"]), ["b"]);
+        assert!(report.summary(&["a", "b"]).ends_with("passed without a, b"));
+    }
+
+    #[test]
+    fn a_failed_step_cannot_be_allowed_and_only_a_failed_build_ends_the_run() {
+        let report = Report::of(&[
+            &[&[exits("test-a", "false")], &[exits("test-b", "true")]],
+            &[&[exits("build", "false")]],
+            &[&[exits("test-c", "false")]],
+        ]);
+        assert_eq!(report.failed(&["test-a"]), ["test-a", "build"]);
+    }
+}

@@ -1,0 +1,157 @@
+//! All tasks, and the order in which `check` and `ci` run them.
+
+/// A command with a name.
+#[derive(Debug)]
+pub struct Task {
+    pub name: &'static str,
+    pub about: &'static str,
+    /// A command for `sh`, which runs in the repository's root. Further arguments are appended.
+    /// `$target` is Cargo's target folder, and `$roster` the program that [`PROGRAM`] builds.
+    pub command: &'static str,
+    /// True if Clippy checks the crates of the workspace whenever the command compiles one.
+    pub has_clippy: bool,
+}
+
+impl Task {
+    pub fn needs_program(&self) -> bool {
+        self.command.contains("$roster")
+    }
+
+    /// Marks a task that builds optimized programs, whose code Clippy would change.
+    const fn optimized(self) -> Self {
+        Self { has_clippy: false, ..self }
+    }
+}
+
+pub const fn task(name: &'static str, about: &'static str, command: &'static str) -> Task {
+    Task { name, about, command, has_clippy: true }
+}
+
+/// Stages run one after the other. The lanes of a stage run side by side, and the steps of a lane in
+/// their order.
+pub type Plan<'a> = &'a [&'a [&'a [Task]]];
+
+/// What to run before a commit.
+pub const CHECK: Plan = &[&[&[FORMAT, BUILD]], &[&[QUICK_TESTS]]];
+
+/// All checks.
+pub const CI: Plan = &[
+    &[&[PROGRAM], &[FORMAT, LICENCES]],
+    // These suites mostly wait, for example for an expiry, and leave the CPU to the compiler.
+    &[
+        &[BUILD, DOCS],
+        &[PYTHON, OPENSTACK, EUREKA],
+        &[SENTINEL, CONSUL, DEPLOY, KUBERNETES, SCHEMATHESIS],
+    ],
+    &[&[TESTS]],
+    &[&[FUZZER]],
+    // On an overloaded machine, the dashboard's pages time out, because they wait for the nodes'
+    // low-priority threads.
+    &[&[DASHBOARD]],
+    &[&[AGENT, CLIENTS, SYSTEMD]],
+];
+
+/// `--examples` gives the dependencies the features that the tests need, so they are built once.
+pub const PROGRAM: Task =
+    task("program", "Build the programs", "cargo build --locked --workspace --bins --examples");
+const FORMAT: Task = task("format", "Check the formatting", "cargo fmt --all --check");
+const LICENCES: Task = task("licences", "Check the dependencies with cargo-deny", "xtask/deny");
+pub const BUILD: Task = task(
+    "build",
+    "Build everything, and check it with Clippy",
+    "nice cargo build --locked --workspace --all-targets",
+);
+const DOCS: Task = task(
+    "docs",
+    "Check the comments with rustdoc",
+    "RUSTDOCFLAGS=-Dwarnings nice cargo doc --locked --workspace --no-deps --document-private-items",
+);
+const TESTS: Task =
+    task("tests", "Run the Rust tests", "cargo test --locked --workspace --no-fail-fast");
+const QUICK_TESTS: Task = task(
+    "quick-tests",
+    "Run the Rust tests that start no cluster",
+    "cargo test --locked --workspace --no-fail-fast --lib --bins --test api --test client --test scripts",
+);
+const FUZZER: Task =
+    task("fuzzer", "Run 16 seeds of the fuzzer", r#""$(dirname "$roster")/fuzz" 0..16"#);
+const PYTHON: Task =
+    task("python", "Test the Python client", r#"clients/python/run-tests "$roster""#);
+const OPENSTACK: Task =
+    task("openstack", "Test the drivers for OpenStack", r#"clients/openstack/run-tests "$roster""#);
+const SENTINEL: Task =
+    task("sentinel", "Test the jars for Sentinel", r#"clients/sentinel/run-tests "$roster""#);
+const CLIENTS: Task =
+    task("clients", "Test the four clients alike", r#"cluster-tests/clients/run-tests "$roster""#);
+const AGENT: Task = task(
+    "agent",
+    "Test the agent with real programs",
+    r#"cluster-tests/agent/run-tests "$roster""#,
+);
+const DASHBOARD: Task = task(
+    "dashboard",
+    "Test the dashboard in a browser",
+    r#"cluster-tests/browser/run-tests "$roster""#,
+);
+const CONSUL: Task =
+    task("consul", "Compare with Consul", r#"cluster-tests/consul/run-tests "$roster""#);
+const EUREKA: Task =
+    task("eureka", "Compare with Eureka", r#"cluster-tests/eureka/run-tests "$roster""#);
+const SCHEMATHESIS: Task = task(
+    "schemathesis",
+    "Test the nodes against the OpenAPI document",
+    r#"cluster-tests/openapi/run-tests "$roster""#,
+);
+const DEPLOY: Task = task("deploy", "Check the files in deploy/", r#"deploy/check "$roster""#);
+const KUBERNETES: Task = task(
+    "kubernetes",
+    "Test the Helm chart and the manual's commands",
+    r#"timeout --foreground 600 deploy/check-kubernetes "$roster""#,
+);
+const SYSTEMD: Task =
+    task("systemd", "Test the Debian package in a container", r#"deploy/check-package "$roster""#);
+
+/// Tasks that are not checks.
+pub const CHORES: &[Task] = &[
+    task(
+        "fuzz",
+        "Run the fuzzer with random seeds until one fails, or with SEEDS",
+        "cargo run --release --package cluster-tests --bin fuzz --",
+    ).optimized(),
+    task(
+        "scripts",
+        "Write the present effects into the scripts of the state machine",
+        "UPDATE_SCRIPTS=1 cargo test --workspace --test scripts",
+    ),
+    task(
+        "screenshots",
+        "Take the pictures in docs/dashboard",
+        r#"cluster-tests/browser/run-tests "$roster" --screenshots"#,
+    ),
+    task(
+        "upgrade",
+        "Test the upgrade from the program that ROSTER_OLD_BINARY names",
+        "cargo test --workspace --test scenarios -- --ignored --nocapture upgraded",
+    ),
+    task(
+        "bench",
+        "Measure a million instances (scale), or compare two builds (versus FILE)",
+        "cargo build --release && cargo run --release --package roster-bench --",
+    ).optimized(),
+    task("compare", "Measure Roster, etcd and ZooKeeper in turn", "bench/compare/run").optimized(),
+    task(
+        "package",
+        "Build a Debian package and a tarball",
+        r#"cargo build --profile dist --locked && deploy/package "$target/dist/roster" "$target/packages""#,
+    ).optimized(),
+];
+
+/// Returns the steps of a plan.
+pub fn steps(plan: Plan<'_>) -> impl Iterator<Item = &Task> {
+    plan.iter().copied().flatten().copied().flatten()
+}
+
+/// Returns all steps and chores, some of them twice.
+pub fn all() -> impl Iterator<Item = &'static Task> {
+    steps(CI).chain(steps(CHECK)).chain(CHORES)
+}
