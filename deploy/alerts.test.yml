@@ -270,13 +270,13 @@ tests:
                 GET /v1/node on all nodes to find the one that differs. Stop it, keep its data folder for the bug report,
                 and start it with an empty data folder and --replace-disk.
 
-  # Closed watchers, refused heartbeats, scaled TTLs, and limits that are nearly reached.
+  # Closed watchers, refused heartbeats, too many of them, and limits that are nearly reached.
   - interval: 15s
     input_series:
       - { series: 'roster_watchers_closed_total{job="roster", cluster="c", instance="a", reason="lagging"}', values: "0+15x120" }
       - { series: 'roster_watchers_closed_total{job="roster", cluster="c", instance="a", reason="compacted"}', values: "0x120" }
       - { series: 'roster_heartbeat_requests_refused_total{job="roster", cluster="c", instance="a"}', values: "0+30x120" }
-      - { series: 'roster_ttl_scale_ratio{job="roster", cluster="c", instance="a"}', values: "3x120" }
+      - { series: 'roster_too_many_heartbeats{job="roster", cluster="c", instance="a"}', values: "1x120" }
       - { series: 'process_open_fds{job="roster", cluster="c", instance="a"}', values: "900x120" }
       - { series: 'process_max_fds{job="roster", cluster="c", instance="a"}', values: "1000x120" }
       - { series: 'process_resident_memory_bytes{job="roster", cluster="c", instance="a"}', values: "800000000x120" }
@@ -329,15 +329,14 @@ tests:
                 These machines are missing on the dashboards, and their own logs show no error. The nodes log each one
                 with the remedy, once per hour.
       - eval_time: 25m
-        alertname: RosterTTLsScaled
+        alertname: RosterTooManyHeartbeats
         exp_alerts:
           - exp_labels: { severity: warning, job: roster, cluster: c }
             exp_annotations:
-              summary: Roster cluster c has scaled up all TTLs by a factor of 3
+              summary: Roster cluster c gets too many heartbeats
               description: >-
-                Dead instances are detected later by the same factor. The cluster gets more heartbeat requests than
-                --max-heartbeats-per-second, or confirms them too slowly. Let clients send heartbeats in batches (POST
-                /v1/heartbeats), or give the nodes more CPU and raise the limit.
+                The nodes may be overloaded soon. Run an agent on each host, put the instances of a process on one session, or
+                use longer TTLs. If the nodes have CPU to spare, raise --max-heartbeats-per-second.
       - eval_time: 25m
         alertname: RosterConnectionsNearLimit
         exp_alerts:

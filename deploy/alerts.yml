@@ -149,16 +149,15 @@ groups:
             These machines are missing on the dashboards, and their own logs show no error. The nodes log each one with the
             remedy, once per hour.
 
-      - alert: RosterTTLsScaled
-        expr: max by (cluster, job) (roster_ttl_scale_ratio) > 2
+      - alert: RosterTooManyHeartbeats
+        expr: max by (cluster, job) (roster_too_many_heartbeats) == 1
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: "Roster cluster {{ $labels.cluster }} has scaled up all TTLs by a factor of {{ $value }}"
+          summary: "Roster cluster {{ $labels.cluster }} gets too many heartbeats"
           description: >-
-            Dead instances are detected later by the same factor. The cluster gets more heartbeat requests than
-            --max-heartbeats-per-second, or confirms them too slowly. Let clients send heartbeats in batches
-            (POST /v1/heartbeats), or give the nodes more CPU and raise the limit.
+            The nodes may be overloaded soon. Run an agent on each host, put the instances of a process on one session, or
+            use longer TTLs. If the nodes have CPU to spare, raise --max-heartbeats-per-second.
 
       - alert: RosterReadOnly
         # There is a leader, but no node would accept a write.

@@ -514,7 +514,6 @@ impl From<HeartbeatError> for ApiError {
             HeartbeatError::UnknownSession(_) => Code::UnknownSession,
             HeartbeatError::StaleIncarnation { .. } => Code::StaleIncarnation,
             HeartbeatError::Ending => Code::NotReady,
-            HeartbeatError::Forbidden(_) => Code::Forbidden,
         };
         Self::new(code, why.to_string()).with(|p| {
             if let HeartbeatError::StaleIncarnation { current } = why {

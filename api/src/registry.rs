@@ -11,9 +11,7 @@ use futures::future::BoxFuture;
 use roster_registry::access::{Access, Author};
 use roster_registry::command::{Command, Outcome, TooLarge};
 use roster_registry::events::{Change, EventFilter, Kinds};
-use roster_registry::names::{
-    AppName, Incarnation, InstanceKey, NodeId, Revision, SessionId, ShardSetName,
-};
+use roster_registry::names::{Incarnation, InstanceKey, NodeId, Revision, SessionId, ShardSetName};
 use roster_registry::version::Version;
 pub use roster_wire::cluster::Role;
 pub use roster_wire::query::Consistency;
@@ -92,10 +90,9 @@ pub trait Store: Send + Sync {
 /// Renews sessions on the leader.
 #[async_trait]
 pub trait Heartbeats: Send + Sync {
-    /// Renews the sessions of some heartbeats. Before renewing, the leader confirms that it still
-    /// leads, so that each session gets its full TTL from its heartbeat (invariant S4 in
-    /// ARCHITECTURE.md).
-    async fn heartbeats(&self, heartbeats: Vec<Heartbeat>) -> Result<Renewals, Unavailable>;
+    /// Renews the session of a heartbeat. Before renewing, the leader confirms that it still leads,
+    /// so that the session gets its full TTL from its heartbeat (invariant S4 in ARCHITECTURE.md).
+    async fn heartbeat(&self, heartbeat: Heartbeat) -> Result<Renewal, Unavailable>;
 }
 
 /// Delivers changes, as they happen or from the event history.
@@ -301,9 +298,6 @@ pub struct Heartbeat {
     /// A number that the client sends, which the leader stores with the time of the heartbeat.
     /// Sentinel's dashboard shows it as `heartbeatVersion`.
     pub heartbeat_version: Option<i64>,
-    /// For each ring, the newest epoch that the sender has applied. The sender thereby confirms that
-    /// it has stopped working on the keys that other instances own in that epoch.
-    pub acked_epochs: Vec<(AppName, Revision)>,
     /// The process that sent the heartbeat, if it identifies itself. The leader uses this to detect
     /// several processes that share one instance id.
     pub sender: Option<Box<Sender>>,
@@ -312,7 +306,7 @@ pub struct Heartbeat {
 impl Heartbeat {
     /// Creates a heartbeat for `target` with all other fields empty.
     pub fn of(target: HeartbeatTarget) -> Self {
-        Self { target, heartbeat_version: None, acked_epochs: Vec::new(), sender: None }
+        Self { target, heartbeat_version: None, sender: None }
     }
 }
 
@@ -345,6 +339,16 @@ pub enum HeartbeatTarget {
     },
 }
 
+impl HeartbeatTarget {
+    /// Returns the instance that the heartbeat names; `None` if it names a session.
+    pub fn instance(&self) -> Option<&InstanceKey> {
+        match self {
+            Self::Instance { key, .. } | Self::Observed { key, .. } => Some(key),
+            Self::Session(_) => None,
+        }
+    }
+}
+
 /// The encoding of an HTTP body, for operations that accept both JSON and MessagePack.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Encoding {
@@ -363,26 +367,20 @@ impl Encoding {
     }
 }
 
-/// The leader's answer to some heartbeats.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Renewals {
+/// The leader's answer to a heartbeat.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Renewal {
     /// At least as high as the revision of any earlier response of any node (invariant S2), even if
-    /// all heartbeats were refused.
+    /// the heartbeat was refused.
     pub revision: Revision,
-    /// The result of each heartbeat, in their order.
-    pub results: Vec<Result<Renewed, HeartbeatError>>,
+    pub result: Result<Renewed, HeartbeatError>,
 }
 
 /// The result of a heartbeat that has renewed its session.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Renewed {
     pub session: SessionId,
-    /// The TTL in milliseconds to report to the client. The leader lengthens it while there are too
-    /// many heartbeats (TTL scaling).
     pub ttl_ms: u64,
-    /// The stable epoch of each ring for which the heartbeat acknowledged an epoch. An instance that
-    /// gained a key at epoch E may use the key once the stable epoch is at least E.
-    pub stable_epochs: Vec<(AppName, Revision)>,
     /// True if several processes send heartbeats for this instance. The leader can only detect this
     /// if the heartbeats include [`Heartbeat::sender`].
     pub is_shared: bool,
@@ -403,9 +401,6 @@ pub enum HeartbeatError {
     /// heartbeats yet. The next heartbeat gets a definite answer.
     #[error("the session is being opened or closed; try again")]
     Ending,
-    /// The caller's access token does not permit this heartbeat.
-    #[error("{0}")]
-    Forbidden(String),
 }
 
 /// The leader's record of the last heartbeat that a session's own client sent. Heartbeats that

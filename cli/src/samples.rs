@@ -1,7 +1,7 @@
 //! Answers of a cluster, for tests to start from.
 
 use roster_wire::app::CountsView;
-use roster_wire::cluster::{AlarmView, ClusterView, MemberView, Role, TtlScaleView};
+use roster_wire::cluster::{AlarmView, ClusterView, MemberView, Role};
 use roster_wire::scalar::Moment;
 
 /// A cluster of these nodes whose leader is node 1.
@@ -18,7 +18,6 @@ pub(crate) fn cluster(nodes: Vec<MemberView>) -> ClusterView {
         self_preservation: None,
         counts: CountsView::default(),
         heartbeats_per_second: None,
-        ttl_scale: TtlScaleView { advertised: 100, enforced: 100 },
     }
 }
 

@@ -70,8 +70,8 @@ def heartbeats(cluster: Cluster, items: list[Json]) -> Iterator[None]:
     def send() -> None:
         turn = 0
         while not stopped.wait(0.1):
-            part = [{"app": item["app"], "id": item["id"]} for item in items[turn % 20 :: 20]]
-            cluster.call("POST", "/v1/heartbeats", {"instances": part})
+            for item in items[turn % 20 :: 20]:
+                cluster.call("PUT", to("apps", item["app"], "instances", item["id"], "heartbeat"))
             turn += 1
 
     sender = threading.Thread(target=send)

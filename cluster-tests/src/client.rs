@@ -15,7 +15,7 @@ use roster_wire::cluster::NodeView;
 use roster_wire::event::EventList;
 use roster_wire::headers::{CONSISTENCY, IDEMPOTENCY_KEY, REVISION};
 use roster_wire::instance::{InstanceBody, InstanceView, RegisteredView};
-use roster_wire::list::{InstanceList, ShardList};
+use roster_wire::list::InstanceList;
 use roster_wire::scalar::{Integer, Millis, parse_millis};
 use roster_wire::shard::ShardView;
 use rustls::crypto::aws_lc_rs;
@@ -26,6 +26,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::simulation::Connections;
+
+use crate::watch::{Form, Line, Stream};
 
 /// Default request timeout. It is longer than a node's `--request-timeout`, so that the client sees
 /// the node's own timeout error.
@@ -324,10 +326,21 @@ impl NodeClient<'_> {
         }
     }
 
+    /// Returns the shards of an app's instances and their revision, from a watch's initial state.
     pub async fn shards(&self, app: &str) -> Result<(u64, Vec<ShardView>), CallError> {
-        let answer = self.get(&format!("/v1/shards?app={app}&limit=10000")).await?;
-        let list: ShardList = answer.parse();
-        Ok((answer.revision, list.shards))
+        let mut watch = Stream::open(self, &format!("app={app}&kind=shard"), Form::Lines).await?;
+        let mut shards = Vec::new();
+        loop {
+            match watch.next().await.expect("an initial state") {
+                Line::InitialStateEnd(revision) => return Ok((revision, shards)),
+                Line::Event(mut event) => {
+                    shards.push(
+                        serde_json::from_value(event.object["value"].take()).expect("a shard"),
+                    );
+                }
+                _ => {}
+            }
+        }
     }
 
     /// Reads all events that match `query`, the oldest first. A busy node can need many pages for

@@ -49,8 +49,6 @@ struct Shared {
     /// Number of heartbeats sent in each time slot of length [`SLOT`] since `begun`.
     calls: Vec<AtomicU64>,
     acknowledged: AtomicU64,
-    /// TTL and interval from the latest answer to a heartbeat.
-    terms: Mutex<Option<RenewedView>>,
     /// Errors of sessions that have expired.
     lost: Mutex<Vec<String>>,
     stop: AtomicBool,
@@ -65,7 +63,6 @@ impl Fleet {
             begun: Instant::now(),
             calls: (0..SLOTS).map(|_| AtomicU64::new(0)).collect(),
             acknowledged: AtomicU64::new(0),
-            terms: Mutex::new(None),
             lost: Mutex::default(),
             stop: AtomicBool::new(false),
         });
@@ -82,11 +79,6 @@ impl Fleet {
     /// Returns the number of acknowledged heartbeats.
     pub fn acknowledged(&self) -> u64 {
         self.shared.acknowledged.load(Ordering::Relaxed)
-    }
-
-    /// Returns the TTL and interval from the latest answer to a heartbeat.
-    pub fn lease_terms(&self) -> Option<RenewedView> {
-        self.shared.terms.lock().expect("no panic meanwhile").clone()
     }
 
     /// Returns the errors of sessions that expired although they kept sending heartbeats.
@@ -186,7 +178,6 @@ impl HeartbeatLoad {
         self.shared.count_call();
         let terms: RenewedView = at.send(at.request(Method::PUT, &self.path)).await?.parse();
         self.shared.acknowledged.fetch_add(1, Ordering::Relaxed);
-        *self.shared.terms.lock().expect("no panic meanwhile") = Some(terms.clone());
         Ok(terms)
     }
 }

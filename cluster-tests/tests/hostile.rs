@@ -125,7 +125,7 @@ impl Hostile {
             let app = |n| json!({"op": "register", "app": format!("a-{round}-{n}"), "id": "i", "ttl": "1h"});
             send("POST /v1/instances:batch", &json!({"items": Vec::from_iter((0..500).map(app))}))
         });
-        for line in ["POST /v1/heartbeats", "POST /v1/sessions"] {
+        for line in ["PUT /v1/apps/a-hot/instances/one/heartbeat", "POST /v1/sessions"] {
             let unfinished = Arc::new(request(POWERLESS, line, 1 << 20, &vec![b' '; 1_000_000]));
             self.repeat((25, plain), (slowly, false), move |_| unfinished.to_vec());
         }

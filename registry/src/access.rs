@@ -299,8 +299,7 @@ impl Command {
             | Self::Evict(_)
             | Self::Tick
             | Self::Suspect(_)
-            | Self::SetSelfPreservation(_)
-            | Self::SetTtlScale(_) => Err(Missing::LeaderOnly),
+            | Self::SetSelfPreservation(_) => Err(Missing::LeaderOnly),
         }
     }
 }

@@ -36,7 +36,7 @@ pub use store::Inconsistent;
 use crate::access::{Access, Author, LOCAL, SessionKey};
 use crate::command::{Command, LEVEL, Outcome, Refusal, ReleasedBy, Reply};
 use crate::events::{Address, Event};
-use crate::eviction::{EvictionMode, Scope, SelfPreservation, TtlScale};
+use crate::eviction::{EvictionMode, Scope, SelfPreservation};
 use crate::limits::{STATE_HASH_EVERY, STATE_HASHES_KEPT, TIMERS_PER_ENTRY_MAX};
 use crate::lock::{LockOwner, LockQueue};
 use crate::names::{
@@ -127,9 +127,6 @@ enum Timer {
     EmptyApp(AppName),
     Scaling(ShardSetName),
     EvictionOverride(Scope),
-    /// Enforces a lowered [`TtlScale`], the factor by which a busy cluster lengthens all TTLs.
-    /// Until this timer fires, clients may still rely on the longer TTLs.
-    TtlScale,
     /// Removes the expired secrets of an access token.
     Token(TokenName),
 }
@@ -183,7 +180,7 @@ impl Catalog {
         self.touched.author = author.map(|by| by.name.clone()).filter(|by| by.as_str() != LOCAL);
         // Check the token before the idempotency key. Otherwise a refusal of the token would be
         // stored for the key, and a retry with a valid token would get it again.
-        let mut outcome = match author.map_or(Ok(()), |author| self.access.confirm(author)) {
+        let outcome = match author.map_or(Ok(()), |author| self.access.confirm(author)) {
             Ok(()) => self.at_most_once(at, request.as_ref(), |catalog| {
                 catalog.decide(at, command, &mut events)
             }),
@@ -191,10 +188,6 @@ impl Catalog {
         };
         self.touched.author = None;
         events.extend(audited.filter(|_| outcome.result.is_ok()));
-        // A busy cluster lengthens the TTLs in its responses by a factor. Apply that factor last,
-        // so that a response that is replayed for an idempotency key gets the current factor, not
-        // that of the first request.
-        outcome.scale_ttls(self.clock.ttl_scale);
         self.grant_freed_locks(at, &mut events);
         self.finish_ring_changes(at, &mut events);
         self.finish_shard_set_changes(at, by_operator, &mut events);
@@ -233,7 +226,6 @@ impl Catalog {
             Command::SetSelfPreservation(c) => Ok(self.set_self_preservation(at, &c, events)),
             Command::PutEvictionOverride(c) => self.put_eviction_override(at, &c),
             Command::ClearEvictionOverride(c) => Ok(self.clear_eviction_override(&c.scope)),
-            Command::SetTtlScale(c) => Ok(self.set_ttl_scale(at, c)),
             Command::PutToken(c) => self.put_token(at, c, events),
             Command::DeleteToken(c) => self.delete_token(at, &c, events),
             Command::RaiseLevel(c) => Ok(self.raise_level(&c)),
@@ -278,7 +270,6 @@ impl Catalog {
                 Timer::EmptyApp(app) => self.end_empty_app(&app, events),
                 Timer::Scaling(set) => self.touch_shard_set(&set),
                 Timer::EvictionOverride(scope) => drop(self.remove_eviction_override(&scope)),
-                Timer::TtlScale => self.end_ttl_scale(),
                 Timer::Token(name) => self.end_secrets(&name),
             }
         }
@@ -372,17 +363,6 @@ impl Catalog {
         )
     }
 
-    /// Returns the instances of one app attached to a session, in order.
-    pub fn instances_of_session_in<'a>(
-        &'a self,
-        session: SessionId,
-        app: &'a AppName,
-    ) -> impl Iterator<Item = InstanceKey> + 'a {
-        let only = self.instance_of(session).filter(|key| key.app == *app);
-        let held = self.attached_from(session, InstanceKey::new(app.clone(), InstanceId::lowest()));
-        only.into_iter().chain(held.take_while(move |key| key.app == *app))
-    }
-
     /// Returns the instance for which a private session was created; `None` for a shared session.
     fn instance_of(&self, session: SessionId) -> Option<InstanceKey> {
         let (app, id) = self.sessions.get(&session)?.instance()?;
@@ -444,12 +424,6 @@ impl Catalog {
     /// callers can detect changes with `Arc::ptr_eq`.
     pub fn access(&self) -> &Arc<Access> {
         &self.access
-    }
-
-    /// Returns the factor by which the cluster lengthens all TTLs while it gets too many
-    /// heartbeats.
-    pub fn ttl_scale(&self) -> TtlScale {
-        self.clock.ttl_scale
     }
 
     /// Returns the override (`draining` or `maintenance`) that an operator has set for an instance

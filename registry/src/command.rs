@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
 use crate::access::{Author, Digest, Grants};
-use crate::eviction::{EvictionMode, Scope, TtlScale};
+use crate::eviction::{EvictionMode, Scope};
 use crate::health::Health;
 use crate::instance_profile::PackedProfile;
 pub use crate::instance_profile::Profile;
@@ -102,9 +102,6 @@ pub enum Command {
     /// An operator overrides self-preservation for all apps or for one.
     PutEvictionOverride(PutEvictionOverride),
     ClearEvictionOverride(ClearEvictionOverride),
-    /// The leader sets the factor that lengthens all TTLs and heartbeat intervals, so that a busy
-    /// cluster receives fewer heartbeats.
-    SetTtlScale(SetTtlScale),
     /// Creates an access token, changes its permissions (grants), or gives it a new secret.
     PutToken(PutToken),
     /// Revokes a token, and ends the sessions that were opened with it.
@@ -150,7 +147,6 @@ impl Command {
             | Self::SetSelfPreservation(_)
             | Self::PutEvictionOverride(_)
             | Self::ClearEvictionOverride(_)
-            | Self::SetTtlScale(_)
             | Self::PutToken(_)
             | Self::DeleteToken(_)
             | Self::SetVoters(_)
@@ -686,16 +682,6 @@ pub struct ClearEvictionOverride {
     pub scope: Scope,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-pub struct SetTtlScale {
-    /// The term of the leader that proposed this command. If the command ends up in a log entry of
-    /// another term, it has no effect.
-    pub term: u64,
-    /// New length of all TTLs and heartbeat intervals, in percent of their normal length: 100 to
-    /// `SCALE_PERCENT_MAX`.
-    pub percent: u32,
-}
-
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct PutToken {
     pub name: TokenName,
@@ -736,16 +722,6 @@ pub struct Outcome {
     /// the revision of the original request.
     pub revision: Revision,
     pub result: Result<Reply, Refusal>,
-}
-
-impl Outcome {
-    /// Multiplies the TTLs in the reply by `ttl_scale`, the factor by which a busy cluster
-    /// lengthens all TTLs to receive fewer heartbeats.
-    pub(crate) fn scale_ttls(&mut self, ttl_scale: TtlScale) {
-        if let Ok(reply) = &mut self.result {
-            reply.scale_ttls(ttl_scale);
-        }
-    }
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -825,7 +801,6 @@ pub enum Reply {
     SelfPreservationSet,
     EvictionOverridePut,
     EvictionOverrideCleared,
-    TtlScaleSet,
     TokenPut {
         created: bool,
     },
@@ -835,20 +810,6 @@ pub enum Reply {
         level: u32,
     },
     VotersSet,
-}
-
-impl Reply {
-    fn scale_ttls(&mut self, ttl_scale: TtlScale) {
-        match self {
-            Self::Registered(Registered { ttl_ms, .. }) | Self::SessionOpened { ttl_ms, .. } => {
-                *ttl_ms = ttl_scale.advertised(*ttl_ms);
-            }
-            Self::Batch(items) => {
-                items.iter_mut().flatten().for_each(|item| item.scale_ttls(ttl_scale));
-            }
-            _ => {}
-        }
-    }
 }
 
 /// The result of withdrawing a request for a lock or an election.

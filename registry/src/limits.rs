@@ -60,14 +60,6 @@ pub const TTL_MS_DEFAULT: u64 = 15_000;
 /// not know, if their TTL is at most twice the default.
 pub const GRACE_MS_MIN: u64 = 2 * TTL_MS_DEFAULT;
 
-/// Limit up to which the cluster lengthens TTLs while it gets too many heartbeats. So when the
-/// cluster shortens them again, all clients learn of it from a heartbeat within this time.
-pub const SCALED_TTL_MS_MAX: u64 = 120_000;
-
-/// The largest factor, in percent, by which the cluster lengthens TTLs while it gets too many
-/// heartbeats.
-pub const SCALE_PERCENT_MAX: u32 = 800;
-
 /// Number of heartbeats that a client is asked to send within one TTL.
 pub const HEARTBEATS_PER_TTL: u64 = 3;
 
@@ -99,9 +91,6 @@ pub const COMMAND_BYTES_MAX: usize = 256 * 1024;
 
 /// Maximum number of items in one `POST /v1/instances:batch`.
 pub const BATCH_ITEMS_MAX: usize = 5_000;
-
-/// Maximum number of sessions and instances in one `POST /v1/heartbeats`.
-pub const HEARTBEATS_MAX: usize = 10_000;
 
 /// Time for which the response to a request with an idempotency key is kept for retries. Time in
 /// which the cluster has no leader does not count.
@@ -149,10 +138,6 @@ pub const RING_SLOTS_MAX: usize = 1 << 20;
 /// The largest seed of a ring: the largest integer that all JSON parsers read exactly. Error if
 /// exceeded: `invalid-seed`.
 pub const RING_SEED_MAX: u64 = (1 << 53) - 1;
-
-/// Maximum number of rings for which one heartbeat can report the epoch that its sender has
-/// applied. Error if exceeded: `invalid-acked_epochs`.
-pub const ACKED_EPOCHS_MAX: usize = 100;
 
 /// Maximum number of apps with per-app metrics enabled, each of which adds time series to
 /// `/metrics`. Error if exceeded: 429 `rate-limited`.

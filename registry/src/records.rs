@@ -13,7 +13,7 @@ use twox_hash::XxHash64;
 
 use crate::access::{SessionKey, Token};
 use crate::command::{AppPolicy, FIRST_LEVEL, Outcome, OverrideState, ShardSetConfig, Stamp};
-use crate::eviction::{EvictionMode, Scope, SelfPreservation, TtlScale};
+use crate::eviction::{EvictionMode, Scope, SelfPreservation};
 use crate::instance_profile::{PackedProfile, Shapes};
 use crate::limits::{SESSION_ATTACHMENTS_MAX, TTL_MS_MAX, TTL_MS_PERSISTENT};
 use crate::lock::LockRequest;
@@ -558,8 +558,6 @@ pub struct Clock {
     pub wall_ms: u64,
     /// The last session id assigned.
     pub last_session: u64,
-    /// The factor by which the cluster lengthens all TTLs while it gets too many heartbeats.
-    pub ttl_scale: TtlScale,
     /// The revision just before this cluster's first log entry. Revisions and session ids start
     /// above it, so they never repeat those of an earlier cluster at the same addresses (invariant
     /// S15). Records restored from a backup get this revision.
@@ -581,7 +579,6 @@ impl Default for Clock {
             cluster_ms: 0,
             wall_ms: 0,
             last_session: 0,
-            ttl_scale: TtlScale::default(),
             began_after: Revision(0),
             level: FIRST_LEVEL,
             voters: 0,

@@ -3,8 +3,7 @@
 //! - [`node`]: one node from its start to its end: identity, threads, disk space, the HTTP port.
 //! - `raft`: the connections between nodes, elections, and how a cluster forms.
 //! - `leader`: how a request reaches the leader, and what the leader does: it answers requests,
-//!   evicts expired sessions, lengthens TTLs if there are too many heartbeats, and rebalances
-//!   shards.
+//!   evicts expired sessions, and rebalances shards.
 //! - `leases`: the last heartbeat of each session, and which expired sessions may be evicted when.
 //! - `tls`: the certificates of a node, and encrypted connections.
 //! - `watch`: the fan-out of changes to watchers, and the event history.

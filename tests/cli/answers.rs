@@ -4,7 +4,7 @@
 use roster_client::{Incarnation, Revision};
 use roster_registry::names::SessionId;
 use roster_wire::app::CountsView;
-use roster_wire::cluster::{ClusterView, MemberView, NodeView, Role, TtlScaleView};
+use roster_wire::cluster::{ClusterView, MemberView, NodeView, Role};
 use roster_wire::instance::InstanceView;
 use roster_wire::metadata::Metadata;
 use roster_wire::scalar::{Base64, Hex, Millis, Moment, Text};
@@ -32,7 +32,6 @@ pub fn cluster(fields: Value) -> Value {
         self_preservation: None,
         counts: CountsView::default(),
         heartbeats_per_second: None,
-        ttl_scale: TtlScaleView { advertised: 100, enforced: 100 },
     };
     with(json!(defaults), fields)
 }

@@ -56,7 +56,7 @@ export async function open({ root, signal }) {
     table.show(status.nodes);
     const votes = [voters(status).length, status.nodes.length, status.voters];
     fillIfChanged(votersBox, votes, () => showVoters(...votes));
-    fillIfChanged(clusterBox, [status.cluster_id, leader(), status.term, status.ttl_scale, status.level, status.can_upgrade, health(), compareStates(), status.heartbeats_per_second, lastBackup(), unreachableNodes()], () => showCluster(status));
+    fillIfChanged(clusterBox, [status.cluster_id, leader(), status.term, status.level, status.can_upgrade, health(), compareStates(), status.heartbeats_per_second, lastBackup(), unreachableNodes()], () => showCluster(status));
     const active = alarms();
     fillIfChanged(alarmsBox, active, () => (active.length > 0 ? el('ul', { class: 'lines' }, active.map(showAlarm)) : empty('No alarms.')));
   }, signal);
@@ -69,7 +69,6 @@ export async function open({ root, signal }) {
 function showCluster(status) {
   const { text, level, reason } = health();
   const states = compareStates();
-  const { advertised } = status.ttl_scale;
   return [
     el('p', null, el('span', { class: `health health-${level}` }, text), ' ', el('span', { class: 'quiet' }, escaped(reason))),
     el('dl', { class: 'figures' },
@@ -77,7 +76,6 @@ function showCluster(status) {
       figure('Term', number(status.term)),
       figure('State hashes', states ? (states.equal ? 'equal' : 'different') : 'not compared yet', states ? [`${states.nodes} nodes at revision `, showRevision(states.revision)] : null),
       figure('Heartbeats', number(status.heartbeats_per_second), 'per second'),
-      figure('TTL scale', `${advertised} %`, advertised > 100 ? 'TTLs and heartbeat intervals are lengthened' : 'normal TTLs'),
       showBackup(),
       figure('Level', status.level, status.can_upgrade ? changeButton(['admin'], 'Upgrade', upgradeCluster) : null),
       figure('Cluster id', el('code', null, escaped(status.cluster_id ?? '–')))),

@@ -112,7 +112,7 @@ export async function open({ root, signal }) {
     card('Last events', link(route('events'), 'All events'), orGrant(table.node)));
   onCluster(() => {
     const { status } = cluster;
-    fillIfChanged(healthBox, [leader(), health(), status.ttl_scale], showHealth);
+    fillIfChanged(healthBox, [leader(), health()], showHealth);
     nodes.show(status.nodes);
     showCharts();
     fillIfChanged(alarmsBox, alarms(), showAlarms);
@@ -137,13 +137,11 @@ export async function open({ root, signal }) {
 
 function showHealth() {
   const { text, level, reason } = health();
-  const { ttl_scale: ttlScale } = cluster.status;
   return [
     el('p', { class: `big health-${level}` }, text),
     el('p', { class: 'quiet' }, name(reason, { class: 'sentence' })),
     el('dl', { class: 'figures' },
-      figure('Leader', leader() ? `node ${leader()}` : 'none'),
-      ttlScale.advertised > 100 ? figure('TTL scale', `${ttlScale.advertised} %`) : null),
+      figure('Leader', leader() ? `node ${leader()}` : 'none')),
   ];
 }
 

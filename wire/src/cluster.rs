@@ -99,7 +99,6 @@ pub struct ClusterView {
     /// Number of successful heartbeats in the last second; null if the leader did not answer.
     #[schema(required)]
     pub heartbeats_per_second: Option<u64>,
-    pub ttl_scale: TtlScaleView,
 }
 
 /// The cluster's load in the last day.
@@ -157,17 +156,6 @@ pub struct NodeChanged {
     /// The current leader.
     #[schema(required)]
     pub leader: Option<String>,
-}
-
-/// The factors, in percent, by which TTLs and heartbeat intervals are scaled while there are too
-/// many heartbeats. 100 means no scaling.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
-pub struct TtlScaleView {
-    /// The factor applied to the TTLs and heartbeat intervals in answers to clients.
-    pub advertised: u32,
-    /// The factor that the leader applies to TTLs when it checks for expiry. Stays higher than
-    /// `advertised` while clients may still rely on an earlier, longer TTL.
-    pub enforced: u32,
 }
 
 /// A node of the cluster. Fields that only the node itself knows are null if it did not answer.

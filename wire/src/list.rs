@@ -14,7 +14,6 @@ use crate::document::DocumentView;
 use crate::instance::InstanceView;
 use crate::lock::{ElectionView, LockView};
 use crate::session::SessionView;
-use crate::shard::ShardView;
 use crate::shard_set::ShardSetView;
 
 /// A page of any list, for readers that treat all lists alike.
@@ -71,8 +70,6 @@ lists! {
     InstanceList { instances: InstanceView }
     /// A page of documents.
     DocumentList { documents: DocumentView }
-    /// A page of the shards of live instances, regardless of shard sets.
-    ShardList { shards: ShardView }
     /// A page of shard sets.
     ShardSetList { shard_sets: ShardSetView }
     /// A page of the shards of one shard set, with their holders.

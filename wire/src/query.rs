@@ -217,10 +217,6 @@ pub struct HeartbeatParams {
     /// Creates the app if it does not exist [default: true]. With `false`: 404 `unknown-app`.
     #[param(value_type = Flag, inline)]
     pub create_app: Option<bool>,
-    /// The acked epoch of the app's ring: the instance no longer uses any key that it does not own
-    /// at this epoch.
-    #[param(value_type = Number)]
-    pub acked_epoch: Option<Revision>,
     /// Set by a client that sends the heartbeat for another process, because it could reach that
     /// process. Keeps the instance registered, but does not count as its `last_heartbeat`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -286,16 +282,6 @@ pub struct OwnersParams {
     /// Only if the ring is at this epoch (else 409 `stale-epoch`).
     #[param(value_type = Number)]
     pub epoch: Option<u64>,
-}
-
-/// Selects among the shards of all instances.
-#[derive(Clone, Debug, Default, Serialize, Deserialize, IntoParams)]
-#[serde(default)]
-#[into_params(parameter_in = Query)]
-pub struct ListShardsParams {
-    /// Only of this app.
-    #[param(value_type = Name)]
-    pub app: Option<AppName>,
 }
 
 /// Selects among the shards of a set.

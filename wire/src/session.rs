@@ -1,20 +1,17 @@
 //! Sessions.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use roster_registry::catalog::{Catalog, Session};
 use roster_registry::lock::LockRequest;
-use roster_registry::names::{
-    AppName, Incarnation, InstanceKey, LockKey, LockKind, Revision, SessionId,
-};
+use roster_registry::names::{Incarnation, InstanceKey, LockKey, LockKind, Revision, SessionId};
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 use utoipa::ToSchema;
 
 use crate::instance::heartbeat_interval;
 use crate::lock::{CandidacyView, HeldLockView};
-use crate::scalar::{Integer, Millis, Text};
+use crate::scalar::{Millis, Text};
 use crate::schemas::{SessionText, ShortText};
 
 /// The settings of a new session.
@@ -156,15 +153,4 @@ pub struct SessionClosed {
     pub instances: u64,
     #[schema(value_type = u64)]
     pub revision: Revision,
-}
-
-/// The body of a session's heartbeat. For each app, it can acknowledge a version (epoch) of the
-/// app's ring: the client has stopped work on all keys that it does not own in that version.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub struct SessionHeartbeatBody {
-    /// The acknowledged ring epoch, by app. An entry whose value is null is ignored.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<BTreeMap<String, Option<u64>>>)]
-    pub acked_epochs: Option<BTreeMap<AppName, Option<Integer<u64>>>>,
 }

@@ -1,9 +1,7 @@
 //! The status of the cluster and its nodes.
 
 use roster_registry::catalog::Catalog;
-use roster_wire::cluster::{
-    AlarmView, ClusterView, MemberView, NodeView, SampleView, TtlScaleView,
-};
+use roster_wire::cluster::{AlarmView, ClusterView, MemberView, NodeView, SampleView};
 use roster_wire::scalar::{Hex, Moment};
 
 use super::{self_preservation, shard_set};
@@ -40,7 +38,6 @@ pub(crate) fn cluster_view(
 ) -> ClusterView {
     let without_workers = catalog.into_iter().flat_map(shard_set::alarms);
     let preserved_scopes = catalog.into_iter().flat_map(self_preservation::alarms);
-    let ttl_scale = catalog.map(Catalog::ttl_scale).unwrap_or_default();
     let answers = cluster.nodes.iter().filter_map(|node| node.answer.as_ref());
     let commit = answers.map(|answer| answer.commit).max().unwrap_or(0);
     let levels = cluster.nodes.iter().map(|node| node.answer.as_ref().map_or(0, |a| a.level));
@@ -62,10 +59,6 @@ pub(crate) fn cluster_view(
             .and_then(|catalog| self_preservation::view(catalog, settings).unless_idle()),
         counts: catalog.map(|catalog| catalog.total_counts().into()).unwrap_or_default(),
         heartbeats_per_second: cluster.heartbeats_per_second,
-        ttl_scale: TtlScaleView {
-            advertised: ttl_scale.advertised_percent,
-            enforced: ttl_scale.enforced_percent,
-        },
     }
 }
 

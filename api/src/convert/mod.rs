@@ -8,7 +8,6 @@ pub(crate) mod batch;
 pub(crate) mod cluster;
 pub(crate) mod document;
 pub(crate) mod event;
-pub(crate) mod heartbeat;
 pub(crate) mod instance;
 pub(crate) mod lock;
 pub(crate) mod ring;

@@ -44,8 +44,8 @@ use crate::http::in_flight::WatchClaims;
 use crate::http::traffic::AccessIssue;
 use crate::options::{ApiOptions, Authentication};
 use crate::registry::{
-    Consistency, Feed, Heartbeat, HeartbeatError, HeartbeatTarget, HistoryPage, HistoryQuery, Node,
-    NodeChange, Registry, Renewals, Renewed, SubscribeError,
+    Consistency, Feed, Heartbeat, HistoryPage, HistoryQuery, Node, NodeChange, Registry, Renewal,
+    SubscribeError,
 };
 
 /// The header in which a browser says whether the page that sent a request belongs to this server
@@ -660,57 +660,15 @@ impl GuardedRegistry {
         self.registry.query_history(query).await.map_err(ApiError::of_read)
     }
 
-    /// Sends one heartbeat with [`crate::registry::Heartbeats::heartbeats`], and returns the
-    /// revision and its result. A session id in the heartbeat must have passed
-    /// [`SessionIds::check`].
-    pub async fn heartbeat(
-        &self,
-        heartbeat: Heartbeat,
-    ) -> Result<(Revision, Result<Renewed, HeartbeatError>), ApiError> {
-        self.check_grants(|grants| authorize_heartbeat(&heartbeat, grants))?;
-        let Renewals { revision, mut results } = self.registry.heartbeats(vec![heartbeat]).await?;
-        let result =
-            results.pop().ok_or_else(|| ApiError::not_ready("the leader sent no result"))?;
-        Ok((revision, result))
-    }
-
-    /// Like [`Self::heartbeat`], for the items of a batch, each of which gets a result. An item that
-    /// is an error already, or that the caller may not send, does not go to the leader.
-    pub async fn heartbeats(
-        &self,
-        items: impl Iterator<Item = Result<Heartbeat, HeartbeatError>>,
-    ) -> Result<Renewals, ApiError> {
-        let (mut allowed, mut checks) = (Vec::new(), Vec::new());
+    /// See [`crate::registry::Heartbeats::heartbeat`]. A session id in the heartbeat must have
+    /// passed [`SessionIds::read`].
+    pub async fn heartbeat(&self, heartbeat: Heartbeat) -> Result<Renewal, ApiError> {
         self.check_grants(|grants| {
-            checks.extend(items.map(|item| {
-                let heartbeat = item?;
-                authorize_heartbeat(&heartbeat, grants)
-                    .map_err(|missing| HeartbeatError::Forbidden(missing.to_string()))?;
-                allowed.push(heartbeat);
-                Ok(())
-            }));
-            Ok(())
+            let instance = heartbeat.target.instance();
+            instance.map_or(Ok(()), |key| grants.require(Level::Join, key.app.as_str()))
         })?;
-        let Renewals { revision, results } = self.registry.heartbeats(allowed).await?;
-        let mut of_leader = results.into_iter();
-        let results = checks.into_iter().map_while(|check| match check {
-            Ok(()) => of_leader.next(),
-            Err(refused) => Some(Err(refused)),
-        });
-        Ok(Renewals { revision, results: results.collect() })
+        Ok(self.registry.heartbeat(heartbeat).await?)
     }
-}
-
-/// Checks that a caller with these grants may join each app that a heartbeat names.
-fn authorize_heartbeat(heartbeat: &Heartbeat, grants: &Grants) -> Result<(), Missing> {
-    let own = match &heartbeat.target {
-        HeartbeatTarget::Instance { key, .. } | HeartbeatTarget::Observed { key, .. } => {
-            Some(&key.app)
-        }
-        HeartbeatTarget::Session(_) => None,
-    };
-    let mut apps = heartbeat.acked_epochs.iter().map(|(app, _)| app).chain(own);
-    apps.try_for_each(|app| grants.require(Level::Join, app.as_str()))
 }
 
 /// Validates and formats session ids for one caller. The client that opens a session gets the full
@@ -728,8 +686,8 @@ pub(crate) struct SessionIds {
 
 /// A session id as a client sent it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct GivenSession {
-    pub id: SessionId,
+struct GivenSession {
+    id: SessionId,
     code: Option<u64>,
 }
 
@@ -764,7 +722,7 @@ impl FromStr for GivenSession {
 
 impl SessionIds {
     /// Returns the session's number if the caller may use the session.
-    pub fn check(&self, given: GivenSession) -> Option<SessionId> {
+    fn check(&self, given: GivenSession) -> Option<SessionId> {
         let is_right = match given.code {
             // `code` is the secret part of the id. A node without a key, such as one that has no
             // state yet, cannot verify it. It accepts only callers who may use any session.

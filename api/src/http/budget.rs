@@ -18,7 +18,7 @@ use roster_registry::limits::{
 };
 use roster_registry::names::TokenName;
 use roster_registry::quota::Quota;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::yield_now;
 use tokio::time::timeout;
 
@@ -38,10 +38,6 @@ const RESERVED_BYTES: u64 = 64 << 10;
 
 /// Bytes that the answers to requests without an account may have in flight.
 const REFUSALS_BYTES_MAX: u64 = 16 << 20;
-
-/// Bytes of a token's batches of heartbeats that may be in the queue to the leader. A larger batch
-/// is there alone.
-const QUEUED_BYTES_MAX: usize = 32 << 10;
 
 /// Permits of a token's semaphore for background work. A task takes as many of them as leave room
 /// for the token's number of tasks, which may change at any time.
@@ -84,7 +80,6 @@ struct Account {
     long_work: Semaphore,
     short_work: Semaphore,
     turns: Semaphore,
-    queued_heartbeats: Arc<Semaphore>,
 }
 
 impl Account {
@@ -97,7 +92,6 @@ impl Account {
             long_work: Semaphore::new(PERMITS as usize),
             short_work: Semaphore::new(PERMITS as usize),
             turns: Semaphore::new(TURNS),
-            queued_heartbeats: Semaphore::new(QUEUED_BYTES_MAX).into(),
         })
     }
 }
@@ -291,23 +285,6 @@ impl Budget {
                 .map_err(|_| self.reached(Quota::BackgroundPercent))?
                 .ok(),
         })
-    }
-
-    /// Waits until a batch of heartbeats may join the queue to the leader, so that the heartbeats of
-    /// other tokens wait behind only a few of this one's.
-    pub async fn queue_place(
-        &self,
-        bytes: usize,
-    ) -> Result<Option<OwnedSemaphorePermit>, ApiError> {
-        if self.quota(Quota::BytesInFlight).is_none() {
-            return Ok(None);
-        }
-        let place = self
-            .account
-            .queued_heartbeats
-            .clone()
-            .acquire_many_owned(bytes.min(QUEUED_BYTES_MAX) as u32);
-        Ok(timeout(PLACE_WAIT_MAX, place).await.map_err(|_| too_many_heartbeats())?.ok())
     }
 
     /// Waits before a costly step on the client threads, such as parsing a large body. However many

@@ -552,7 +552,7 @@ fn last_name(path: &serde_path_to_error::Path) -> Option<String> {
     for segment in path.iter() {
         if let serde_path_to_error::Segment::Map { key } = segment {
             name = Some(key.clone());
-            if ["metadata", "acked_epochs", "scaling"].contains(&key.as_str()) {
+            if ["metadata", "scaling"].contains(&key.as_str()) {
                 break;
             }
         }

@@ -42,10 +42,9 @@ const WATCHED_NAME_BYTES: usize = 512;
 
 /// The requests that keep something alive or give it up, and those that show what is wrong. They
 /// pass whatever the quotas say.
-const UPKEEP: [(Method, &str); 14] = [
+const UPKEEP: [(Method, &str); 13] = [
     (Method::PUT, "/v1/apps/{app}/instances/{id}/heartbeat"),
     (Method::PUT, "/v1/sessions/{session}/heartbeat"),
-    (Method::POST, "/v1/heartbeats"),
     (Method::PUT, "/eureka/apps/{app}/{id}"),
     (Method::GET, "/registry/machine"),
     (Method::POST, "/registry/machine"),

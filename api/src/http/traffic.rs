@@ -301,7 +301,7 @@ impl Route {
     fn new(template: &str) -> Self {
         let is_frequent = template.starts_with("/v1/apps/")
             || template.ends_with("/heartbeat")
-            || ["/v1/heartbeats", "/registry/machine"].contains(&template);
+            || template == "/registry/machine";
         Self { template: template.to_owned(), is_frequent, methods: Default::default() }
     }
 

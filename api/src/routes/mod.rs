@@ -20,7 +20,6 @@ mod rings;
 mod self_preservation;
 mod sessions;
 mod shard_sets;
-mod shards;
 mod subscribers;
 mod tokens;
 mod ui;
@@ -48,7 +47,6 @@ pub(crate) fn router() -> ApiRouter {
         .merge(rings::router())
         .merge(batch::router())
         .merge(sessions::router())
-        .merge(shards::router())
         .merge(shard_sets::router())
         .merge(assignments::router())
         .merge(locks::router())

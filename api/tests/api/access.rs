@@ -400,41 +400,17 @@ async fn a_watch_ends_when_its_secret_expires_by_the_wall_clock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_the_heartbeats_of_a_batch_that_the_token_may_send_go_to_the_leader() {
-    let server = secured();
-    let token = server.token("ci", "1", &["join pay"]).await;
-    server.as_admin("PUT /v1/apps/shop/instances/a", json!({})).await;
-    server.as_admin("PUT /v1/apps/pay/instances/a", json!({})).await;
-    let batch = json!({"sessions": ["1", "1.00000000000000ff"], "instances": [
-        {"app": "pay", "id": "gone"},
-        {"app": "shop", "id": "a"},
-        {"app": "pay", "id": "a"},
-    ]});
-    let answer = server.call_as(&token, "POST /v1/heartbeats", &batch.to_string()).await.json();
-    let failed = answer["failed"].as_array().expect("a list").iter();
-    let failed: Value = failed.map(|it| json!([it["session"], it["app"], it["code"]])).collect();
-    let expected = json!([
-        ["1", null, "unknown-session"],
-        ["1.00000000000000ff", null, "unknown-session"],
-        [null, "pay", "unknown-instance"],
-        [null, "shop", "forbidden"],
-    ]);
-    assert_eq!((&answer["renewed"], failed), (&json!(1), expected));
-    assert_eq!(server.registry.heartbeats.lock().concat().len(), 2);
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_batch_of_heartbeats_is_refused_if_its_secret_is_replaced_while_it_arrives() {
+async fn a_heartbeat_is_refused_if_its_secret_is_replaced_while_it_arrives() {
     let server = secured();
     let token = server.token("ci", "1", &["join pay"]).await;
     let (send, body) = tokio::sync::oneshot::channel::<&str>();
-    let request = Request::post("/v1/heartbeats")
+    let request = Request::put("/v1/apps/pay/instances/a/heartbeat")
         .header("authorization", format!("Bearer {token}"))
         .body(Body::from_stream(futures::stream::once(body)));
     let mut reply = std::pin::pin!(server.send(request.expect("a request")));
     assert!(futures::poll!(&mut reply).is_pending(), "the token is accepted");
     server.token("ci", "2", &["join pay"]).await;
-    send.send(r#"{"instances":[{"app":"pay","id":"a"}]}"#).expect("the node waits for the body");
+    send.send("{}").expect("the node waits for the body");
     assert_eq!(reply.await.status, 401);
 }
 

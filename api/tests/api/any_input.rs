@@ -10,7 +10,7 @@ use tokio::runtime::Builder;
 
 use crate::support::{Reply, Server};
 
-const PATHS: [&str; 53] = [
+const PATHS: [&str; 51] = [
     "/v1/apps",
     "/v1/apps/{}",
     "/v1/apps/{}/instances",
@@ -34,11 +34,9 @@ const PATHS: [&str; 53] = [
     "/v1/shard-sets/{}/scaling",
     "/v1/instances",
     "/v1/instances:batch",
-    "/v1/heartbeats",
     "/v1/sessions",
     "/v1/sessions/{}",
     "/v1/sessions/{}/heartbeat",
-    "/v1/shards",
     "/v1/locks",
     "/v1/locks/{}",
     "/v1/locks/{}/acquire",
@@ -93,7 +91,6 @@ fn query() -> impl Strategy<Value = String> {
         "key",
         "replicas",
         "epoch",
-        "acked_epochs",
         "worker",
         "gone",
         "standbys",
@@ -178,7 +175,6 @@ fn document() -> impl Strategy<Value = Vec<u8>> {
         "expires",
         "reason",
         "name",
-        "acked_epochs",
         "fencing_token",
         "owner",
         "mode",

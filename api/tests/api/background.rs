@@ -38,7 +38,6 @@ async fn only_long_requests_run_in_the_background() {
         "/v1/apps/many/instances?limit=100",
         "/v1/apps/few/instances?q=z",
         "/v1/instances?q=nowhere",
-        "/v1/shards",
         "/v1/events",
         "/app/names.json",
     ] {
@@ -68,7 +67,6 @@ async fn waiting_for_a_leader_blocks_no_stale_search() {
     for waits in [
         "/v1/apps/many/instances",
         "/v1/instances?q=i0001",
-        "/v1/shards",
         "/v1/events",
         "/app/names.json",
         "/app/briefinfos.json",

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use crate::support::{Reply, Server};
+use crate::support::Server;
 use axum::body::Body;
 use roster_api::ApiOptions;
 use roster_api::registry::Unavailable;
@@ -78,14 +78,6 @@ async fn invalid_input_names_the_field_and_writes_nothing() {
         ),
         ("POST /v1/sessions", "{\"ttl\":\"1ms\"}".into(), 400, "invalid-ttl"),
         ("PUT /v1/sessions/x/heartbeat", "".into(), 400, "invalid-session"),
-        (
-            "POST /v1/heartbeats",
-            "{\"instances\":[{\"app\":\"\",\"id\":\"a\"}]}".into(),
-            400,
-            "invalid-app",
-        ),
-        ("POST /v1/heartbeats", "{\"instances\":[{\"app\":\"a\"}]}".into(), 400, "invalid-id"),
-        ("POST /v1/heartbeats", "{\"session\":[]}".into(), 400, "unknown-field"),
         ("POST /v1/instances:batch", "{}".into(), 400, "invalid-items"),
         (document, "".into(), 400, "malformed"),
         (document, "{\"a\":}".into(), 400, "malformed"),
@@ -227,7 +219,6 @@ async fn json_may_have_the_type_that_curl_gives_to_data() {
     for (line, body, status) in [
         (format!("PUT {INSTANCE}"), r#"{"ip":"10.0.0.1"}"#, 201),
         ("PUT /v1/apps/pay/documents/flow".into(), "[1]", 201),
-        ("POST /v1/heartbeats".into(), r#"{"instances":[{"app":"pay","id":"a"}]}"#, 200),
         ("POST /v1/instances:batch".into(), r#"{"items":[]}"#, 200),
     ] {
         let reply = server.call_with(&line, &form, body).await;
@@ -245,8 +236,8 @@ async fn a_percent_encoded_slash_stays_in_its_segment() {
     assert_eq!(server.call(&format!("PUT {path}"), "{}").await.status.as_u16(), 201);
     let json = server.get(path).await.json();
     assert_eq!((&json["app"], &json["id"]), (&"a/b".into(), &"c/d%".into()));
-    let shards = server.get("/v1/shards?app=a/b").await.json();
-    assert_eq!(shards["shards"][0]["shard"], "a%2Fb/c/d%");
+    let lines = server.lines("/v1/watch?app=a/b&kind=shard").await.some(2).await;
+    assert!(lines.contains(r#""shard":"a%2Fb/c/d%""#), "{lines}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -428,7 +419,6 @@ async fn a_cursor_pins_its_revision() {
         ("/v1/instances?limit=3", "instances", 10),
         ("/v1/instances?limit=2&filter=zone=='z'", "instances", 5),
         ("/v1/instances?limit=2&q=SHOP", "instances", 5),
-        ("/v1/shards?limit=3", "shards", 10),
         ("/v1/apps?limit=1", "apps", 2),
         ("/v1/apps/pay/documents?limit=2", "documents", 5),
     ] {
@@ -448,7 +438,7 @@ async fn a_cursor_pins_its_revision() {
     }
     let page = server.get("/v1/instances?limit=1").await.json();
     let cursor = page["next_cursor"].as_str().expect("a cursor");
-    let other = server.get(&format!("/v1/shards?cursor={cursor}")).await;
+    let other = server.get(&format!("/v1/apps?cursor={cursor}")).await;
     assert_eq!(other.problem(), (400, "invalid-cursor".into()));
 }
 
@@ -518,8 +508,6 @@ async fn every_answer_to_a_heartbeat_has_the_leaders_revision() {
         assert_eq!(reply.status.as_u16(), status, "{request}");
         assert_eq!(reply.header("roster-revision"), (here + 100).to_string(), "{request}");
     }
-    let reply = server.call("POST /v1/heartbeats", "{\"sessions\":[\"99\"]}").await;
-    assert_eq!(reply.header("roster-revision"), (here + 100).to_string());
 
     let registered = server.call(sentinel, "").await;
     assert_eq!(registered.header("roster-revision"), (here + 1).to_string());
@@ -562,101 +550,34 @@ async fn heartbeats_are_counted_by_their_route_and_outcome() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn heartbeat_batches_can_use_msgpack() {
+async fn broken_bodies_are_refused_in_both_encodings() {
     let server = Server::new();
     server.call(&format!("PUT {INSTANCE}"), "{}").await;
-    let body = serde_json::json!({"instances": [{"app": "pay", "id": "a"}], "sessions": ["1"]});
-    let bytes = rmp_serde::to_vec_named(&body).expect("encodes");
-    let headers = [("content-type", "application/msgpack")];
-    let reply = server.call_with("POST /v1/heartbeats", &headers, bytes.clone()).await;
-    assert_eq!(reply.header("content-type"), "application/msgpack", "{}", reply.text());
-    let json: serde_json::Value = rmp_serde::from_slice(&reply.body).expect("msgpack");
-    assert_eq!(json, serde_json::json!({"renewed": 2, "heartbeat_interval": "5s", "failed": []}));
-    for broken in [&bytes[1..], &bytes[..9], &b"\xc1"[..], b""] {
-        let reply =
-            server.call_with("POST /v1/heartbeats", &headers, Body::from(broken.to_vec())).await;
-        assert_eq!(reply.problem().0, 400);
-    }
-    let ids = vec!["\"1\""; 10_001].join(",");
-    let reply = server.call("POST /v1/heartbeats", &format!("{{\"sessions\":[{ids}]}}")).await;
-    assert_eq!(reply.problem(), (413, "too-large".into()));
-}
-
-#[tokio::test(start_paused = true)]
-async fn invalid_heartbeat_batches_are_not_forwarded_to_the_leader() {
-    let server = Server::new();
+    server.call("PUT /v1/apps/pay/ring", "{}").await;
+    let owners = "POST /v1/apps/pay/ring/owners";
     let json = "application/json";
     let msgpack = "application/msgpack";
     for (kind, body, problem) in [
         (json, b"".to_vec(), (400, "malformed")),
         (json, b"\x00".repeat(1_000_000), (400, "malformed")),
         (json, b" [".repeat(1_000_000), (400, "invalid-body")),
-        (json, b"\"sessions\"".to_vec(), (400, "invalid-body")),
+        (json, b"\"keys\"".to_vec(), (400, "invalid-body")),
         (json, b"{no JSON".to_vec(), (400, "malformed")),
-        (json, b"{\"sessions\":[\"1\"]}".repeat(200_000), (413, "too-large")),
+        (json, b"{\"keys\":[\"a\"]} x".to_vec(), (400, "malformed")),
+        (msgpack, b"\x81\xa4keys\x91\xa1a\x93".to_vec(), (400, "malformed")),
+        (msgpack, b"\x81\xa4more\x01".to_vec(), (400, "unknown-field")),
         (msgpack, b"\x00".repeat(1_000_000), (400, "invalid-body")),
         (msgpack, b"\xc1".to_vec(), (400, "malformed")),
         (msgpack, b"\x92\xc0\xc0".to_vec(), (400, "invalid-body")),
     ] {
         let begin = body[..body.len().min(12)].to_vec();
         let headers = [("content-type", kind)];
-        let reply = server.call_with("POST /v1/heartbeats", &headers, Body::from(body)).await;
+        let reply = server.call_with(owners, &headers, Body::from(body)).await;
         let (status, code) = reply.problem();
         assert_eq!((status, code.as_str()), problem, "{begin:?}: {}", reply.text());
-        assert_eq!(server.registry.heartbeats.lock().len(), 0, "{begin:?}");
     }
-    let reply = server.call("POST /v1/heartbeats", " {\"sessions\":[]}").await;
+    let reply = server.call(owners, " {\"keys\":[\"a\"]}").await;
     assert_eq!(reply.status.as_u16(), 200, "{}", reply.text());
-    assert_eq!(server.registry.heartbeats.lock().len(), 1);
-}
-
-#[tokio::test(start_paused = true)]
-async fn errors_in_heartbeat_batches_are_found_by_the_node_that_received_them() {
-    let server = Server::new();
-    server.call(&format!("PUT {INSTANCE}"), "{}").await;
-    let whole = r#"{"instances": [{"app": "pay", "id": "a"}, {"id": "\u0061", "app": "no"}],
-        "sessions": ["1", "2"]}"#;
-    let bodies = [
-        (whole, ""),
-        ("{}", ""),
-        ("", "malformed"),
-        ("[]", "invalid-body"),
-        ("{\"sessions\":[1]}", "invalid-sessions"),
-        ("{\"sessions\":[\"+1\"]}", "invalid-session"),
-        ("{\"sessions\":[\"1\"]} x", "malformed"),
-        ("{\"instances\":[{\"app\":\"\",\"id\":\"a\"}]}", "invalid-app"),
-        ("{\"instances\":[{\"app\":\"a\\n\",\"id\":\"a\"}]}", "invalid-app"),
-        ("{\"instances\":[{\"app\":\"a\"}]}", "invalid-id"),
-        (
-            "{\"instances\":[{\"app\":\"a\",\"id\":\"a\",\"incarnation\":-1}]}",
-            "invalid-incarnation",
-        ),
-        ("{\"more\":1}", "unknown-field"),
-    ];
-    let msgpack = |body: &str| {
-        let value = serde_json::from_str::<serde_json::Value>(body).ok()?;
-        rmp_serde::to_vec_named(&value).ok()
-    };
-    let mut requests = Vec::new();
-    for (body, code) in bodies {
-        requests.push(("application/json", body.as_bytes().to_vec(), code));
-        let Some(body) = msgpack(body) else { continue };
-        requests.push(("application/msgpack", body.clone(), code));
-        // Append a stray byte, which makes the body `malformed`. If the body already has an error,
-        // the parser may report either of the two.
-        let extra = [&body[..], b"\x93"].concat();
-        let reply = call(&server, "application/msgpack", extra).await;
-        assert!(["malformed", code].contains(&&*reply.problem().1), "{}", reply.text());
-    }
-    for (kind, body, code) in requests {
-        let reply = call(&server, kind, body).await;
-        let found = if reply.status == 200 { String::new() } else { reply.problem().1 };
-        assert_eq!(found, code, "{kind}: {}", reply.text());
-    }
-}
-
-async fn call(server: &Server, kind: &str, body: Vec<u8>) -> Reply {
-    server.call_with("POST /v1/heartbeats", &[("content-type", kind)], body).await
 }
 
 #[tokio::test(start_paused = true)]

@@ -110,7 +110,7 @@ async fn lists_and_watches_show_what_the_token_may_read() {
             .await;
     }
     let changes = format!("/v1/changes?index={from}");
-    let lists = "/v1/apps /v1/instances /v1/shards /v1/shard-sets /v1/locks /v1/elections /v1/events \
+    let lists = "/v1/apps /v1/instances /v1/shard-sets /v1/locks /v1/elections /v1/events \
                  /v1/catalog/services /v1/catalog/nodes /v1/health/state/any /v1/health/state/passing \
                  /v1/prometheus/targets /eureka/apps /app/names.json /app/briefinfos.json";
     for path in lists.split_whitespace().chain([changes.as_str()]) {

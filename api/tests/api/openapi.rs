@@ -289,13 +289,12 @@ fn line(operation: &Operation<'_>, name: &str) -> String {
 
 /// Request line, body schema and expected status of common requests. Later requests use the objects
 /// that earlier ones create.
-const BODIES_WITH_EXAMPLES: [(&str, &str, u16); 10] = [
+const BODIES_WITH_EXAMPLES: [(&str, &str, u16); 9] = [
     ("POST /v1/sessions", "SessionBody", 201),
     ("PUT /v1/apps/pay", "PolicyBody", 201),
     ("PUT /v1/apps/pay/instances/10.0.0.1:8719", "InstanceBody", 201),
     ("PUT /v1/apps/pay/instances/10.0.0.1:8719/heartbeat", "InstanceBody", 200),
     ("POST /v1/instances:batch", "BatchBody", 200),
-    ("POST /v1/heartbeats", "HeartbeatsBody", 200),
     ("POST /v1/locks/nightly/acquire", "AcquireBody", 200),
     ("PUT /v1/apps/fetchers", "PolicyBody", 201),
     ("PUT /v1/shard-sets/poll", "ShardSetBody", 201),

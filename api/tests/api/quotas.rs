@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures::future::join_all;
 use futures::{FutureExt, StreamExt, stream};
 use http::{HeaderValue, Request, Response, Version};
-use roster_api::registry::{Heartbeat, HeartbeatTarget, IfBusy};
+use roster_api::registry::IfBusy;
 use roster_api::{ApiOptions, Authentication, ClientConnection, ConnectionKind, InUse, NodeLimits};
 use serde_json::{Value, json};
 use tokio::task::yield_now;
@@ -430,40 +430,6 @@ async fn the_headers_of_http_2_and_consuls_tags_count_and_tags_are_few() {
     }
     let many_tags = format!("GET /v1/health/service/a-pay?{}", "tag=t&".repeat(17));
     assert_eq!(server.call_as(&a, &many_tags, "").await.status, 400);
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_batch_of_heartbeats_keeps_its_place_in_the_queue_when_its_client_leaves() {
-    let server = secured();
-    let a = server.team("a", json!({})).await;
-    let batch = json!({"sessions": vec!["1"; 10_000]}).to_string();
-    let _leader_is_busy = server.registry.heartbeat_gate.lock().await;
-    for _ in 0..2 {
-        let mut call = server.call_as(&a, "POST /v1/heartbeats", &batch).boxed_local();
-        assert!(is_waiting(&mut call).await);
-    }
-    assert_eq!(server.registry.heartbeats.lock().len(), 1);
-}
-
-#[tokio::test(start_paused = true)]
-async fn the_large_batches_of_one_token_join_the_queue_to_the_leader_one_at_a_time() {
-    let server = secured();
-    let (a, b) = (server.team("a", json!({})).await, server.team("b", json!({})).await);
-    let batch = |app| json!({"instances": vec![json!({"app": app, "id": "one"}); 10_000]});
-    let (of_a, of_b) = ((&a, batch("a-pay").to_string()), (&b, batch("b-pay").to_string()));
-    let leader_is_busy = server.registry.heartbeat_gate.lock().await;
-    let calls = [&of_a, &of_a, &of_a, &of_b];
-    let calls = calls.map(|(token, batch)| server.call_as(token, "POST /v1/heartbeats", batch));
-    let mut calls = join_all(calls).boxed_local();
-    assert!(is_waiting(&mut calls).await);
-    let app = |batch: &Vec<Heartbeat>| match &batch[0].target {
-        HeartbeatTarget::Instance { key, .. } => key.app.to_string(),
-        other => panic!("{other:?}"),
-    };
-    let queued: Vec<_> = server.registry.heartbeats.lock().iter().map(app).collect();
-    assert_eq!(queued, ["a-pay", "b-pay"]);
-    drop(leader_is_busy);
-    assert!(calls.await.iter().all(|reply| reply.status == 200));
 }
 
 #[tokio::test(start_paused = true)]

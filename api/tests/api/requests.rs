@@ -51,10 +51,9 @@ impl Subscriber for Counting {
     fn exit(&self, _: &Id) {}
 }
 
-const HEARTBEATS: [(&str, &str); 4] = [
+const HEARTBEATS: [(&str, &str); 3] = [
     ("PUT /v1/apps/pay/instances/a/heartbeat", ""),
     ("PUT /v1/sessions/1/heartbeat", ""),
-    ("POST /v1/heartbeats", r#"{"sessions": ["1"]}"#),
     ("POST /registry/machine?app=pay&ip=192.0.2.1&port=1", ""),
 ];
 

@@ -1,6 +1,5 @@
 //! The HTTP API of hash rings: their settings, workers and versions (epochs), and key lookups.
 
-use std::collections::BTreeMap;
 use std::pin::pin;
 
 use crate::support::{Reply, Server};
@@ -362,43 +361,6 @@ async fn workers_without_a_slot_are_listed() {
     assert_eq!(ring["left_out"], json!(["f1025"]), "the other one is not eligible anyway");
     server.call("DELETE /v1/apps/fetchers/instances/f1025", "").await;
     assert_eq!(server.get(RING).await.json().get("left_out"), None);
-}
-
-#[tokio::test(start_paused = true)]
-async fn heartbeats_ack_epochs_and_return_stable_ones() {
-    let server = ring_of(1).await;
-    let heartbeat =
-        server.call("PUT /v1/apps/fetchers/instances/f1/heartbeat?acked_epoch=3", "").await;
-    assert_eq!(heartbeat.json()["stable_epochs"], json!({"fetchers": 3}));
-    let quiet = server.call("PUT /v1/apps/fetchers/instances/f1/heartbeat", "").await;
-    assert_eq!(quiet.json().get("stable_epochs"), None, "no acked epoch, no stable epoch");
-    let session = server.call("POST /v1/sessions", "{}").await.json()["session"].clone();
-    let path = format!("PUT /v1/sessions/{}/heartbeat", session.as_str().expect("an id"));
-    let heartbeat = server.call(&path, r#"{"acked_epochs":{"fetchers":3,"pay":9}}"#).await;
-    assert_eq!(heartbeat.json()["stable_epochs"], json!({"fetchers": 3, "pay": 9}));
-    let heartbeats = server.registry.heartbeats.lock().concat();
-    let acked_epochs = |n: usize| {
-        let acked_epochs = &heartbeats[n].acked_epochs;
-        acked_epochs.iter().map(|(app, epoch)| format!("{app} {epoch}")).collect::<Vec<_>>()
-    };
-    assert_eq!(acked_epochs(0), ["fetchers 3"], "an instance acks the epoch of its own app's ring");
-    assert_eq!(
-        (acked_epochs(1), acked_epochs(2)),
-        (vec![], vec!["fetchers 3".into(), "pay 9".into()])
-    );
-    let many = r#"{"instances":[{"app":"fetchers","id":"f1","acked_epoch":3}]}"#;
-    let heartbeat = server.call("POST /v1/heartbeats", many).await;
-    assert_eq!(heartbeat.json()["stable_epochs"], json!({"fetchers": 3}));
-    let too_many: BTreeMap<_, _> = (0..=100).map(|n| (format!("app-{n}"), 1)).collect();
-    let single = "PUT /v1/apps/fetchers/instances/f1/heartbeat?acked_epoch=x";
-    assert_eq!(server.call(single, "").await.problem(), (400, "invalid-acked_epoch".into()));
-    for body in [
-        r#"{"acked_epochs":{"fetchers":-1}}"#,
-        r#"{"acked_epochs":[1]}"#,
-        &json!({"acked_epochs": too_many}).to_string(),
-    ] {
-        assert_eq!(server.call(&path, body).await.problem(), (400, "invalid-acked_epochs".into()));
-    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -303,9 +303,7 @@ async fn heartbeats_by_others_are_told_apart_and_refused_at_an_address_of_two_ap
     let observe = format!("PUT {path}/heartbeat?incarnation=1&observed=true");
     assert_eq!(server.call(&observe, "").await.status.as_u16(), 200);
     assert_eq!(server.get(path).await.json()["observed"], true);
-    for (query, body) in
-        [("observed=maybe", ""), ("observed=true", "{}"), ("observed=1&acked_epoch=1", "")]
-    {
+    for (query, body) in [("observed=maybe", ""), ("observed=true", "{}")] {
         let reply = server.call(&format!("PUT {path}/heartbeat?{query}"), body).await;
         assert_eq!(reply.problem(), (400, "invalid-observed".into()), "{query}");
     }

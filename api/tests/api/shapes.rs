@@ -23,9 +23,7 @@ async fn the_lifecycle_of_an_instance() {
     assert_eq!(list.header("content-length"), list.body.len().to_string());
     insta::assert_snapshot!(
         server.get("/v1/apps/pay/instances?heartbeats=true").await.text(), @r#"{"instances":[{"app":"pay","id":"10.0.0.1:8719","incarnation":1,"ip":"10.0.0.1","port":8719,"hostname":"h","version":"2.4","zone":"a","weight":1,"metadata":{"x":"y"},"payload":"AAEC","state":"up","ttl":"30s","session":"1","registered_at":"2026-11-21T20:36:17.351Z","revision":3,"last_heartbeat":"2026-11-21T20:36:17.850Z","observed":false}],"next_cursor":null,"revision":3}"#);
-    insta::assert_snapshot!(server.get("/v1/shards?app=pay").await.text(), @r#"{"shards":[{"shard":"pay/10.0.0.1:8719","app":"pay","instance":"10.0.0.1:8719","ip":"10.0.0.1","port":8719,"revision":1}],"next_cursor":null,"revision":3}"#);
     insta::assert_snapshot!(server.call(&format!("DELETE {path}"), "").await.text(), @r#"{"app":"pay","id":"10.0.0.1:8719","incarnation":1,"revision":4}"#);
-    insta::assert_snapshot!(server.get("/v1/shards?app=pay").await.text(), @r#"{"shards":[],"next_cursor":null,"revision":4}"#);
 }
 
 #[tokio::test(start_paused = true)]
@@ -80,8 +78,8 @@ async fn sessions() {
     insta::assert_snapshot!(server.call("POST /v1/sessions", body).await.text(), @r#"{"session":"1","ttl":"1m","heartbeat_interval":"20s","revision":1}"#);
     server.call("PUT /v1/apps/pay/instances/a", r#"{"session":"1"}"#).await;
     insta::assert_snapshot!(server.get("/v1/sessions/1").await.text(), @r#"{"session":"1","name":"worker","ttl":"1m","instances":[{"app":"pay","id":"a","incarnation":2}],"locks":[],"elections":[]}"#);
-    let heartbeat = server.call("PUT /v1/sessions/1/heartbeat", r#"{"acked_epochs":{}}"#).await;
-    insta::assert_snapshot!(heartbeat.text(), @r#"{"ttl":"1m","heartbeat_interval":"20s","revision":2,"stable_epochs":{}}"#);
+    let heartbeat = server.call("PUT /v1/sessions/1/heartbeat", "").await;
+    insta::assert_snapshot!(heartbeat.text(), @r#"{"ttl":"1m","heartbeat_interval":"20s","revision":2}"#);
     insta::assert_snapshot!(server.call("DELETE /v1/sessions/1", "").await.text(), @r#"{"session":"1","instances":1,"revision":3}"#);
     assert_eq!(server.get("/v1/sessions/1").await.problem(), (404, "unknown-session".into()));
 }
@@ -98,16 +96,13 @@ async fn batches_and_heartbeats_of_many() {
         {"op":"deregister","app":"pay","id":"a"},
         {"op":"register","app":"pay","id":"a"}]}"#;
     insta::assert_snapshot!(server.call("POST /v1/instances:batch", body).await.text(), @r#"{"results":[{"app":"pay","id":"a","incarnation":1,"session":"1","ttl":"30s","heartbeat_interval":"10s","revision":1},{"code":"invalid-weight","detail":"weight must be between 1 and 1024","outcome":"none"},{"code":"unknown-field","detail":"unknown field `colour`, expected one of `op`, `app`, `id`, `incarnation`, `takeover`, `create_app`, `ip`, `port`, `hostname`, `version`, `zone`, `weight`, `metadata`, `payload`, `ttl`, `session`, `health`, `persistent` at line 1 column 46","outcome":"none"},{"code":"invalid-id","detail":"id is not valid: must not be empty at line 1 column 37","outcome":"none"},{"code":"unknown-instance","detail":"app \"pay\" has no live instance \"c\"; register it again","outcome":"none"},{"app":"pay","id":"a","incarnation":1,"revision":2},{"app":"pay","id":"a","incarnation":3,"session":"2","ttl":"15s","heartbeat_interval":"5s","revision":3}],"revision":3}"#);
-    let body = r#"{"sessions":["2","77"],"instances":[{"app":"pay","id":"a"},
-        {"app":"pay","id":"a","incarnation":9},{"app":"pay","id":"z"}]}"#;
-    insta::assert_snapshot!(server.call("POST /v1/heartbeats", body).await.text(), @r#"{"renewed":2,"heartbeat_interval":"5s","failed":[{"session":"77","code":"unknown-session","detail":"there is no session 77; open a new one"},{"app":"pay","id":"a","incarnation":3,"code":"stale-incarnation","detail":"replaced by incarnation 3; do not register again"},{"app":"pay","id":"z","code":"unknown-instance","detail":"there is no such live instance; register it again"}]}"#);
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_cluster_and_the_node() {
     let server = Server::new();
     server.call("PUT /v1/apps/pay/instances/a", "{}").await;
-    insta::assert_snapshot!(server.get("/v1/cluster").await.text(), @r#"{"cluster_id":"c1","leader":"1","term":1,"level":1,"can_upgrade":false,"voters":2,"nodes":[{"id":"1","api":"127.0.0.1:7401","peer":"127.0.0.1:7501","role":"leader","votes":true,"drained":false,"may_stop":false,"commit":9,"applied":7,"lag":2,"state_hash":"0000000000000abc","state_hash_at":7,"version":"0.1.0","last_backup":"2026-11-21T20:36:17.350Z"},{"id":"2","api":"127.0.0.1:7402","peer":"127.0.0.1:7502","role":null,"votes":true,"drained":false,"may_stop":false,"commit":null,"applied":null,"lag":null,"state_hash":null,"state_hash_at":null,"version":null,"last_backup":null}],"alarms":[{"code":"disk-full","since":"2026-11-21T20:36:17.350Z","detail":"low"}],"self_preservation":null,"counts":{"up":1,"suspect":0,"starting":0,"unhealthy":0,"draining":0,"maintenance":0},"heartbeats_per_second":3,"ttl_scale":{"advertised":100,"enforced":100}}"#);
+    insta::assert_snapshot!(server.get("/v1/cluster").await.text(), @r#"{"cluster_id":"c1","leader":"1","term":1,"level":1,"can_upgrade":false,"voters":2,"nodes":[{"id":"1","api":"127.0.0.1:7401","peer":"127.0.0.1:7501","role":"leader","votes":true,"drained":false,"may_stop":false,"commit":9,"applied":7,"lag":2,"state_hash":"0000000000000abc","state_hash_at":7,"version":"0.1.0","last_backup":"2026-11-21T20:36:17.350Z"},{"id":"2","api":"127.0.0.1:7402","peer":"127.0.0.1:7502","role":null,"votes":true,"drained":false,"may_stop":false,"commit":null,"applied":null,"lag":null,"state_hash":null,"state_hash_at":null,"version":null,"last_backup":null}],"alarms":[{"code":"disk-full","since":"2026-11-21T20:36:17.350Z","detail":"low"}],"self_preservation":null,"counts":{"up":1,"suspect":0,"starting":0,"unhealthy":0,"draining":0,"maintenance":0},"heartbeats_per_second":3}"#);
     insta::assert_snapshot!(server.get("/v1/node").await.text(), @r#"{"id":"1","cluster_id":"c1","role":"leader","leader":"1","term":1,"commit":1,"applied":1,"state_hash":"0000000000000abc","state_hashes":[[1024,"0000000000000def"]],"version":"0.1.0","cpu_seconds":1.5,"memory_bytes":4096}"#);
     insta::assert_snapshot!(server.get("/readyz?verbose").await.text(), @r"
 [+] disk ok

@@ -9,8 +9,8 @@ use async_trait::async_trait;
 use futures::stream::{StreamExt, TryStreamExt, iter};
 use parking_lot::Mutex;
 use roster_client::{
-    Call, Client, Error, KeepAlive, Options, Registration, RingMember, RingView, RingWork,
-    ShardToken, ShardWork, ShardWorker, ShardWorkerSettings, path,
+    Call, Client, Error, KeepAlive, Options, Registration, ShardToken, ShardWork, ShardWorker,
+    ShardWorkerSettings, path,
 };
 use roster_registry::names::AppName;
 use roster_wire::app::PolicyBody;
@@ -54,7 +54,7 @@ pub(super) struct Fleet {
     pub services: Vec<Service>,
     pub workers: BTreeMap<String, ShardWorker>,
     /// The ring members by id.
-    pub caches: BTreeMap<String, RingMember>,
+    pub caches: BTreeMap<String, KeepAlive>,
     pub services_wanted: usize,
     workers_wanted: usize,
     /// Numbers of services, workers and caches created so far, used to give each a unique id.
@@ -116,16 +116,6 @@ impl ShardWork for LoggedWork {
             at_work.remove(&shard.shard);
         }
     }
-}
-
-/// Callbacks of a ring member. The demo's caches do nothing when they gain or lose keys.
-struct Idle;
-
-#[async_trait]
-impl RingWork for Idle {
-    async fn stop_lost(&self, _: &RingView, _: &RingView) {}
-
-    async fn stop_all(&self) {}
 }
 
 impl Fleet {
@@ -286,7 +276,7 @@ impl Fleet {
         let id = format!("cache-{}", number + 1);
         let registration = registration(&address_of("10.40", number), number);
         let app = self.caches_app();
-        let cache = self.client(number).join_ring(&app, &id, registration, Arc::new(Idle)).await?;
+        let cache = self.client(number).keep_alive(&app, &id, registration).await?;
         self.caches.insert(id.clone(), cache);
         Ok(id)
     }

@@ -186,13 +186,9 @@ impl Frame<'_> {
         };
         let self_preservation = if preserved_scopes(cluster) > 0 { "ON" } else { "off" };
         let term = cluster.term;
-        let ttl_scale = match cluster.ttl_scale.advertised {
-            100 => String::new(),
-            percent => format!("   TTLs at {percent} %"),
-        };
         format!(
             "leader {leader}   term {term}   heartbeats {heartbeats}/s   self-preservation {self_preservation}   \
-             state {same}{ttl_scale}"
+             state {same}"
         )
     }
 

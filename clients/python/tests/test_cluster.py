@@ -98,7 +98,7 @@ def test_instances_end_with_their_session(client: Client, app: str) -> None:
     session = client.open_session(ttl=20, name="worker").session
     client.register(app, "a", Registration(ip="10.0.0.1", port=1, session=session))
     assert client.session(session)["instances"][0]["id"] == "a"
-    renewed = client.session_heartbeat(session, {app: 0})
+    renewed = client.session_heartbeat(session)
     assert renewed.ttl == 20.0
     client.close_session(session)
     assert client.instances(app) == []
@@ -196,70 +196,6 @@ def test_a_followed_ring_changes_when_workers_join_and_leave(client: Client, app
     follower.stop()
     assert again is not None
     assert [again.owner(key) for key in keys] == [before.owner(key) for key in keys]
-
-
-def test_an_epoch_is_stable_when_all_workers_have_acked_it(client: Client, app: str) -> None:
-    first = client.keep_alive(app, "w1", instance_at(1))
-    client.put_ring(app)
-    second = client.keep_alive(app, "w2", instance_at(2))
-    epoch = client.ring(app).epoch
-    renewed = client.session_heartbeat(second.registered.session, {app: epoch})
-    assert renewed.stable_epochs.get(app, 0) < epoch, "the first has not acked it"
-    second.ack_epoch(app, epoch)
-    first.ack_epoch(app, epoch)
-    wait_until(lambda: second.stable_epochs.get(app) == epoch, "the stable epoch")
-    first.leave()
-    second.leave()
-
-
-def test_an_acked_epoch_becomes_stable_before_the_next_regular_heartbeat(
-    client: Client, app: str
-) -> None:
-    # With this TTL, regular heartbeats are 20 minutes apart. So the test passes only if acks are
-    # sent without waiting for one.
-    first = client.keep_alive(app, "w1", instance_at(1, ttl=3_600))
-    client.put_ring(app)
-    second = client.keep_alive(app, "w2", instance_at(2, ttl=3_600))
-    epoch = client.ring(app).epoch
-    first.ack_epoch(app, epoch)
-    wait_until(
-        lambda: first.stable_epochs.get(app) == epoch,
-        "the stable epoch: the second one joined with it",
-    )
-    client.register(app, "w3", instance_at(3, ttl=3_600))
-    epoch = client.ring(app).epoch
-    second.ack_epoch(app, epoch)
-    wait_until(lambda: app in second.stable_epochs, "a response")
-    assert second.stable_epochs[app] < epoch
-    first.ack_epoch(app, epoch)
-    wait_until(lambda: first.stable_epochs.get(app) == epoch, "the stable epoch")
-    wait_until(
-        lambda: second.stable_epochs.get(app) == epoch, "the stable epoch, for the earlier one"
-    )
-    first.leave()
-    second.leave()
-
-
-def test_instances_of_one_session_ack_epochs_separately(client: Client, app: str) -> None:
-    session = client.open_session(ttl=60).session
-    registration = Registration(ip="10.0.0.1", port=1, session=session)
-    first = client.keep_alive(app, "w1", registration)
-    second = client.keep_alive(app, "w2", registration)
-    client.put_ring(app)
-    epoch = client.ring(app).epoch
-    first.ack_epoch(app, epoch)
-    wait_until(lambda: app in first.stable_epochs, "a response")
-    alone = client.heartbeat(app, "w1", incarnation=first.registered.incarnation, acked_epoch=epoch)
-    assert first.stable_epochs[app] < epoch and alone.stable_epochs[app] < epoch, (
-        "the second has not acked it"
-    )
-    second.ack_epoch(app, epoch)
-    wait_until(lambda: second.stable_epochs.get(app) == epoch, "the stable epoch")
-    # A heartbeat of the session acks the ring's new version (epoch) for both of its instances.
-    client.register(app, "w3", instance_at(3, ttl=600))
-    epoch = client.ring(app).epoch
-    assert client.session_heartbeat(session, {app: epoch}).stable_epochs == {app: epoch}
-    client.close_session(session)
 
 
 class Work:

@@ -47,21 +47,11 @@ def test_later_heartbeats_keep_the_interval_within_the_jitter() -> None:
 def test_a_new_interval_applies_from_the_next_heartbeat() -> None:
     schedule = steady()
     schedule.answered(INTERVAL * 3, SOON)
-    schedule.answered(INTERVAL * 3, SOON)
     assert all(pause >= INTERVAL * 2.7 for pause in pauses(schedule))
-    schedule.answered(INTERVAL, SOON)
-    assert are_spread(pauses(schedule), INTERVAL)
     schedule.answered(INTERVAL, SOON)
     assert all(pause <= INTERVAL * 1.1 for pause in pauses(schedule))
     schedule.answered(0, SOON)
     assert all(pause >= INTERVAL_SECONDS_MIN for pause in pauses(schedule))
-
-
-def test_clients_whose_interval_doubles_do_not_all_skip_the_same_heartbeat() -> None:
-    schedule = steady()
-    schedule.answered(INTERVAL * 2, SOON)
-    early = sum(pause < INTERVAL * 1.5 for pause in pauses(schedule))
-    assert 450 < early < 550
 
 
 def test_retries_start_early_and_back_off_up_to_the_interval() -> None:

@@ -10,13 +10,11 @@ import pytest
 from roster_client import (
     Client,
     Ended,
-    InvalidRequest,
     KeepAlive,
     PreconditionFailed,
     Registration,
 )
 from roster_client import keep_alive as module
-from roster_client.clock import lease_now
 
 from .scripted_server import (
     REGISTERED,
@@ -298,45 +296,6 @@ def test_leaving_deregisters_only_the_own_incarnation() -> None:
     assert [request.one("incarnation") for request in node.received("DELETE")] == ["7"] * 3
 
 
-def acked_epochs(node: ScriptedServer) -> List[str]:
-    """Returns the ring versions (epochs) that heartbeats have acked, in order."""
-    epochs = (request.one("acked_epoch") for request in heartbeats(node))
-    return [epoch for epoch in epochs if epoch is not None]
-
-
-def test_only_heartbeats_of_this_instance_carry_the_acked_epoch() -> None:
-    app = App()
-    app.heartbeat = Reply({**RENEWED, "stable_epochs": {"pay": 41}})
-    with ScriptedServer(app) as node:
-        keep = keep_alive(node)
-        keep.ack_epoch("pay", 42)
-        keep.ack_epoch("pay", 40)
-        wait_until(lambda: len(acked_epochs(node)) >= 3 and keep.stable_epochs, "the stable epoch")
-        keep.stop()
-    assert keep.stable_epochs == {"pay": 41}
-    assert set(acked_epochs(node)) == {"42"}
-    # The client must use the instance's heartbeat path. A heartbeat for the whole session would ack
-    # the ring's version (epoch) for all instances of that session.
-    assert not node.received("PUT", "/v1/sessions/3/heartbeat")
-
-
-def test_no_epoch_is_acked_by_default() -> None:
-    with ScriptedServer(App()) as node:
-        keep = keep_alive(node)
-        wait_until(lambda: len(heartbeats(node)) >= 3, "the third heartbeat")
-        keep.stop()
-    assert (acked_epochs(node), keep.stable_epochs) == ([], {})
-
-
-def test_an_instance_cannot_ack_an_epoch_of_another_apps_ring() -> None:
-    with ScriptedServer(App(interval="1h")) as node:
-        keep = keep_alive(node)
-        with pytest.raises(InvalidRequest, match="'fetchers'"):
-            keep.ack_epoch("fetchers", 42)
-        keep.stop()
-    assert heartbeats(node) == []
-
-
 def test_retry_after_is_obeyed_within_the_lease(clock: Clock) -> None:
     overloaded = problem(503, "overloaded")
     app = App()
@@ -375,71 +334,6 @@ def test_heartbeats_of_instances_that_start_together_are_spread(clock: Clock) ->
         keep.stop()
     assert min(first) < hour / 3 and max(first) > hour * 2 / 3
     assert hour * 0.9 <= min(later) < hour * 0.97 and hour * 1.03 < max(later) <= hour * 1.1
-
-
-def test_an_acked_epoch_is_sent_at_once_and_repeated_often_until_it_is_stable() -> None:
-    app = App(interval="1h")
-    app.heartbeat = Reply({**app.heartbeat.body, "stable_epochs": {"pay": 41}})
-    with ScriptedServer(app) as node:
-        keep = keep_alive(node)
-        keep.ack_epoch("pay", 42)
-        wait_until(lambda: len(acked_epochs(node)) >= 3, "the third heartbeat in an hour")
-        app.heartbeat = Reply({**app.heartbeat.body, "stable_epochs": {"pay": 42}})
-        wait_until(lambda: keep.stable_epochs == {"pay": 42}, "the stable epoch")
-        assert keep._pause(lease_now()) > 60, "no epoch is pending"
-        keep.ack_epoch("pay", 43)
-        wait_until(lambda: "43" in acked_epochs(node), "the next epoch")
-        keep.stop()
-
-
-def test_an_epoch_that_does_not_become_stable_causes_frequent_heartbeats_for_two_ttls_only(
-    clock: Clock,
-) -> None:
-    with ScriptedServer(App(interval="1h")) as node:
-        keep = keep_alive(node)
-        keep.ack_epoch("pay", 42)
-        assert keep._pause(clock.now) == pytest.approx(0.2)
-        clock.now += 2 * 15 - 0.1
-        assert keep._pause(clock.now) == pytest.approx(0.2)
-        clock.now += 0.2
-        assert keep._pause(clock.now) > 60
-        keep.stop()
-
-
-def test_a_stable_epoch_stays_stable_after_a_change_of_the_leader() -> None:
-    app = App()
-    app.heartbeat = Reply({**RENEWED, "stable_epochs": {"pay": 42}})
-    with ScriptedServer(app) as node:
-        keep = keep_alive(node)
-        keep.ack_epoch("pay", 42)
-        wait_until(lambda: keep.stable_epochs == {"pay": 42}, "the stable epoch")
-        app.heartbeat = Reply({**RENEWED, "stable_epochs": {"pay": 0}})
-        seen = len(heartbeats(node))
-        wait_until(lambda: len(heartbeats(node)) >= seen + 3, "more heartbeats")
-        assert keep.stable_epochs == {"pay": 42}
-        keep.stop()
-
-
-def test_an_epoch_acked_during_a_new_registration_is_not_lost() -> None:
-    app = App()
-    with ScriptedServer(app) as node:
-        keep = keep_alive(node)
-
-        def slow(request: Request) -> Any:
-            if request.path.endswith("/instances/a"):
-                # The worker acks a new version (epoch) of the ring while its registration still
-                # waits for this response.
-                keep.ack_epoch("pay", 42)
-                app.heartbeat = Reply(RENEWED)
-                return Reply({**REGISTERED, "incarnation": 9, "heartbeat_interval": "10ms"}, 201)
-            return app(request)
-
-        node.script = slow
-        app.heartbeat = problem(404, "unknown-instance")
-        wait_until(lambda: "42" in acked_epochs(node), "the acked epoch")
-        keep.stop()
-    acking = [request for request in heartbeats(node) if request.one("acked_epoch")]
-    assert {request.one("incarnation") for request in acking} == {"9"}
 
 
 def test_a_response_in_flight_does_not_extend_the_lease_after_a_stop() -> None:

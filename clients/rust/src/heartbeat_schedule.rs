@@ -1,11 +1,10 @@
 //! Computes the time of the next heartbeat. Time and randomness are arguments, so tests need no
 //! clock.
 //!
-//! Many instances may start at the same moment, lose the connection to the cluster, or get a new
-//! heartbeat interval. They must not all send their heartbeats at the same moments afterwards. So
-//! after a start, after failures, and when the interval gets shorter, the first pause is a random
-//! fraction of the interval. Later pauses vary by 10 %, so that instances whose heartbeats coincide
-//! by chance drift apart.
+//! Many instances may start at the same moment, or lose the connection to the cluster. They must not
+//! all send their heartbeats at the same moments afterwards. So after a start and after failures,
+//! the first pause is a random fraction of the interval. Later pauses vary by 10 %, so that
+//! instances whose heartbeats coincide by chance drift apart.
 
 use std::time::Duration;
 
@@ -54,8 +53,6 @@ const LATE_PARTS: u32 = 10;
 #[derive(Clone, Copy, Debug)]
 pub struct HeartbeatSchedule {
     interval: Duration,
-    /// The value of `interval` before the last heartbeat response.
-    previous_interval: Duration,
     /// True if many instances may send their heartbeats at the same moment, so that the next pause
     /// must be a random fraction of the interval.
     needs_spread: bool,
@@ -68,13 +65,7 @@ impl HeartbeatSchedule {
     /// Starts with the interval from the response to a registration.
     pub fn new(interval: Duration) -> Self {
         let interval = bounded(interval);
-        Self {
-            interval,
-            previous_interval: interval,
-            needs_spread: true,
-            failures: 0,
-            retry_after: None,
-        }
+        Self { interval, needs_spread: true, failures: 0, retry_after: None }
     }
 
     /// Returns the heartbeat interval that the cluster asks for.
@@ -85,9 +76,8 @@ impl HeartbeatSchedule {
     /// Records an acknowledged heartbeat. `took` is its response time, and `interval` is the
     /// heartbeat interval that the response asks for.
     pub fn answered(&mut self, interval: Duration, took: Duration) {
-        let sooner = bounded(interval) < self.interval;
-        let needs_spread = sooner || self.failures > 0 || took > self.interval / LATE_PARTS;
-        *self = Self { previous_interval: self.interval, needs_spread, ..Self::new(interval) };
+        let needs_spread = self.failures > 0 || took > self.interval / LATE_PARTS;
+        *self = Self { needs_spread, ..Self::new(interval) };
     }
 
     /// Records a heartbeat that no node acknowledged. `retry_after` is the `Retry-After` header
@@ -107,29 +97,10 @@ impl HeartbeatSchedule {
     pub fn pause(&self, safe_for: Duration, chance: f64) -> Duration {
         let pause = match self.failures {
             0 if self.needs_spread => self.interval.mul_f64(FIRST_MIN + chance * (1.0 - FIRST_MIN)),
-            0 => self.regular_pause(chance),
+            0 => self.interval.mul_f64(1.0 - JITTER + 2.0 * JITTER * chance),
             failures => self.retry_pause(failures, safe_for, chance),
         };
         pause.max(INTERVAL_MIN)
-    }
-
-    fn regular_pause(&self, chance: f64) -> Duration {
-        let interval = self.base_pause(chance);
-        // Derive a second random number from `chance`. `base_pause` depends on its leading digits,
-        // so the jitter uses the later digits, which are independent.
-        let drift = (chance * 1_000.0).fract();
-        interval.mul_f64(1.0 - JITTER + 2.0 * JITTER * drift)
-    }
-
-    /// Returns the next pause without jitter, normally the interval. Right after the interval has
-    /// grown, returns a random multiple of the old interval, at most the new interval. This
-    /// staggers the clients' switch to the longer interval, so that heartbeats do not come in
-    /// waves.
-    fn base_pause(&self, chance: f64) -> Duration {
-        let turns =
-            (self.interval.as_secs_f64() / self.previous_interval.as_secs_f64()).ceil().max(1.0);
-        let turn = (chance * turns).floor() + 1.0;
-        self.previous_interval.mul_f64(turn).min(self.interval)
     }
 
     /// Returns the pause after `failures` failures in a row: the node's `Retry-After` plus a random
@@ -213,24 +184,11 @@ mod tests {
     fn a_new_interval_applies_from_the_next_heartbeat() {
         let mut schedule = running_schedule(INTERVAL);
         schedule.answered(INTERVAL * 3, SOON);
-        schedule.answered(INTERVAL * 3, SOON);
         assert!(pauses(schedule, SAFE).iter().all(|pause| *pause >= INTERVAL.mul_f64(2.7)));
-        schedule.answered(INTERVAL, SOON);
-        let tenths = tenths(&pauses(schedule, SAFE), INTERVAL);
-        assert!(tenths[1..].iter().all(|count| (80..140).contains(count)), "{tenths:?}");
         schedule.answered(INTERVAL, SOON);
         assert!(pauses(schedule, SAFE).iter().all(|pause| *pause <= INTERVAL.mul_f64(1.1)));
         schedule.answered(Duration::ZERO, SOON);
         assert!(pauses(schedule, SAFE).iter().all(|pause| *pause >= INTERVAL_MIN));
-    }
-
-    #[test]
-    fn instances_whose_interval_doubles_do_not_all_skip_the_same_heartbeat() {
-        let mut schedule = running_schedule(INTERVAL);
-        schedule.answered(INTERVAL * 2, SOON);
-        let (early, late): (Vec<_>, Vec<_>) =
-            pauses(schedule, SAFE).into_iter().partition(|pause| *pause < INTERVAL.mul_f64(1.5));
-        assert!(early.len().abs_diff(late.len()) < 100, "{} and {}", early.len(), late.len());
     }
 
     #[test]

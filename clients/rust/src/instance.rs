@@ -260,19 +260,16 @@ impl Client {
         self.delete(call, "unknown-instance").await
     }
 
-    /// Sends a heartbeat. `acked_epoch` tells the cluster which epoch (version) of the app's ring
-    /// this instance has applied; 0 for none.
+    /// Sends a heartbeat.
     pub(super) async fn heartbeat(
         &self,
         registered: &Registered,
-        acked_epoch: Revision,
         timeouts: Timeouts,
     ) -> Result<RenewedView, Error> {
         let path =
             path(&["v1", "apps", &registered.app, "instances", &registered.id, "heartbeat"])?;
         let params = HeartbeatParams {
             incarnation: Some(registered.incarnation),
-            acked_epoch: (acked_epoch > Revision(0)).then_some(acked_epoch),
             ..HeartbeatParams::default()
         };
         self.send(Call::put(path).params(&params)?.within(timeouts)).await?.json()

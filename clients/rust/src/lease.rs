@@ -13,7 +13,7 @@
 
 use std::time::Duration;
 
-use roster_registry::names::{Incarnation, Revision};
+use roster_registry::names::Incarnation;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
@@ -49,9 +49,6 @@ pub(super) struct LeaseState {
     pub safe_until: BootTime,
     /// Time between the end of the lease and the earliest possible eviction.
     pub margin: Duration,
-    /// The newest epoch (version) of the app's ring that all workers have acknowledged; 0 if none
-    /// is known. Workers may start on the keys that they own in this epoch.
-    pub stable_epoch: Revision,
 }
 
 impl LeaseState {
@@ -59,7 +56,7 @@ impl LeaseState {
     pub fn new(incarnation: Incarnation, sent: BootTime, ttl: Duration) -> Self {
         let margin = ttl / MARGIN_PARTS;
         let safe_until = BootTime(sent.0.saturating_add(ttl - margin));
-        Self { incarnation, safe_until, margin, stable_epoch: Revision(0) }
+        Self { incarnation, safe_until, margin }
     }
 
     /// Returns how long the lease lasts without another acknowledged heartbeat.
@@ -82,7 +79,7 @@ impl Lease {
     }
 
     /// Returns whether the lease has time left, in which case the instance is certainly registered.
-    /// That does not prove that the instance still has its earlier shards and ring keys: it may
+    /// That does not prove that the instance still has its earlier shards: it may
     /// have been evicted and registered anew in between.
     pub fn is_safe(&self) -> bool {
         !self.left().is_zero()
@@ -100,7 +97,7 @@ impl Lease {
     }
 
     /// Returns whether the lease has time left and `incarnation` still identifies the instance's
-    /// current registration. If so, no eviction has taken away its shards and ring keys.
+    /// current registration. If so, no eviction has taken away its shards.
     pub(super) fn is_safe_in(&self, incarnation: Incarnation) -> bool {
         let state = self.state();
         state.incarnation == incarnation && !self.left_of(&state).is_zero()

@@ -31,11 +31,9 @@
 //! such cache chooses it any more.
 //!
 //! Work is distributed in two ways. A ring maps any key to a worker: a [`RingFollower`] computes
-//! the owner of a key, and a [`RingMember`] is a worker that owns keys. A shard set assigns
-//! shards, static ones or one for each registered instance, to workers: a [`ShardWorker`] starts and
-//! stops work as shards are assigned and revoked.
-//! Both kinds of workers stop all work when their [`Lease`] runs
-//! out, which is before the cluster reassigns that work.
+//! the owner of a key. A shard set assigns shards, static ones or one for each registered instance,
+//! to workers: a [`ShardWorker`] starts and stops work as shards are assigned and revoked. It stops
+//! all work when its [`Lease`] runs out, which is before the cluster reassigns that work.
 //!
 //! Exclusive access comes in two forms: [`Client::lock`] acquires a lock, and
 //! [`Client::lead_unless`] runs for election. Both return a [`HeldLock`], which has a fencing token
@@ -44,9 +42,9 @@
 //! The messages of the API are in [`wire`]. For an operation that has no method here, pass a
 //! [`Call`] to [`Client::send`], and read the answer with [`Answer::json`].
 //!
-//! Three modules contain only logic, without sockets or clocks: `watch_state` orders the events of
-//! a watch and keeps its position, `ring_handover` says on which keys a ring member may start,
-//! `shard_assignment` says which shards a worker starts, stops and releases.
+//! Two modules contain only logic, without sockets or clocks: `watch_state` orders the events of
+//! a watch and keeps its position, `shard_assignment` says which shards a worker starts, stops
+//! and releases.
 
 mod backoff;
 mod connections;
@@ -68,8 +66,6 @@ mod locks;
 mod registration;
 mod request;
 mod ring;
-mod ring_handover;
-mod ring_member;
 mod session;
 mod shard_assignment;
 mod shard_worker;
@@ -97,7 +93,6 @@ pub use lease::Lease;
 pub use registration::{Ended, KeepAlive, Status};
 pub use request::{Answer, Call, path};
 pub use ring::RingFollower;
-pub use ring_member::{RingMember, RingWork};
 pub use roster_registry::health::{Health, HealthStatus};
 pub use roster_registry::names::{Incarnation, Revision};
 pub use roster_registry::ring::{Description as RingDescription, View as RingView};

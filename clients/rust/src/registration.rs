@@ -16,12 +16,6 @@ use crate::lease::{BootTime, Lease, LeaseState};
 use crate::timeouts::Timeouts;
 use crate::{Client, DrainView, Options, Registered};
 
-/// Heartbeat interval while this instance waits for the other workers to acknowledge a ring epoch
-/// (a version of the ring). It is short because only heartbeat responses report that all have done
-/// so. The normal interval returns after [`TTLS_UNTIL_EVICTED`] TTLs, in case a live worker never
-/// acknowledges.
-const UNSTABLE_EPOCH_INTERVAL: Duration = Duration::from_millis(200);
-
 /// Maximum random delay before an evicted instance registers again, so that instances that were
 /// evicted together do not all return at once. The delay is also capped at the heartbeat interval.
 const REREGISTRATION_DELAY_MAX: Duration = Duration::from_secs(1);
@@ -78,7 +72,6 @@ pub struct KeepAlive {
     client: Client,
     status: watch::Receiver<Status>,
     lease: Lease,
-    acked_epoch: watch::Sender<Revision>,
     stop: CancellationToken,
     task: AbortOnDropHandle<Registered>,
 }
@@ -120,7 +113,6 @@ impl Client {
             sent,
             registered.ttl.duration(),
         ));
-        let (acked_epoch, to_ack) = watch::channel(Revision(0));
         let stop = CancellationToken::new();
         let heartbeat_task = HeartbeatTask {
             client: self.clone(),
@@ -129,8 +121,6 @@ impl Client {
             unknown_outcome_until: None,
             status_sender,
             lease_sender,
-            acked_epoch: to_ack,
-            acked_at: None,
             schedule: HeartbeatSchedule::new(registered.heartbeat_interval.duration()),
             unregistered: false,
             registered,
@@ -138,7 +128,7 @@ impl Client {
         };
         let task = AbortOnDropHandle::new(tokio::spawn(heartbeat_task.run()));
         let lease = Lease::of(state);
-        Ok(KeepAlive { client: self.clone(), status, lease, acked_epoch, stop, task })
+        Ok(KeepAlive { client: self.clone(), status, lease, stop, task })
     }
 }
 
@@ -151,13 +141,6 @@ impl KeepAlive {
     /// Returns the lease, which says for how long this process may act for the instance.
     pub fn lease(&self) -> Lease {
         self.lease.clone()
-    }
-
-    /// Acknowledges an epoch (a version of the app's ring). The caller must have stopped work on
-    /// all keys that belong to other workers at this epoch. Sends a heartbeat with the epoch
-    /// immediately; later heartbeats repeat it.
-    pub(super) fn ack_epoch(&self, epoch: Revision) {
-        self.acked_epoch.send_replace(epoch);
     }
 
     /// Waits for the next change of the state and returns the new one. Returns immediately if the
@@ -247,9 +230,6 @@ struct HeartbeatTask {
     unknown_outcome_until: Option<Instant>,
     status_sender: watch::Sender<Status>,
     lease_sender: watch::Sender<LeaseState>,
-    /// The newest epoch (version) of the app's ring that this instance has acknowledged, 0 if none.
-    acked_epoch: watch::Receiver<Revision>,
-    acked_at: Option<Instant>,
     schedule: HeartbeatSchedule,
     /// True if the cluster has reported that it does not know the instance.
     unregistered: bool,
@@ -265,7 +245,6 @@ impl HeartbeatTask {
             tokio::select! {
                 () = self.stop.cancelled() => break Ended::Left,
                 () = sleep_until(heartbeat_at) => {}
-                Ok(()) = self.acked_epoch.changed() => self.acked_at = Some(Instant::now()),
             }
             if let Err(why) = self.heartbeat().await {
                 break why;
@@ -281,24 +260,10 @@ impl HeartbeatTask {
     /// Returns the pause before the next heartbeat or registration.
     fn pause(&self) -> Duration {
         let chance = fastrand::f64();
-        let pause = self.schedule.pause(self.lease_sender.borrow().safe_for(), chance);
-        if self.schedule.is_failing() {
-            return pause;
+        if self.unregistered && !self.schedule.is_failing() {
+            return self.schedule.interval().min(REREGISTRATION_DELAY_MAX).mul_f64(chance);
         }
-        match (self.unregistered, self.waits_for_stable_epoch()) {
-            (true, _) => self.schedule.interval().min(REREGISTRATION_DELAY_MAX).mul_f64(chance),
-            (false, true) => pause.min(UNSTABLE_EPOCH_INTERVAL),
-            (false, false) => pause,
-        }
-    }
-
-    /// Returns whether this instance has recently acknowledged an epoch (a version of the ring) and
-    /// still waits for the other workers to acknowledge it. See [`UNSTABLE_EPOCH_INTERVAL`].
-    fn waits_for_stable_epoch(&self) -> bool {
-        self.acked_at.is_some_and(|at| {
-            at.elapsed() < self.registered.ttl.duration() * TTLS_UNTIL_EVICTED
-                && *self.acked_epoch.borrow() > self.lease_sender.borrow().stable_epoch
-        })
+        self.schedule.pause(self.lease_sender.borrow().safe_for(), chance)
     }
 
     /// Sends one heartbeat, or registers again, and handles the answer.
@@ -307,9 +272,8 @@ impl HeartbeatTask {
             return self.register_again().await;
         }
         let timeouts = heartbeat_timeouts(self.schedule.interval(), &self.client.options);
-        let acked_epoch = *self.acked_epoch.borrow_and_update();
         let sent = BootTime::now();
-        match self.client.heartbeat(&self.registered, acked_epoch, timeouts).await {
+        match self.client.heartbeat(&self.registered, timeouts).await {
             Ok(renewed) => {
                 self.renewed(sent, &renewed);
                 if renewed.record_revision > Some(self.record_revision) {
@@ -327,16 +291,8 @@ impl HeartbeatTask {
     }
 
     fn renewed(&mut self, sent: BootTime, renewed: &RenewedView) {
-        let Registered { app, incarnation, .. } = &self.registered;
-        // Keep the highest stable epoch (the newest version of the ring that all workers have
-        // acknowledged), because a new leader may report an older one for a while.
-        let reported = renewed.stable_epochs.as_ref().and_then(|epochs| epochs.get(app.as_str()));
-        let stable_epoch = reported.copied().unwrap_or_default();
-        let stable_epoch = stable_epoch.max(self.lease_sender.borrow().stable_epoch);
-        self.lease_sender.send_replace(LeaseState {
-            stable_epoch,
-            ..LeaseState::new(*incarnation, sent, renewed.ttl.duration())
-        });
+        let incarnation = self.registered.incarnation;
+        self.lease_sender.send_replace(LeaseState::new(incarnation, sent, renewed.ttl.duration()));
         self.registered.ttl = renewed.ttl;
         self.registered.heartbeat_interval = renewed.heartbeat_interval;
         self.schedule.answered(renewed.heartbeat_interval.duration(), sent.elapsed());

@@ -112,11 +112,6 @@ impl RingFollower {
     pub fn error(&self) -> Option<Error> {
         self.shared.error.borrow().clone()
     }
-
-    /// Replaces the known ring with `view`, which the caller has read itself, if `view` is newer.
-    pub(super) fn offer(&self, view: View) {
-        self.shared.offer(view);
-    }
 }
 
 impl std::fmt::Debug for RingFollower {

@@ -12,8 +12,8 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use roster_client::{
     AcquiredLock, Answer, Call, Client, Error, HeldLock, Item, LockSettings, OpenedSession,
-    Options, Outcome, Registered, Registration, Revision, RingView, RingWork, SessionSettings,
-    ShardToken, ShardWork, ShardWorkerSettings, Status, Token, WatchRequest, new_idempotency_key,
+    Options, Outcome, Registered, Registration, Revision, SessionSettings, ShardToken, ShardWork,
+    ShardWorkerSettings, Status, Token, WatchRequest, new_idempotency_key,
 };
 use serde_json::{Value, json};
 use simulator::clocks::true_time;
@@ -42,8 +42,6 @@ const STOPS_WITHIN_MS: u64 = 300;
 /// The time after which a call to a single node is given up.
 const PATIENCE: Duration = Duration::from_millis(700);
 
-const RING_KEYS: usize = 24;
-
 #[derive(Clone, Copy, Debug)]
 enum Job {
     KeepAlive,
@@ -55,7 +53,7 @@ enum Job {
     /// One of two sessions that compete for a lock, and give up on slow nodes.
     LockImpatiently(#[expect(dead_code, reason = "it tells the two apart by name")] u8),
     WorkOnShards,
-    WorkOnRing,
+    JoinRing,
 }
 
 pub struct Clients {
@@ -77,7 +75,7 @@ impl Clients {
             &[Job::Lock, Job::Lead],
             &[Job::LockImpatiently(0), Job::LockImpatiently(1)],
             &[Job::WorkOnShards],
-            &[Job::WorkOnRing],
+            &[Job::JoinRing],
         ];
         let drawn = groups.into_iter().filter(|_| !one_in(4)).flatten().copied();
         let jobs = drawn.chain([Job::KeepAlive]).collect();
@@ -205,7 +203,7 @@ impl Program {
             }
             Job::LockImpatiently(_) => self.lock_impatiently(job).await,
             Job::WorkOnShards => self.work_on_shards().await,
-            Job::WorkOnRing => self.work_on_ring().await,
+            Job::JoinRing => self.join_ring().await,
         }
     }
 
@@ -431,26 +429,14 @@ impl Program {
         worker.leave().await
     }
 
-    async fn work_on_ring(&self) -> Result<(), Error> {
-        let id = self.host.to_string();
-        let work = Arc::new(Work { id: id.clone(), ..Work::default() });
-        let member = self.cluster.join_ring("ring", &id, registration(TTL), work.clone()).await?;
-        let keys: Vec<_> = (0..RING_KEYS).map(|key| key.to_string()).collect();
+    /// Joins a ring and leaves it, so that the watches see its epochs change.
+    async fn join_ring(&self) -> Result<(), Error> {
+        let member =
+            self.cluster.keep_alive("ring", &self.host.to_string(), registration(TTL)).await?;
         let leaves = now() + any_ms(1_000..=30_000);
         while now() < leaves && !matches!(member.status(), Status::Ended(_)) {
-            match member.fencing_token() {
-                Some(token) => {
-                    for key in keys.iter().filter(|key| member.may_start(key.as_bytes())) {
-                        work.held.lock().entry(key.clone()).or_insert(token.0);
-                    }
-                    self.progressed(Job::WorkOnRing);
-                }
-                None => work.held.lock().clear(),
-            }
-            for (key, token) in &*work.held.lock() {
-                // The grace period after a restore does not cover rings.
-                let key = format!("key {key} of ring {}", self.checker.generation(*token));
-                self.checker.work("S11", &key, *token, &self.who);
+            if member.lease().is_safe() {
+                self.progressed(Job::JoinRing);
             }
             sleep(2 * WORK_EVERY).await;
         }
@@ -467,11 +453,9 @@ fn heartbeat(registered: &Registered) -> Call {
     Call::put(path).query("incarnation", registered.incarnation)
 }
 
-/// The shards or keys that a worker works on, with their fencing tokens.
+/// The shards that a worker works on, with their fencing tokens.
 #[derive(Default)]
 struct Work {
-    /// The worker's id in a ring.
-    id: String,
     held: Mutex<BTreeMap<String, u64>>,
 }
 
@@ -484,17 +468,5 @@ impl ShardWork for Work {
     async fn stop(&self, shard: &ShardToken) {
         sleep(any_ms(0..=STOPS_WITHIN_MS)).await;
         self.held.lock().remove(&shard.shard);
-    }
-}
-
-#[async_trait]
-impl RingWork for Work {
-    async fn stop_lost(&self, _: &RingView, new: &RingView) {
-        sleep(any_ms(0..=STOPS_WITHIN_MS)).await;
-        self.held.lock().retain(|key, _| new.owner(key.as_bytes()) == Some(&self.id));
-    }
-
-    async fn stop_all(&self) {
-        self.held.lock().clear();
     }
 }

@@ -293,9 +293,6 @@ async fn no_heartbeat_keeps_the_record_of_a_backup_alive() {
         let refused = at.send(at.request(Method::PUT, &path)).await.expect_err(&path);
         assert_eq!(refused.status(), Some(404), "{path}: {refused}");
     }
-    let batch = json!({"instances": [{"app": "PAY", "id": "alone"}]});
-    let answer = at.send(at.request(Method::POST, "/v1/heartbeats").json(&batch)).await;
-    assert_eq!(answer.expect("answered").json()["failed"][0]["id"], "alone");
 
     // Somebody who has read the restored record and reached its address may renew it.
     let observed = format!("{alone}/heartbeat?observed=true&incarnation={restored}");

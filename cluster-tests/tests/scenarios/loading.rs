@@ -11,10 +11,10 @@ use crate::{newest_snapshot, three_nodes};
 const INSTANCES: usize = 3_000;
 const BATCH: usize = 100;
 
-/// A client may know the address of only one node, so a node has to accept heartbeats even while it
-/// loads its state.
+/// A loading node is down: it acknowledges no heartbeat (invariant S4), and says so at once, so that
+/// clients turn to another node.
 #[tokio::test]
-async fn a_loading_node_accepts_heartbeats_and_refuses_other_requests() {
+async fn a_loading_node_answers_only_health_checks_and_metrics() {
     let mut cluster = three_nodes().snapshot_every(10).may_stall().start().await;
     let client = cluster.client();
     let (leader, others) = cluster.leader_and_followers().await;
@@ -28,10 +28,7 @@ async fn a_loading_node_accepts_heartbeats_and_refuses_other_requests() {
     })
     .await;
     let one = at_leader.register("pay", "one", "10m").await.expect("registered");
-    let session = at_leader.post_once("/v1/sessions", "s", &json!({"ttl": "10m"})).await;
-    let session = session.expect("opened").json()["session"].as_str().expect("an id").to_owned();
 
-    let heard_before = last_heard(&at_leader).await;
     cluster.kill(loads);
     cluster.stall_loading(true);
     cluster.start(loads, &[]);
@@ -41,25 +38,21 @@ async fn a_loading_node_accepts_heartbeats_and_refuses_other_requests() {
         if node["loading"].is_string() { Ok(()) } else { Err(node.to_string()) }
     })
     .await;
-    at.heartbeat("pay", "one", one.incarnation).await.expect("renewed");
-    at.put(&format!("/v1/sessions/{session}/heartbeat"), &json!({})).await.expect("renewed");
-    let many = at.post_once("/v1/heartbeats", "", &json!({"sessions": [session]})).await;
-    assert_eq!(many.expect("an answer").json()["renewed"], 1);
-    // Timestamps of the same format sort as text.
-    let heard = last_heard(&at_leader).await;
-    assert!(heard > heard_before, "S4: acknowledged, but the leader did not receive it: {heard}");
-    let refused = at.get("/v1/apps/pay/instances?limit=1").await.expect_err("there is no list yet");
-    assert_eq!((refused.status(), refused.code()), (Some(503), "not-ready"), "{refused}");
+    at.get("/livez").await.expect("it is live");
+    at.get("/metrics").await.expect("it has metrics");
+    for refused in [
+        at.heartbeat("pay", "one", one.incarnation).await.expect_err("it is down"),
+        at.get("/v1/apps/pay/instances?limit=1").await.expect_err("there is no list yet"),
+        at.get("/readyz").await.expect_err("it is not ready"),
+    ] {
+        assert_eq!((refused.status(), refused.code()), (Some(503), "not-ready"), "{refused}");
+    }
+    at_leader.heartbeat("pay", "one", one.incarnation).await.expect("the others serve");
 
     cluster.stall_loading(false);
     cluster.ready().await;
+    at.heartbeat("pay", "one", one.incarnation).await.expect("renewed");
     same_everywhere(&cluster).await;
-}
-
-/// Returns the time of the instance's last heartbeat, as the leader reports it.
-async fn last_heard(leader: &NodeClient<'_>) -> String {
-    let seen = leader.get("/v1/apps/pay/instances/one").await.expect("S4: still registered").json();
-    seen["last_heartbeat"].as_str().unwrap_or_default().to_owned()
 }
 
 async fn same_everywhere(cluster: &Cluster) {

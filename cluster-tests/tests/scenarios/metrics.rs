@@ -110,8 +110,7 @@ async fn counters_count_what_happens() {
     let one = follows.register("pay", "a", "1h").await.expect("registered");
     leads.register("pay", "gone", "1s").await.expect("registered");
     follows.heartbeat("pay", "a", one.incarnation).await.expect("it lives");
-    let many = json!({"instances": [{"app": "pay", "id": "a"}, {"app": "pay", "id": "nobody"}]});
-    follows.post_once("/v1/heartbeats", "", &many).await.expect("taken");
+    follows.heartbeat("pay", "nobody", one.incarnation).await.expect_err("there is none");
     follows.get("/v1/apps/none/instances/none").await.expect_err("there is none");
     follows.delete("/v1/apps/none").await.expect_err("there is none");
     let watch = follows.request(Method::GET, "/v1/watch?app=pay");
@@ -127,7 +126,7 @@ async fn counters_count_what_happens() {
     assert_eq!(after.value("roster_sessions", &[]), 1.0);
     assert_eq!(after.value("roster_apps", &[]), 1.0);
     let more = |name| after.value(name, &[]) - before.0.value(name, &[]);
-    assert_eq!(more("roster_heartbeats_total"), 3.0, "a single one, and two in a batch");
+    assert_eq!(more("roster_heartbeats_total"), 2.0);
     assert!(more("roster_raft_applied_index") >= 3.0);
     assert!(more("roster_raft_log_write_duration_seconds_count") >= 3.0);
     assert!(more("roster_raft_apply_batch_entries_sum") >= 3.0);
@@ -142,8 +141,7 @@ async fn counters_count_what_happens() {
         after.sum(name, labels).unwrap_or(0.0) - before.1.sum(name, labels).unwrap_or(0.0)
     };
     assert_eq!(more("roster_watchers", &[]), 1.0);
-    assert_eq!(more("roster_heartbeat_requests_total", &[("form", "single")]), 1.0);
-    assert_eq!(more("roster_heartbeat_requests_total", &[("form", "batched")]), 1.0);
+    assert_eq!(more("roster_heartbeat_requests_total", &[]), 2.0);
     assert!(more("roster_forwarded_requests_total", &[("purpose", "heartbeats")]) >= 2.0);
     assert!(more("roster_forwarded_requests_total", &[("purpose", "writes")]) >= 1.0);
     assert_eq!(more("roster_proposals_total", &[("result", "decided")]), 1.0);

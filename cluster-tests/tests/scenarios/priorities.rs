@@ -24,9 +24,6 @@ const IN_ONE_BATCH: usize = 2_500;
 /// Number of instances that each send their own heartbeats.
 const SINGLE: usize = 24;
 
-/// Number of instances whose heartbeats are sent in one batch.
-const TOGETHER: usize = 1_000;
-
 /// TTL of the instances with heartbeats.
 const TTL: &str = "10s";
 const HEARTBEAT_EVERY: Duration = Duration::from_secs(1);
@@ -176,27 +173,16 @@ async fn watchers(client: &Client) -> JoinSet<()> {
     watchers
 }
 
-/// Sends single and batched heartbeats; a failed one fails the test.
+/// Sends heartbeats; a failed one fails the test.
 fn heartbeats(client: &Client) -> LoadTasks {
     let client = client.clone();
-    LoadTasks::of(SINGLE + 1, move |number| {
+    LoadTasks::of(SINGLE, move |number| {
         let client = client.clone();
         async move {
             let at = client.at(node_of(&client, number));
-            if number < SINGLE {
-                let path = format!("/v1/apps/beating/instances/i{number}/heartbeat");
-                let response = at.send(at.request(reqwest::Method::PUT, &path)).await;
-                response.unwrap_or_else(|failed| panic!("a heartbeat failed: {failed}"));
-            } else {
-                let instances: Vec<Value> = (SINGLE..SINGLE + TOGETHER)
-                    .map(|id| json!({"app": "beating", "id": format!("i{id}")}))
-                    .collect();
-                let heartbeats = at.request(reqwest::Method::POST, "/v1/heartbeats");
-                let response = at.send(heartbeats.json(&json!({"instances": instances}))).await;
-                let response =
-                    response.unwrap_or_else(|failed| panic!("a heartbeat failed: {failed}"));
-                assert_eq!(response.json()["failed"], json!([]));
-            }
+            let path = format!("/v1/apps/beating/instances/i{number}/heartbeat");
+            let response = at.send(at.request(reqwest::Method::PUT, &path)).await;
+            response.unwrap_or_else(|failed| panic!("a heartbeat failed: {failed}"));
             sleep(HEARTBEAT_EVERY).await;
             true
         }
@@ -215,7 +201,7 @@ async fn heavy_reads_fail_no_heartbeat_and_cause_no_election() {
     // Open the watches before the heartbeats begin. A node accepts connections on the threads that
     // also serve heartbeats, and a debug build on a busy machine needs seconds to accept so many.
     let watching = watchers(&client).await;
-    register(&client, "beating", 0..SINGLE + TOGETHER, TTL).await;
+    register(&client, "beating", 0..SINGLE, TTL).await;
     let leader = cluster.leader().await;
     let before = client.at(leader).node().await.expect("it answers");
 
@@ -238,7 +224,7 @@ async fn heavy_reads_fail_no_heartbeat_and_cause_no_election() {
     assert_eq!((after.term, after.leader), (before.term, before.leader), "the leader changed");
     let (_, alive) = client.at(leader).list("beating").await.expect("it is listed");
     heartbeat_load.stop().await;
-    assert_eq!(alive.len(), SINGLE + TOGETHER);
+    assert_eq!(alive.len(), SINGLE);
     let kept = alive.iter().all(|instance| instance.incarnation.0 <= before.applied);
     assert!(kept, "an instance was evicted and registered again");
 }

@@ -1,9 +1,6 @@
-//! Tests of rings: each version (epoch) of a ring assigns the keys in the same way on all nodes,
-//! and no two instances work on one key.
+//! Tests of rings: each version (epoch) of a ring assigns the keys in the same way on all nodes.
 
 mod busy;
-mod handover;
-mod polling;
 
 use cluster_tests::client::{Client, NodeClient};
 use cluster_tests::cluster::READY_WITHIN;

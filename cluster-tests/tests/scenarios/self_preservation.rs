@@ -14,6 +14,7 @@ use cluster_tests::locks::{acquire, session};
 use cluster_tests::metrics::Metrics;
 use cluster_tests::wait::{holds_throughout, until};
 use cluster_tests::{apply, simulated};
+use futures::future::join_all;
 use reqwest::Method;
 use serde_json::{Value, json};
 use tokio::task::JoinHandle;
@@ -41,8 +42,7 @@ fn with_eviction_time(evict_within: &str) -> Plan {
         .set("--self-preservation-evict-within", evict_within)
 }
 
-/// A group of instances whose heartbeats go through one node in one batch. The instances in
-/// `silent` are left out of the batch.
+/// A group of instances whose heartbeats go through one node. The instances in `silent` send none.
 struct InstanceGroup {
     ids: Vec<String>,
     silent: Arc<Mutex<BTreeSet<String>>>,
@@ -101,11 +101,11 @@ async fn heartbeat(
         let heartbeats: Vec<_> = {
             let silent = silent.lock().expect("a lock");
             let heartbeats = ids.iter().filter(|id| !silent.contains(*id));
-            heartbeats.map(|id| json!({"app": app, "id": id})).collect()
+            heartbeats.map(|id| format!("/v1/apps/{app}/instances/{id}/heartbeat")).collect()
         };
-        let request = client.at(via).request(Method::POST, "/v1/heartbeats");
+        let at = client.at(via);
         // Failures are ignored: the TTL leaves time for several attempts.
-        drop(client.at(via).send(request.json(&json!({"instances": heartbeats}))).await);
+        join_all(heartbeats.iter().map(|path| at.send(at.request(Method::PUT, path)))).await;
         sleep(HEARTBEAT_EVERY).await;
     }
 }

@@ -3,15 +3,13 @@
 use std::time::Duration;
 
 use cluster_tests::client::Client;
-use cluster_tests::cluster::Cluster;
 use cluster_tests::fleet::{Fleet, SLOT};
-use cluster_tests::history::{History, Sent, logged_removals};
 use cluster_tests::seed::Seed;
-use cluster_tests::wait::{holds_throughout, until};
+use cluster_tests::wait::until;
 use cluster_tests::{apply, simulated};
 use roster_wire::cluster::ClusterView;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use crate::three_nodes;
 
@@ -108,120 +106,26 @@ async fn wait_for_heartbeats(fleet: &Fleet, more: u64) {
     .await;
 }
 
-/// Value of `--max-heartbeats-per-second`. The sessions below send twice as many heartbeats. That
-/// makes the leader lengthen all TTLs and heartbeat intervals (TTL scaling).
-const RATE: u64 = 50;
-const BUSY_SESSIONS: usize = 300;
-const BUSY_TTL: &str = "9s";
-
-/// TTL requested by instances that send no heartbeats.
-const SILENT_TTL: Duration = Duration::from_secs(4);
-
 #[apply(simulated)]
-async fn scaled_ttls_are_respected_across_a_leader_change() {
-    let mut seed = Seed::from_env("scaled_ttls_are_respected");
-    let plan =
-        three_nodes().set("--max-heartbeats-per-second", RATE).set("--ttl-scale-down-delay", "2s");
-    let mut cluster = plan.start().await;
+async fn too_many_heartbeats_raise_an_alarm_on_every_node_while_they_last() {
+    let mut seed = Seed::from_env("too_many_heartbeats");
+    let cluster = three_nodes().set("--max-heartbeats-per-second", 20).start().await;
     let client = cluster.client();
-    let history = History::new();
-    let idle_ttl = silent(&client, &history, "calm").await;
-    assert_eq!(idle_ttl, SILENT_TTL, "TTLs are not scaled without load");
-
-    let asked = humantime::parse_duration(BUSY_TTL).expect("a TTL");
-    let mut fleet = Fleet::start(&client, BUSY_SESSIONS, BUSY_TTL, &mut seed).await;
-    until("the advertised TTL grows", Duration::from_secs(60), async || {
-        match fleet.lease_terms() {
-            Some(advertised) if advertised.ttl.duration() > asked => {
-                let third = advertised.ttl.duration() / 3;
-                assert_eq!(
-                    advertised.heartbeat_interval.duration(),
-                    third,
-                    "the interval is scaled with the TTL"
-                );
-                Ok(())
-            }
-            advertised => Err(format!("{advertised:?}")),
+    let wait_for_alarms = async |wanted: &[&str]| {
+        for node in cluster.ids() {
+            until(&format!("the alarms are {wanted:?}"), Duration::from_secs(30), async || {
+                let view: ClusterView =
+                    client.at(node).get("/v1/cluster").await.expect("the cluster").parse();
+                let codes: Vec<_> = view.alarms.iter().map(|alarm| alarm.code.as_str()).collect();
+                if codes == wanted { Ok(()) } else { Err(format!("{:?}", view.alarms)) }
+            })
+            .await;
         }
-    })
-    .await;
-    let before = silent(&client, &history, "before").await;
-    assert!(before > SILENT_TTL, "{before:?}");
-    let since = Instant::now();
-
-    // Under load, the old leader gave clients longer TTLs than they asked for. The new leader must
-    // honour these TTLs.
-    let old = cluster.leader().await;
-    cluster.kill(old);
-    let leader = cluster.leader().await;
-    assert!(
-        ttl_scale_at(&client, leader).await.1 > 100,
-        "the new leader enforces the advertised TTLs"
-    );
-    cluster.start(old, &[]);
-    cluster.ready().await;
-    let after = silent(&client, &history, "after").await;
-    holds_throughout("the silent instance lives for the scaled TTL", before, async || {
-        let (_, listed) = client.at(leader).list("before").await.map_err(|e| e.to_string())?;
-        if since.elapsed() < before && listed.is_empty() {
-            Err(format!("evicted {:?} after its registration", since.elapsed()))
-        } else {
-            Ok(())
-        }
-    })
-    .await;
-    println!("advertised TTL: {before:?} before the leader change, {after:?} after it");
-
-    fleet.stop().await;
-    until("the advertised TTL is back to normal", Duration::from_secs(60), async || {
-        match ttl_scale_at(&client, leader).await {
-            (100, held) => Ok(held),
-            scale => Err(format!("{scale:?}")),
-        }
-    })
-    .await;
-    let (_, held) = ttl_scale_at(&client, leader).await;
-    assert!(held > 100, "clients may still rely on the longer TTL, but {held} % is enforced");
-    assert_eq!(silent(&client, &history, "calm-again").await, SILENT_TTL);
+    };
+    // Each session sends one heartbeat per second.
+    let mut fleet = Fleet::start(&client, 50, "3s", &mut seed).await;
+    wait_for_alarms(&["too-many-heartbeats"]).await;
     assert_eq!(fleet.lost(), [""; 0], "evicted despite heartbeats");
-    wait_for_evictions(&cluster, &["calm", "before", "after", "calm-again"]).await;
-    history.check(&cluster).await;
-}
-
-/// Registers an instance that sends no heartbeats; returns the TTL that it got.
-async fn silent(client: &Client, history: &History, app: &str) -> Duration {
-    let ids = client.ids();
-    let ttl = humantime::format_duration(SILENT_TTL).to_string();
-    let (registered, sent) = until("it is registered", Duration::from_secs(20), async || {
-        for id in &ids {
-            let sent = Sent::now();
-            if let Ok(registered) = client.at(*id).register(app, "silent", &ttl).await {
-                return Ok((registered, sent));
-            }
-        }
-        Err("no node accepts it")
-    })
-    .await;
-    history.registered(&registered, sent);
-    registered.ttl.duration()
-}
-
-/// Returns the factors, in percent, by which the cluster lengthens all TTLs while it gets too many
-/// heartbeats: the factor advertised to clients, and the factor that the leader enforces.
-async fn ttl_scale_at(client: &Client, node: u64) -> (u32, u32) {
-    let cluster: ClusterView =
-        client.at(node).get("/v1/cluster").await.expect("the cluster").parse();
-    (cluster.ttl_scale.advertised, cluster.ttl_scale.enforced)
-}
-
-async fn wait_for_evictions(cluster: &Cluster, apps: &[&str]) {
-    until("all silent instances are evicted", Duration::from_secs(120), async || {
-        let removals = logged_removals(cluster);
-        let is_not_evicted = |app: &&&str| !removals.iter().any(|d| d.incarnation.app == **app);
-        match apps.iter().find(is_not_evicted) {
-            None => Ok(()),
-            Some(app) => Err(format!("{app} is left")),
-        }
-    })
-    .await;
+    fleet.stop().await;
+    wait_for_alarms(&[]).await;
 }

@@ -7,7 +7,6 @@ use imbl::OrdSet;
 
 use super::{App, Catalog, Clock, Inconsistent, Instance, Record, Session, StateHash};
 use crate::command::{LEVEL, newer_level};
-use crate::eviction::TtlScale;
 use crate::limits::SHARD_SETS_MAX;
 use crate::names::{AppName, InstanceId, InstanceKey, SessionId};
 use crate::quota::Usage;
@@ -99,10 +98,7 @@ impl CatalogBuilder {
             Record::Instance { key, value } => self.place_instance(key, value),
             Record::Clock(clock) => {
                 let is_first = catalog.clock == Clock::default();
-                // The TTL scale (the factor by which a busy cluster lengthens TTLs) goes through
-                // `insert_ttl_scale`, which also sets the timer for a pending decrease.
-                catalog.clock = Clock { ttl_scale: TtlScale::default(), ..clock };
-                catalog.insert_ttl_scale(clock.ttl_scale);
+                catalog.clock = clock;
                 is_first
             }
             Record::App { app, value } => {

@@ -1,25 +1,17 @@
-//! Commands that control evictions. They mark sessions as suspect, set self-preservation, and set
-//! the TTL scale (longer TTLs while there are too many heartbeats). The leader makes these
-//! decisions, and replicates them so that the next leader and watchers know them. Operators can
-//! override self-preservation.
+//! Commands that control evictions. They mark sessions as suspect, and set self-preservation. The
+//! leader makes these decisions, and replicates them so that the next leader and watchers know them.
+//! Operators can override self-preservation.
 
 use smol_str::SmolStr;
 
 use super::{ApplyResult, At, Catalog, Override, State};
 use crate::command::{
     PutEvictionOverride, Reply, SelfPreservationChange, SelfPreservationEnd, SetSelfPreservation,
-    SetTtlScale, Suspect,
+    Suspect,
 };
 use crate::events::{Event, Reason};
-use crate::eviction::{Scope, SelfPreservation, TtlScale};
-use crate::limits::{SCALE_PERCENT_MAX, SCALED_TTL_MS_MAX};
+use crate::eviction::{Scope, SelfPreservation};
 use crate::names::SessionId;
-
-/// Safety margin for lowering the [`TtlScale`], the factor by which a busy cluster lengthens TTLs.
-/// Clients may still rely on the longer TTLs that they were given, so sessions expire by the old
-/// scale for another `SCALED_TTL_MS_MAX` plus this margin. The margin covers differences between
-/// the clocks of successive leaders.
-const TTL_SCALE_MARGIN_MS: u64 = 10_000;
 
 impl Catalog {
     /// Marks sessions as suspect, or clears that mark. A suspect session keeps its locks, and its
@@ -166,37 +158,6 @@ impl Catalog {
             Some(_) => Reply::EvictionOverrideCleared,
             None => Reply::Done,
         }
-    }
-
-    /// Sets the TTL scale, the factor by which a busy cluster lengthens all TTLs. Responses state
-    /// the new TTLs at once. Longer TTLs are also enforced at once, but shorter TTLs only when no
-    /// client can still rely on an earlier response.
-    pub(super) fn set_ttl_scale(&mut self, at: At, c: SetTtlScale) -> Reply {
-        let advertised_percent = c.percent.clamp(100, SCALE_PERCENT_MAX);
-        if c.term != at.term || advertised_percent == self.clock.ttl_scale.advertised_percent {
-            return Reply::Done;
-        }
-        let before = self.clock.ttl_scale;
-        let enforced_percent = before.enforced_percent.max(advertised_percent);
-        let enforced_until_ms = if enforced_percent > advertised_percent {
-            self.clock.cluster_ms + SCALED_TTL_MS_MAX + TTL_SCALE_MARGIN_MS
-        } else {
-            0
-        };
-        self.insert_ttl_scale(TtlScale { advertised_percent, enforced_percent, enforced_until_ms });
-        Reply::TtlScaleSet
-    }
-
-    /// Completes a lowering of the [`TtlScale`]: from here on, sessions expire after the shorter
-    /// TTLs that responses already state. Called when no client can still rely on a longer TTL from
-    /// an earlier response.
-    pub(super) fn end_ttl_scale(&mut self) {
-        let advertised_percent = self.clock.ttl_scale.advertised_percent;
-        self.insert_ttl_scale(TtlScale {
-            advertised_percent,
-            enforced_percent: advertised_percent,
-            enforced_until_ms: 0,
-        });
     }
 
     /// Returns false if `scope` names an app that does not exist. Node ids are not checked, since

@@ -19,7 +19,6 @@ use super::{
 };
 use crate::access::{SessionKey, Token};
 use crate::command::Reply;
-use crate::eviction::scaled;
 use crate::limits::{GRACE_MS_MIN, TTL_MS_MAX};
 use crate::names::{Incarnation, Revision, SessionId};
 use crate::ring::Ring;
@@ -141,8 +140,7 @@ impl Restorer {
         let grace_ms = grace_ms.unwrap_or_else(|| {
             let ttl_ms = catalog.longest_worker_ttl_ms().unwrap_or(0).max(self.longest_lock_ttl_ms);
             let earlier_grace_ms = catalog.grace_left_ms().unwrap_or(0).min(TTL_MS_MAX);
-            let scaled_ms = scaled(ttl_ms, self.clock.ttl_scale.enforced_percent);
-            scaled_ms.max(earlier_grace_ms).max(GRACE_MS_MIN)
+            ttl_ms.max(earlier_grace_ms).max(GRACE_MS_MIN)
         });
         catalog.clock.grace_until_ms =
             (grace_ms > 0).then(|| self.clock.cluster_ms.saturating_add(grace_ms));

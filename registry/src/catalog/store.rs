@@ -7,12 +7,12 @@ use std::sync::Arc;
 use imbl::{OrdMap, OrdSet};
 
 use super::{
-    App, AppRecord, CachedResponse, Catalog, Clock, Counts, Document, Instance, Override, Record,
-    Session, ShardSet, ShardSetRecord, StateHash, Timer,
+    App, AppRecord, CachedResponse, Catalog, Counts, Document, Instance, Override, Record, Session,
+    ShardSet, ShardSetRecord, StateHash, Timer,
 };
 use crate::access::{Access, SessionKey, Token};
 use crate::command::ShardSetConfig;
-use crate::eviction::{EvictionMode, Scope, SelfPreservation, TtlScale};
+use crate::eviction::{EvictionMode, Scope, SelfPreservation};
 use crate::instance_profile::Shapes;
 use crate::lock::{LockQueue, LockRequest};
 use crate::names::{
@@ -449,14 +449,6 @@ impl Catalog {
         Some(old)
     }
 
-    /// Sets the TTL scale, the factor by which a busy cluster lengthens all TTLs. Clients may still
-    /// rely on the longer TTLs after the factor is lowered, so a timer delays its enforcement.
-    pub(super) fn insert_ttl_scale(&mut self, ttl_scale: TtlScale) {
-        let due_before = ttl_scale_due(&self.clock);
-        self.clock.ttl_scale = ttl_scale;
-        self.move_timer(due_before, ttl_scale_due(&self.clock), || Timer::TtlScale);
-    }
-
     /// Replaces a token, or removes it. Returns the previous one.
     pub(super) fn set_token(
         &mut self,
@@ -606,13 +598,6 @@ pub(super) type RingHash = (Revision, u64);
 
 fn hashed(ring: &Ring) -> RingHash {
     (ring.epoch(), ring.fingerprint())
-}
-
-/// Returns the [cluster time](Clock::cluster_ms) at which the leader begins to enforce a lowered
-/// [`TtlScale`] (the factor that lengthens all TTLs), or `None` if no such change is pending.
-pub(super) fn ttl_scale_due(clock: &Clock) -> Option<u64> {
-    let TtlScale { advertised_percent, enforced_percent, enforced_until_ms } = clock.ttl_scale;
-    (advertised_percent != enforced_percent).then_some(enforced_until_ms)
 }
 
 /// Returns the [cluster time](Clock::cluster_ms) at which a shard set's recommended number of

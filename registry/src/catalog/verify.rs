@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use imbl::OrdSet;
 
 use super::rings::held;
-use super::store::{empty_app_timer, scaling_timer, ttl_scale_due};
+use super::store::{empty_app_timer, scaling_timer};
 use super::{App, Catalog, Inconsistent, Session, ShardSet, Timer, recomputed_hash};
 use crate::limits::RING_SLOTS_MAX;
 use crate::names::{AppName, InstanceKey, SessionId, ShardId, ShardSetName};
@@ -237,13 +237,11 @@ impl Catalog {
         let tokens = self.access.tokens.iter();
         let tokens = tokens.filter_map(|(name, token)| Some((token.due_ms()?, name.clone())));
         let tokens = tokens.map(|(when, name)| (when, Timer::Token(name)));
-        let ttl_scale = ttl_scale_due(&self.clock).map(|when| (when, Timer::TtlScale));
         cached
             .chain(overrides)
             .chain(apps)
             .chain(scaling)
             .chain(eviction_overrides)
-            .chain(ttl_scale)
             .chain(tokens)
             .collect()
     }

@@ -19,8 +19,8 @@ use roster_registry::command::{
     LeaveQueue, MetadataPatch, OpenSession, OverrideState, Patch, Profile, PutApp, PutDocument,
     PutEvictionOverride, PutOverride, PutRing, PutShardSet, PutToken, RaiseLevel, Rebalance,
     Register, Release, ReleaseLock, ReleasedBy, Request, SelfPreservationChange,
-    SelfPreservationEnd, SetSelfPreservation, SetTtlScale, SetVoters, ShardSetConfig, Stamp,
-    StaticShards, Suspect, SuspectChange,
+    SelfPreservationEnd, SetSelfPreservation, SetVoters, ShardSetConfig, Stamp, StaticShards,
+    Suspect, SuspectChange,
 };
 use roster_registry::eviction::{EvictionMode, Scope};
 use roster_registry::health::{Health, HealthStatus};
@@ -181,10 +181,6 @@ enum Kind {
     },
     ClearEvictionOverride {
         scope: Scope,
-    },
-    TtlScale {
-        percent: u32,
-        term_moved: bool,
     },
     Token {
         name: TokenName,
@@ -425,10 +421,6 @@ impl World {
             Kind::ClearEvictionOverride { scope } => {
                 Command::ClearEvictionOverride(ClearEvictionOverride { scope })
             }
-            Kind::TtlScale { percent, term_moved } => Command::SetTtlScale(SetTtlScale {
-                term: self.at.term - u64::from(term_moved),
-                percent,
-            }),
             Kind::Token { name, grant, secret, expires_in_ms, overlap_ms } => {
                 Command::PutToken(PutToken {
                     name,
@@ -791,8 +783,7 @@ fn kind_of_rings_and_shard_sets() -> impl Strategy<Value = Kind> {
     ]
 }
 
-/// Generates commands of the leader and of operators about evictions, access tokens and the TTL
-/// scale (the factor by which a busy cluster lengthens TTLs).
+/// Generates commands of the leader and of operators about evictions and access tokens.
 fn kind_of_preserved_scopes() -> impl Strategy<Value = Kind> {
     let scope = || {
         prop_oneof![Just(Scope::All), app().prop_map(Scope::App), (1..3_u64).prop_map(Scope::Node)]
@@ -813,8 +804,6 @@ fn kind_of_preserved_scopes() -> impl Strategy<Value = Kind> {
         1 => (scope(), prop::option::of(0..10_000_u64))
             .prop_map(|(scope, expires_in_ms)| Kind::PutEvictionOverride { scope, expires_in_ms }),
         1 => scope().prop_map(|scope| Kind::ClearEvictionOverride { scope }),
-        2 => (select(vec![100, 200, 400, 900]), moved())
-            .prop_map(|(percent, term_moved)| Kind::TtlScale { percent, term_moved }),
         2 => token_kind(),
     ]
 }

@@ -66,7 +66,7 @@ fn each_error_says_what_is_wrong_and_where() {
 
 #[test]
 fn unknown_fields_are_ignored() {
-    assert_eq!(refusal("stable_epochs", json!(41)), "accepted");
+    assert_eq!(refusal("later_field", json!(41)), "accepted");
     assert_eq!(refusal("addresses", json!({"a": ["10.0.0.1", 80]})), "accepted");
 }
 

@@ -31,7 +31,6 @@
 //! self-preservation SCOPE missing=3 of=4 | because=recovered|removed|released  term=1
 //! override-eviction SCOPE allow|suspend [expires=5s] [reason=]
 //! clear-eviction-override SCOPE
-//! ttl-scale 300 term=1
 //! token NAME [LEVEL=PATTERN …] [secret=1 [expires=5s] [overlap=5s]] [CONDITION]
 //! delete-token NAME [CONDITION]
 //! raise-level 1
@@ -64,8 +63,8 @@ use roster_registry::command::{
     MetadataPatch, OpenSession, OverrideState, Patch, Profile, PutApp, PutDocument,
     PutEvictionOverride, PutOverride, PutRing, PutShardSet, PutToken, RaiseLevel, Rebalance,
     Register, Release, ReleaseLock, ReleasedBy, Request, SelfPreservationChange,
-    SelfPreservationEnd, SetSelfPreservation, SetTtlScale, SetVoters, ShardSetConfig, StaticShards,
-    Suspect, SuspectChange,
+    SelfPreservationEnd, SetSelfPreservation, SetVoters, ShardSetConfig, StaticShards, Suspect,
+    SuspectChange,
 };
 use roster_registry::eviction::{EvictionMode, Scope};
 use roster_registry::health::{Health, HealthStatus};
@@ -247,10 +246,6 @@ impl<'a> Words<'a> {
             "clear-eviction-override" => {
                 Command::ClearEvictionOverride(ClearEvictionOverride { scope: self.scope()? })
             }
-            "ttl-scale" => Command::SetTtlScale(SetTtlScale {
-                term: self.term()?,
-                percent: parsed(self.first()?)?,
-            }),
             "token" => Command::PutToken(self.put_token()?),
             "delete-token" => Command::DeleteToken(DeleteToken {
                 name: parsed(self.first()?)?,

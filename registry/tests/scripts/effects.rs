@@ -6,7 +6,7 @@ use std::fmt::Write;
 use roster_registry::catalog::{Catalog, Document, Instance, ShardSet, State};
 use roster_registry::command::{CoveredApps, Outcome, QueueExit, Refusal, Reply};
 use roster_registry::events::{Event, Reason, ShardHolder};
-use roster_registry::eviction::{SelfPreservation, TtlScale};
+use roster_registry::eviction::SelfPreservation;
 use roster_registry::instance_profile::PackedProfile;
 use roster_registry::lock::{LockQueue, LockRequest};
 use roster_registry::names::{InstanceKey, LockKey, LockKind, Revision, ShardSetName};
@@ -98,7 +98,6 @@ fn answer(result: &Result<Reply, Refusal>) -> String {
         Ok(Reply::SelfPreservationSet) => "self-preservation set".into(),
         Ok(Reply::EvictionOverridePut) => "eviction override put".into(),
         Ok(Reply::EvictionOverrideCleared) => "eviction override cleared".into(),
-        Ok(Reply::TtlScaleSet) => "TTL scale set".into(),
         Ok(Reply::TokenPut { created: true }) => "token created".into(),
         Ok(Reply::TokenPut { created: false }) => "token changed".into(),
         Ok(Reply::TokenDeleted) => "token deleted".into(),
@@ -367,8 +366,7 @@ pub fn format_locks(catalog: &Catalog) -> String {
         .collect()
 }
 
-/// Formats self-preservation, operators' orders to allow or suspend evictions, and the factor that
-/// lengthens all TTLs.
+/// Formats self-preservation, and operators' orders to allow or suspend evictions.
 fn format_preserved_scopes(catalog: &Catalog) -> String {
     let mut text = String::new();
     for (scope, self_preservation) in catalog.preserved_scopes() {
@@ -377,14 +375,6 @@ fn format_preserved_scopes(catalog: &Catalog) -> String {
     for (scope, record) in catalog.eviction_overrides() {
         let until = record.expires_at_ms.map_or("".into(), |ms| format!(" until={ms}ms"));
         let _ = writeln!(text, "= eviction override of {scope:?} {}{until}", record.state.as_str());
-    }
-    if catalog.ttl_scale() != TtlScale::default() {
-        let TtlScale { advertised_percent, enforced_percent, enforced_until_ms } =
-            catalog.ttl_scale();
-        let _ = writeln!(
-            text,
-            "= TTL scale advertised={advertised_percent} enforced={enforced_percent} until={enforced_until_ms}ms"
-        );
     }
     text
 }

@@ -71,10 +71,8 @@ pub struct Config {
     pub replace_voter_after: Duration,
     pub self_preservation: SelfPreservationSettings,
     pub lease_reads: bool,
-    /// Heartbeat requests per second, over all nodes, above which the cluster lengthens all TTLs
-    /// and heartbeat intervals to reduce the load.
+    /// Heartbeats per second, over all nodes, above which the cluster raises an alarm.
     pub max_heartbeats_per_second: u64,
-    pub ttl_scale_down_delay: Duration,
     pub snapshot_every: u64,
     pub snapshot_every_bytes: u64,
     pub threads: ThreadCounts,
@@ -256,7 +254,6 @@ impl Settings {
             },
             lease_reads: self.lease_reads()?,
             max_heartbeats_per_second: self.max_heartbeats_per_second()?,
-            ttl_scale_down_delay: self.ttl_scale_down_delay()?.0,
             snapshot_every: self.snapshot_every()?,
             snapshot_every_bytes: self.snapshot_every_mib()? << 20,
             threads: ThreadCounts::of_this_machine(),
@@ -546,13 +543,6 @@ mod tests {
                 assert!(error.contains("at which others reach the node"), "{error}");
             }
         }
-    }
-
-    #[test]
-    fn an_unlimited_heartbeat_rate_does_not_overflow() {
-        let mut settings = Settings { max_heartbeats_per_second: Some(u64::MAX), ..given() };
-        let rate = settings.resolve().expect("complete").max_heartbeats_per_second;
-        assert!(rate.checked_mul(1_000).is_some(), "{rate}");
     }
 
     #[test]

@@ -191,11 +191,9 @@ settings! {
     host_names: String as "NAME,…";
 
     ["Heartbeats and expiry"]
-    /// Heartbeat requests per second, over all nodes, above which the cluster lengthens TTLs up to
-    /// 8 times and asks clients for fewer heartbeats. Dead instances are then detected later
-    max_heartbeats_per_second: u64 as "CALLS" = 100_000, at_least(1);
-    /// Time for which the heartbeat rate must stay low before lengthened TTLs are shortened again
-    ttl_scale_down_delay: Span as "DURATION" = "1m", duration_in("1s", Some("1h"));
+    /// Heartbeats per second, over all nodes, above which the cluster raises the alarm
+    /// too-many-heartbeats. It refuses none because of this
+    max_heartbeats_per_second: u64 as "COUNT" = 100_000, at_least(1);
     /// Percentage of all instances that may expire (miss their heartbeats) in a short time. Beyond
     /// it, the cluster assumes a network failure and removes them slowly, which is called
     /// self-preservation

@@ -24,9 +24,7 @@ const REQUEST_BYTES: usize = 256;
 /// waits for [`BatchLimits::pause`] to collect more requests.
 const LARGE_BATCH: usize = 4;
 
-/// The longest time from one batch to the next in which requests that may wait gather, and the number
-/// at which they have gathered enough. The first one after a pause does not wait.
-const GATHER: Duration = Duration::from_millis(40);
+/// Number of requests that end [`BatchLimits::gather`] early.
 const GATHERED_ENOUGH: usize = 16;
 
 /// Limits for batches.
@@ -39,6 +37,9 @@ pub struct BatchLimits {
     /// Time for which the next batch waits for more requests after a large batch: the callers that
     /// just got their answers are about to send more. After a small batch, requests do not wait.
     pub pause: Duration,
+    /// The longest time from one batch to the next in which requests gather. The first one after a
+    /// pause does not wait.
+    pub gather: Duration,
     /// Maximum number of requests that wait or are being processed; more are refused.
     pub waiting_max: usize,
 }
@@ -62,7 +63,6 @@ struct QueuedRequest<Q, A> {
     request: Q,
     bytes: usize,
     deadline: Instant,
-    may_wait: bool,
     caller: oneshot::Sender<Result<A, BatchError>>,
     /// Counts the request towards the limits of waiting requests until it is answered.
     room: Permits,
@@ -119,8 +119,8 @@ impl<Q: Send + 'static, A: Send + 'static> Batcher<Q, A> {
                     sleep(limits.pause).await;
                 }
                 fill(&mut batch, &mut waiting, limits.bytes);
-                if batch.iter().any(|one| one.may_wait) {
-                    gathering.as_mut().reset(Instant::now() + GATHER);
+                if !limits.gather.is_zero() {
+                    gathering.as_mut().reset(Instant::now() + limits.gather);
                 }
                 busy = batch.len() >= LARGE_BATCH && !limits.pause.is_zero();
                 let run = run.clone();
@@ -142,17 +142,6 @@ impl<Q: Send + 'static, A: Send + 'static> Batcher<Q, A> {
     /// its batch begins. Once the batch has begun, meeting the deadline is up to the function that
     /// processes it.
     pub async fn ask(&self, request: Q, bytes: usize, deadline: Instant) -> Result<A, BatchError> {
-        self.ask_or_gather(request, bytes, deadline, false).await
-    }
-
-    /// Like [`Self::ask`]. If the request `may_wait`, it gathers with others for up to [`GATHER`].
-    pub async fn ask_or_gather(
-        &self,
-        request: Q,
-        bytes: usize,
-        deadline: Instant,
-        may_wait: bool,
-    ) -> Result<A, BatchError> {
         let bytes = bytes + REQUEST_BYTES;
         let weight = u32::try_from(bytes).map_err(|_| BatchError::Full)?;
         let full = |_| BatchError::Full;
@@ -161,22 +150,19 @@ impl<Q: Send + 'static, A: Send + 'static> Batcher<Q, A> {
         let room = (slot, room);
         let (caller, answer) = oneshot::channel();
         self.queue
-            .send(QueuedRequest { request, bytes, deadline, may_wait, caller, room })
+            .send(QueuedRequest { request, bytes, deadline, caller, room })
             .map_err(|_| BatchError::Stopped)?;
         answer.await.map_err(|_| BatchError::Stopped)?
     }
 }
 
-/// Adds the requests that arrive until `end`, unless one of them may not wait or there are enough.
+/// Adds the requests that arrive until `end`, unless there are enough.
 async fn gather<Q, A>(
     batch: &mut Vec<QueuedRequest<Q, A>>,
     waiting: &mut mpsc::UnboundedReceiver<QueuedRequest<Q, A>>,
     mut end: Pin<&mut Sleep>,
 ) {
-    while batch.len() < GATHERED_ENOUGH
-        && batch.last().is_some_and(|last| last.may_wait)
-        && Instant::now() < end.deadline()
-    {
+    while batch.len() < GATHERED_ENOUGH && Instant::now() < end.deadline() {
         tokio::select! {
             biased;
             Some(next) = waiting.recv() => batch.push(next),
@@ -244,6 +230,7 @@ mod tests {
         max_in_flight: 1,
         bytes: 1 << 20,
         pause: Duration::ZERO,
+        gather: Duration::ZERO,
         waiting_max: usize::MAX,
     };
 
@@ -353,22 +340,23 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn requests_that_may_wait_gather_except_after_a_pause_or_beside_an_urgent_one() {
-        let batcher = Batcher::start(ONE_IN_FLIGHT, |batch: Vec<()>, _| async move {
-            vec![batch.len(); batch.len()]
-        });
+    async fn requests_gather_except_after_a_pause() {
+        let limits = BatchLimits { gather: Duration::from_millis(40), ..ONE_IN_FLIGHT };
+        let batcher =
+            Batcher::start(
+                limits,
+                |batch: Vec<()>, _| async move { vec![batch.len(); batch.len()] },
+            );
         let began = Instant::now();
         // Returns the time of the answer to a request that is sent at `ms`, and the size of its batch.
-        let ask = async |ms, may_wait| {
+        let ask = async |ms| {
             tokio::time::sleep_until(began + Duration::from_millis(ms)).await;
-            let size = batcher.ask_or_gather((), 0, soon(), may_wait).await.expect("an answer");
+            let size = batcher.ask((), 0, soon()).await.expect("an answer");
             (began.elapsed().as_millis(), size)
         };
-        let asked = [(0, true), (5, true), (30, true), (50, true), (60, false), (200, true)];
-        let answers =
-            futures::future::join_all(asked.map(|(ms, may_wait)| ask(ms, may_wait))).await;
-        assert_eq!(answers, [(0, 1), (40, 2), (40, 2), (60, 2), (60, 2), (200, 1)]);
-        let many = futures::future::join_all((0..GATHERED_ENOUGH).map(|_| ask(201, true))).await;
+        let answers = futures::future::join_all([0, 5, 30, 50, 60, 200].map(&ask)).await;
+        assert_eq!(answers, [(0, 1), (40, 2), (40, 2), (80, 2), (80, 2), (200, 1)]);
+        let many = futures::future::join_all((0..GATHERED_ENOUGH).map(|_| ask(201))).await;
         assert_eq!(many, [(201, GATHERED_ENOUGH); GATHERED_ENOUGH]);
     }
 

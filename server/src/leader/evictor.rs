@@ -447,7 +447,7 @@ impl Evictor {
     /// Returns the time since the deadline of a session, in milliseconds.
     fn late_ms(&self, marked: &MarkedSession, version: &Version) -> u64 {
         let ttl_ms = version.catalog.session(marked.session).map_or(0, |known| known.ttl_ms());
-        marked.silent_ms.saturating_sub(self.table.enforced_ttl(ttl_ms))
+        marked.silent_ms.saturating_sub(ttl_ms)
     }
 
     /// Proposes a `Suspect` command that marks sessions as suspect in the replicated state, or

@@ -88,7 +88,7 @@ pub fn describe_expired(
     Some(ExpiredSession {
         session: overdue.session,
         touched: overdue.touched,
-        ttl_ms: table.enforced_ttl(session.ttl_ms()),
+        ttl_ms: session.ttl_ms(),
         heard: overdue.heard,
         by,
         instances_by_app: count_by_app(catalog, overdue.session),
@@ -140,10 +140,7 @@ mod tests {
     use proptest::prelude::{ProptestConfig, Strategy, prop, prop_oneof, proptest};
     use roster_api::registry::SelfPreservationSettings;
     use roster_registry::catalog::At;
-    use roster_registry::command::{
-        Command, OpenSession, SetTtlScale, Stamp, Suspect, SuspectChange,
-    };
-    use roster_registry::eviction::scaled;
+    use roster_registry::command::{Command, OpenSession, Stamp, Suspect, SuspectChange};
     use roster_registry::names::{NodeId, Revision};
 
     use super::*;
@@ -366,9 +363,8 @@ mod tests {
         assert!(collector.is_complete(begin + 2 * SLOT_MS));
     }
 
-    /// Returns a lease table and a state with 20 sessions whose TTL is scaled to `percent`, as the
-    /// leader does under heavy load. Also returns the scaled TTL that clients are told, in ms.
-    fn paced(percent: u32) -> (LeaseTable, Catalog, u64) {
+    /// Returns a lease table and a state with 20 sessions, and their TTL in ms.
+    fn twenty_sessions() -> (LeaseTable, Catalog, u64) {
         let mut catalog = Catalog::default();
         let table = LeaseTable::new(1);
         let mut revision = 0;
@@ -377,12 +373,10 @@ mod tests {
             let at = At { revision: Revision(revision), term: 1, stamp: Stamp::default() };
             catalog.apply(at, command).0.result.expect("not refused");
         };
-        apply(Command::SetTtlScale(SetTtlScale { term: 1, percent }));
         for _ in 0..20 {
             let open = OpenSession { ttl_ms: Some(15_000), name: "one".into(), request: None };
             apply(Command::OpenSession(open));
         }
-        table.set_scale(catalog.ttl_scale().enforced_percent);
         let mut ttl_ms = 0;
         let sessions: Vec<_> =
             catalog.sessions().map(|(id, s)| (id, s.ttl_ms(), s.touched)).collect();
@@ -390,20 +384,20 @@ mod tests {
             table.touch(session, ttl, touched, 0);
             ttl_ms = ttl;
         }
-        (table, catalog, scaled(ttl_ms, percent))
+        (table, catalog, ttl_ms)
     }
 
     #[test]
-    fn sessions_of_a_node_that_is_back_get_their_whole_advertised_ttl() {
+    fn sessions_of_a_node_that_is_back_get_their_whole_ttl() {
         const NODE: NodeId = 2;
         for is_inherited in [false, true] {
-            let (table, catalog, advertised_ttl) = paced(800);
+            let (table, catalog, ttl_ms) = twenty_sessions();
             let mut self_preservation = EvictionPolicy::new(SelfPreservationSettings::default(), 0);
             let down = [(NODE, 100)].into();
             for (session, _) in catalog.sessions() {
                 table.renew(session, None, NODE, 0).expect("it lives");
             }
-            let mut now = 2 * advertised_ttl;
+            let mut now = 2 * ttl_ms;
             self_preservation.set_unreachable(&down, now);
             if is_inherited {
                 for (session, _) in catalog.sessions() {
@@ -424,7 +418,7 @@ mod tests {
             }
             self_preservation.update_scopes(&catalog, now);
             let back = now + 1;
-            while now < back + advertised_ttl - SLOT_MS {
+            while now < back + ttl_ms - SLOT_MS {
                 now += SLOT_MS;
                 self_preservation.set_unreachable(&BTreeMap::new(), now);
                 self_preservation.update_scopes(&catalog, now);
@@ -432,8 +426,8 @@ mod tests {
                     self_preservation.scopes().any(|scope| scope.node() == Some(NODE));
                 assert!(is_its_fault, "no longer blamed {} ms after its return", now - back);
             }
-            self_preservation.set_unreachable(&BTreeMap::new(), back + advertised_ttl + SLOT_MS);
-            self_preservation.update_scopes(&catalog, back + advertised_ttl + 1_000);
+            self_preservation.set_unreachable(&BTreeMap::new(), back + ttl_ms + SLOT_MS);
+            self_preservation.update_scopes(&catalog, back + ttl_ms + 1_000);
             assert!(
                 self_preservation.scopes().all(|scope| scope.node().is_none()),
                 "the node stays blamed"
@@ -443,7 +437,7 @@ mod tests {
 
     #[test]
     fn suspects_are_listed_in_pieces_without_repetition() {
-        let (_, mut catalog, _) = paced(100);
+        let (_, mut catalog, _) = twenty_sessions();
         let suspicion = |(session, known): (SessionId, &roster_registry::catalog::Session)| {
             SuspectChange { session, touched: known.touched, suspect: true }
         };

@@ -3,14 +3,14 @@
 //! harmless to repeat (reads, heartbeats). A write is sent only while its client still waits for it
 //! (invariant S19).
 //!
-//! Heartbeats have their batches in [`super::heartbeat_queue`], which exists before Raft runs.
+//! Heartbeats have their batches in [`super::heartbeat_queue`].
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use roster_api::registry::{Heartbeat, LastHeartbeat, Renewals, Unavailable};
+use roster_api::registry::{Heartbeat, LastHeartbeat, Unavailable};
 use roster_registry::command::{EncodedCommand, Outcome};
 use roster_registry::names::{NodeId, Revision, SessionId};
 use serde::Serialize;
@@ -21,7 +21,7 @@ use crate::leader::Leader;
 use crate::leader::batcher::{BatchLimits, Batcher};
 use crate::raft::link::{CallError, Link};
 use crate::raft::peers::{Peers, Purpose};
-use crate::raft::rpc::{self, NotAppended, NotLeader, Proposed, path};
+use crate::raft::rpc::{self, NotAppended, NotLeader, Proposed, Renewals, path};
 use crate::raft::{Raft, known_leader, leader_becomes};
 
 /// Limits for batches of writes. The writes of a batch share an fsync on each node, so larger
@@ -32,6 +32,7 @@ const WRITES: BatchLimits = BatchLimits {
     max_in_flight: 1,
     bytes: 8 << 20,
     pause: Duration::from_millis(1),
+    gather: Duration::ZERO,
     waiting_max: usize::MAX,
 };
 
@@ -43,6 +44,7 @@ const READS: BatchLimits = BatchLimits {
     max_in_flight: 2,
     bytes: 8 << 20,
     pause: Duration::from_millis(1),
+    gather: Duration::ZERO,
     waiting_max: usize::MAX,
 };
 
@@ -392,7 +394,9 @@ impl LeaderRouter {
             if leader == self.id {
                 return Ok(self.leader.heartbeats(heartbeats, self.id).await);
             }
-            let call = |link: Arc<Link>| async move { renew_at(&link, heartbeats, limit).await };
+            let call = |link: Arc<Link>| async move {
+                link.call_encoded(path::HEARTBEATS, encode(heartbeats), limit).await
+            };
             self.ask(leader, Purpose::Heartbeats, call).await
         };
         self.ask_leader(deadline, ask).await
@@ -412,15 +416,6 @@ impl LeaderRouter {
         };
         self.ask_leader(deadline, ask).await
     }
-}
-
-/// Sends heartbeats to another node, which renews their sessions if it leads.
-pub(super) async fn renew_at(
-    link: &Link,
-    heartbeats: &[Heartbeat],
-    limit: Duration,
-) -> Result<Result<Renewals, NotLeader>, CallError> {
-    link.call_encoded(path::HEARTBEATS, encode(heartbeats), limit).await
 }
 
 /// Encodes heartbeats without field names, which would be most of their bytes.

@@ -1,59 +1,46 @@
-//! Counts the heartbeat calls from clients to this node. The leader uses the counts of all nodes to
-//! decide whether to lengthen all TTLs, so that clients send fewer heartbeats (TTL scaling).
+//! Counts the heartbeat calls from clients to this node, for its metrics.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 /// Threshold in milliseconds for late heartbeat calls, measured from a call's arrival at this node
-/// to the leader's answer. Many late calls make the leader lengthen TTLs.
+/// to the leader's answer.
 const LATE_MS: u64 = 500;
 
-/// Counts of the heartbeat calls to a node since its start. A call may carry many heartbeats.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+/// Counts of the heartbeat calls to a node since its start.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HeartbeatCalls {
-    /// Calls with a single heartbeat, including refused ones.
-    pub single: u64,
-    /// Calls with a batch, including refused ones.
-    pub batched: u64,
+    /// All calls, including refused ones.
+    pub all: u64,
     /// Calls that waited for longer than half a second or were refused.
     pub late: u64,
     pub refused: u64,
 }
 
-impl HeartbeatCalls {
-    pub fn all(&self) -> u64 {
-        self.single + self.batched
-    }
-}
-
 /// The atomic counters from which [`HeartbeatCalls`] is read.
 #[derive(Debug, Default)]
 pub struct CallCounter {
-    single: AtomicU64,
-    batched: AtomicU64,
+    all: AtomicU64,
     late: AtomicU64,
     refused: AtomicU64,
 }
 
 impl CallCounter {
     /// Counts a heartbeat call that has just arrived.
-    pub fn begin(&self, is_batch: bool) -> CallInProgress<'_> {
-        let counted = if is_batch { &self.batched } else { &self.single };
-        counted.fetch_add(1, Ordering::Relaxed);
+    pub fn begin(&self) -> CallInProgress<'_> {
+        self.all.fetch_add(1, Ordering::Relaxed);
         CallInProgress { calls: self, since: Instant::now(), refused: false }
     }
 
     pub fn read(&self) -> HeartbeatCalls {
         HeartbeatCalls {
             // `late` and `refused` are read first, so that concurrent calls cannot make them exceed
-            // the total of `single` and `batched`.
+            // `all`.
             late: self.late.load(Ordering::Relaxed),
             refused: self.refused.load(Ordering::Relaxed),
-            single: self.single.load(Ordering::Relaxed),
-            batched: self.batched.load(Ordering::Relaxed),
+            all: self.all.load(Ordering::Relaxed),
         }
     }
 }
@@ -97,19 +84,19 @@ mod tests {
     #[test]
     fn refused_calls_count_as_late() {
         let calls = CallCounter::default();
-        drop(calls.begin(false));
-        calls.begin(true).refused();
-        assert_eq!(calls.read(), HeartbeatCalls { single: 1, batched: 1, late: 1, refused: 1 });
+        drop(calls.begin());
+        calls.begin().refused();
+        assert_eq!(calls.read(), HeartbeatCalls { all: 2, late: 1, refused: 1 });
     }
 
     #[test]
     fn a_call_whose_client_closed_the_connection_is_late_only_after_a_long_wait() {
         let calls = CallCounter::default();
         for _ in 0..11 {
-            drop(calls.begin(false));
+            drop(calls.begin());
         }
-        assert_eq!(calls.read(), HeartbeatCalls { single: 11, ..HeartbeatCalls::default() });
-        let mut waited = calls.begin(false);
+        assert_eq!(calls.read(), HeartbeatCalls { all: 11, ..HeartbeatCalls::default() });
+        let mut waited = calls.begin();
         waited.since = Instant::now() - Duration::from_millis(LATE_MS + 1);
         drop(waited);
         assert_eq!(calls.read().late, 1);

@@ -5,14 +5,13 @@ pub mod batcher;
 mod evictor;
 mod expired;
 pub mod expiry_loop;
-pub mod finder;
 pub mod forward;
 mod forwarded;
+pub mod heartbeat_alarm;
 pub mod heartbeat_calls;
 pub mod heartbeat_queue;
 pub mod rebalance;
 mod renew;
-pub mod ttl_scaling;
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -31,7 +30,7 @@ use openraft::raft::linearizable_read::{Linearizer, LinearizerOption};
 use openraft::raft::{ReadPolicy, VoteRequest};
 use parking_lot::Mutex;
 use renew::Renewer;
-use roster_api::registry::{Heartbeat, LastHeartbeat, Renewals, Unavailable};
+use roster_api::registry::{Heartbeat, LastHeartbeat, Unavailable};
 use roster_registry::command::{Command, EncodedCommand, Proposal, Stamp};
 use roster_registry::names::{NodeId, Revision, SessionId};
 use roster_registry::version::Version;
@@ -49,7 +48,7 @@ use crate::node::disk_space::DiskGuard;
 use crate::raft::Raft;
 use crate::raft::network::ReportedCommit;
 use crate::raft::peer_timing::PeerTiming;
-use crate::raft::rpc::{LogEnd, NotAppended, NotLeader, Proposed};
+use crate::raft::rpc::{LogEnd, NotAppended, NotLeader, Proposed, Renewals};
 
 /// Limits for batches of reads that need a read index. All reads of a batch share one read index.
 /// Two batches may run concurrently, so that a read that arrives during a batch need not wait for
@@ -58,6 +57,7 @@ const READS: BatchLimits = BatchLimits {
     max_in_flight: 2,
     bytes: 8 << 20,
     pause: Duration::ZERO,
+    gather: Duration::ZERO,
     waiting_max: usize::MAX,
 };
 

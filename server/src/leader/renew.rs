@@ -32,13 +32,8 @@ impl Renewer<'_> {
     /// can add many heartbeats in one step.
     pub fn renew(&self, heartbeat: &Heartbeat) -> Result<Renewed, HeartbeatError> {
         let session = self.session_of(&heartbeat.target)?;
-        let ttl_ms = self.leases.advertised_ttl(self.renew_lease(session, heartbeat)?);
-        Ok(Renewed {
-            session,
-            ttl_ms,
-            stable_epochs: self.leases.ack_epoch(&self.version.catalog, heartbeat, session),
-            is_shared: self.is_shared(heartbeat, ttl_ms),
-        })
+        let ttl_ms = self.renew_lease(session, heartbeat)?;
+        Ok(Renewed { session, ttl_ms, is_shared: self.is_shared(heartbeat, ttl_ms) })
     }
 
     /// Looks up the session that a heartbeat is for. The lease table cannot tell whether a session
@@ -157,12 +152,7 @@ mod tests {
         table.touch(published, 1_000, Revision(1), 0);
         assert_eq!(
             renewed(published),
-            Ok(Renewed {
-                session: published,
-                ttl_ms: 1_000,
-                stable_epochs: Vec::new(),
-                is_shared: false
-            })
+            Ok(Renewed { session: published, ttl_ms: 1_000, is_shared: false })
         );
     }
 

@@ -25,7 +25,6 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use roster_registry::command::Eviction;
-use roster_registry::eviction::scaled;
 use roster_registry::names::{Revision, SessionId};
 
 use super::sync::{Atomic, Lock};
@@ -43,7 +42,7 @@ const VIA_SHIFT: u32 = 56;
 const HEARD: u64 = (1 << VIA_SHIFT) - 1;
 
 /// Value of `Lease::scheduled` while the lease is not in the timer wheel.
-pub const UNSCHEDULED: u64 = u64::MAX;
+const UNSCHEDULED: u64 = u64::MAX;
 
 /// Value of `Lease::heartbeat_version` until the client sends a version number with a heartbeat.
 const NO_HEARTBEAT_VERSION: i64 = i64::MIN;
@@ -103,18 +102,6 @@ impl Word {
 
     fn by(self, via: Via) -> Self {
         Self((self.0 & (ENDING | HEARD)) | (u64::from(via.0) << VIA_SHIFT))
-    }
-}
-
-/// Factor, in percent, by which the leader lengthens all TTLs while there are too many heartbeats.
-/// 100 leaves TTLs as they are.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ScalePercent(pub u32);
-
-impl ScalePercent {
-    /// Returns the TTL lengthened by this factor, up to a cap (see [`scaled`]).
-    pub fn of(self, ttl_ms: u64) -> u64 {
-        scaled(ttl_ms, self.0)
     }
 }
 
@@ -204,17 +191,17 @@ impl<A: Atomic, L: Lock<Revision>> Lease<A, L> {
         Word(self.word.load(Ordering::Acquire))
     }
 
-    fn deadline_of(&self, word: Word, scale: ScalePercent) -> u64 {
-        self.deadline_after(word.heard(), scale)
+    fn deadline_of(&self, word: Word) -> u64 {
+        self.deadline_after(word.heard())
     }
 
     /// Returns the deadline that the lease would have if its last heartbeat was at `heard`.
-    pub fn deadline_after(&self, heard: u64, scale: ScalePercent) -> u64 {
-        heard + scale.of(self.ttl_ms.load(Ordering::Acquire))
+    pub fn deadline_after(&self, heard: u64) -> u64 {
+        heard + self.ttl_ms.load(Ordering::Acquire)
     }
 
-    pub fn deadline(&self, scale: ScalePercent) -> u64 {
-        self.deadline_of(self.word(), scale)
+    pub fn deadline(&self) -> u64 {
+        self.deadline_of(self.word())
     }
 
     /// Renews the lease unless it is marked for eviction. Returns the registered TTL.
@@ -247,22 +234,22 @@ impl<A: Atomic, L: Lock<Revision>> Lease<A, L> {
     ///
     /// If the session is marked for eviction, this removes the mark. An `Evict` command that was
     /// already proposed carries an older revision, so the state machine ignores it.
-    pub fn touch(&self, ttl_ms: u64, touched: Revision, now: u64, scale: ScalePercent) -> u64 {
+    pub fn touch(&self, ttl_ms: u64, touched: Revision, now: u64) -> u64 {
         let mut last_touched = self.touched.lock();
         *last_touched = touched;
         self.ttl_ms.store(ttl_ms, Ordering::Release);
         let touch = |word| Some(Word(word).heard_at(now).0);
         match self.word.fetch_update(Ordering::AcqRel, Ordering::Acquire, touch) {
-            Ok(word) | Err(word) => Word(word).heard_at(now).heard() + scale.of(ttl_ms),
+            Ok(word) | Err(word) => Word(word).heard_at(now).heard() + ttl_ms,
         }
     }
 
     /// Compares the deadline with `now`. Changes nothing, so a heartbeat can still renew a lease
     /// that this call reports as expired.
-    pub fn check_deadline(&self, now: u64, scale: ScalePercent) -> DeadlineCheck {
+    pub fn check_deadline(&self, now: u64) -> DeadlineCheck {
         let touched = self.touched.lock();
         let word = self.word();
-        let deadline = self.deadline_of(word, scale);
+        let deadline = self.deadline_of(word);
         if word.is_ending() {
             DeadlineCheck::Marked
         } else if deadline <= now {
@@ -273,18 +260,13 @@ impl<A: Atomic, L: Lock<Revision>> Lease<A, L> {
     }
 
     /// Marks the lease, which is that of `session`, for eviction if its deadline passed.
-    pub fn mark_for_eviction(
-        &self,
-        session: SessionId,
-        now: u64,
-        scale: ScalePercent,
-    ) -> LeaseMarkOutcome {
+    pub fn mark_for_eviction(&self, session: SessionId, now: u64) -> LeaseMarkOutcome {
         let touched = self.touched.lock();
         let unmarked = self.word();
         if unmarked.is_ending() {
             return LeaseMarkOutcome::AlreadyMarked;
         }
-        let deadline = self.deadline_of(unmarked, scale);
+        let deadline = self.deadline_of(unmarked);
         if now < deadline {
             return LeaseMarkOutcome::Alive { deadline };
         }
@@ -306,16 +288,14 @@ impl<A: Atomic, L: Lock<Revision>> Lease<A, L> {
             }
             // Only a heartbeat can have changed `self.word`, because all other changes wait for the
             // lock that this function holds.
-            Err(renewed) => {
-                LeaseMarkOutcome::Alive { deadline: self.deadline_of(Word(renewed), scale) }
-            }
+            Err(renewed) => LeaseMarkOutcome::Alive { deadline: self.deadline_of(Word(renewed)) },
         }
     }
 
     /// Undoes the [`Lease::mark_for_eviction`] call that returned `marked`, and returns the
     /// deadline. Returns `None` and does nothing if that mark was already removed, or replaced by a
     /// later one.
-    pub fn unmark(&self, marked: &MarkedSession, scale: ScalePercent) -> Option<u64> {
+    pub fn unmark(&self, marked: &MarkedSession) -> Option<u64> {
         let touched = self.touched.lock();
         if *touched != marked.touched {
             return None;
@@ -324,7 +304,7 @@ impl<A: Atomic, L: Lock<Revision>> Lease<A, L> {
         self.word
             .compare_exchange(marked_word, marked.unmarked.0, Ordering::AcqRel, Ordering::Acquire)
             .is_ok()
-            .then(|| self.deadline_of(marked.unmarked, scale))
+            .then(|| self.deadline_of(marked.unmarked))
     }
 
     /// Returns the time of the last heartbeat, and the last `heartbeatVersion` that a Sentinel
@@ -345,10 +325,10 @@ impl<A: Atomic, L: Lock<Revision>> Lease<A, L> {
     /// Returns the node that received the last heartbeat if the session has missed a heartbeat
     /// since. A heartbeat counts as missed after half of the TTL, by when a healthy client would
     /// have sent one.
-    pub fn late(&self, now: u64, scale: ScalePercent) -> Option<Via> {
+    pub fn late(&self, now: u64) -> Option<Via> {
         let word = self.word();
         let silent_ms = now.saturating_sub(word.heard());
-        let ttl_ms = scale.of(self.ttl_ms.load(Ordering::Relaxed));
+        let ttl_ms = self.ttl_ms.load(Ordering::Relaxed);
         (silent_ms > ttl_ms / 2).then(|| word.via())
     }
 
@@ -364,11 +344,5 @@ impl<A: Atomic, L: Lock<Revision>> Lease<A, L> {
         self.scheduled
             .compare_exchange(slot, UNSCHEDULED, Ordering::AcqRel, Ordering::Acquire)
             .is_ok()
-    }
-
-    /// Returns the slot of the timer wheel in which the deadline is checked next, or
-    /// [`UNSCHEDULED`].
-    pub fn scheduled(&self) -> u64 {
-        self.scheduled.load(Ordering::Acquire)
     }
 }

@@ -17,13 +17,12 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicU32, Ordering};
 
 use parking_lot::{Mutex, RwLock};
 use roster_registry::names::{NodeId, Revision, SessionId};
 
 pub use super::lease::MarkedSession;
-use super::lease::{DeadlineCheck, Lease, LeaseMarkOutcome, ScalePercent, UNSCHEDULED, Via};
+use super::lease::{DeadlineCheck, Lease, LeaseMarkOutcome, Via};
 
 /// Number of partitions of the lease table. A map that grows, or whose leases are all examined,
 /// blocks only the sessions of its own partition, and only briefly even at a million sessions.
@@ -36,11 +35,6 @@ pub const SLOT_MS: u64 = 20;
 /// a later deadline is examined after this time and scheduled again. The limit ensures that the
 /// entries of ended sessions leave the wheel soon, even if their TTLs are long.
 const SCHEDULED_AHEAD_MS: u64 = 60_000;
-
-/// Number of leases after which one call of [`LeaseTable::take_due`] begins to reschedule no further
-/// partition, when [`LeaseTable::set_scale`] has shortened all TTLs. With one call every
-/// [`SLOT_MS`], rescheduling a million leases takes at most 2.5 s.
-const RESCHEDULED_PER_CALL: usize = 8_192;
 
 /// Session whose deadline has passed, but which can still be renewed.
 ///
@@ -166,12 +160,6 @@ pub struct LeaseTable {
     parts: Vec<RwLock<Part>>,
     receiving_nodes: ReceivingNodes,
     wheel: Mutex<Wheel>,
-    /// TTL scale: the percentage by which all TTLs are multiplied, normally 100. A leader that gets
-    /// too many heartbeats raises it, so that clients can send fewer.
-    scale: AtomicU32,
-    /// Next partition to reschedule in the timer wheel after [`LeaseTable::set_scale`] has
-    /// shortened all TTLs; `None` if no rescheduling is in progress.
-    to_reschedule: Mutex<Option<usize>>,
 }
 
 /// One partition of the lease table.
@@ -259,8 +247,6 @@ impl LeaseTable {
             parts: (0..PARTS).map(|_| RwLock::default()).collect(),
             receiving_nodes: ReceivingNodes::default(),
             wheel: Mutex::default(),
-            scale: AtomicU32::new(100),
-            to_reschedule: Mutex::new(None),
         }
     }
 
@@ -278,25 +264,6 @@ impl LeaseTable {
 
     fn part(&self, session: SessionId) -> &RwLock<Part> {
         &self.parts[(session.0 % PARTS) as usize]
-    }
-
-    fn scale(&self) -> ScalePercent {
-        ScalePercent(self.scale.load(Ordering::Acquire))
-    }
-
-    /// Sets the TTL scale: the percentage by which all TTLs are multiplied. The leader raises it
-    /// above 100 while there are too many heartbeats. A lower scale makes deadlines earlier, so
-    /// [`LeaseTable::take_due`] then reschedules all leases, a limited number per call.
-    pub fn set_scale(&self, percent: u32) {
-        if percent < self.scale.swap(percent, Ordering::AcqRel) {
-            *self.to_reschedule.lock() = Some(0);
-        }
-    }
-
-    /// Returns the time that a session registered with `ttl_ms` may stay silent. That is longer
-    /// than `ttl_ms` while TTLs are lengthened; see [`LeaseTable::set_scale`].
-    pub fn enforced_ttl(&self, ttl_ms: u64) -> u64 {
-        self.scale().of(ttl_ms)
     }
 
     /// Adds a session that existed when the leadership began, unless it is known already or has
@@ -329,7 +296,7 @@ impl LeaseTable {
         heard: u64,
     ) {
         let lease: Lease = Lease::new(ttl_ms, touched, heard);
-        self.schedule(session, &lease, lease.deadline(self.scale()), heard);
+        self.schedule(session, &lease, lease.deadline(), heard);
         part.leases.insert(session, lease);
     }
 
@@ -345,7 +312,7 @@ impl LeaseTable {
     pub fn touch(&self, session: SessionId, ttl_ms: u64, touched: Revision, heard: u64) {
         let touch_known = |part: &Part| {
             let Some(lease) = part.leases.get(&session) else { return false };
-            let deadline = lease.touch(ttl_ms, touched, heard, self.scale());
+            let deadline = lease.touch(ttl_ms, touched, heard);
             self.schedule(session, lease, deadline, heard);
             true
         };
@@ -409,9 +376,8 @@ impl LeaseTable {
         let observed = part.observed.lock().get(&session).copied();
         let observed = observed.filter(|last| last.is_last(heard, lease.via()));
         let own = observed.map_or(heard, |last| last.own.unwrap_or(self.heard_at_least));
-        let is_observed = observed.is_some_and(|last| {
-            last.own.is_none_or(|own| lease.deadline_after(own, self.scale()) <= now)
-        });
+        let is_observed = observed
+            .is_some_and(|last| last.own.is_none_or(|own| lease.deadline_after(own) <= now));
         Some(LastHeard { ago_ms: now.saturating_sub(own), heartbeat_version, is_observed })
     }
 
@@ -420,9 +386,7 @@ impl LeaseTable {
     /// `None` if no slot is due. Call repeatedly until the result is `None`, and read the clock
     /// before each call so that `now` does not go stale.
     pub fn take_due(&self, now: u64, limit: usize) -> Option<Vec<ExpiredLease>> {
-        self.reschedule(now);
         let (slot, sessions) = self.wheel.lock().take(now, limit)?;
-        let scale = self.scale();
         let (mut overdue, mut renewed) = (Vec::new(), Vec::new());
         for session in sessions {
             let part = self.part(session).read();
@@ -430,7 +394,7 @@ impl LeaseTable {
             if !lease.take_out(slot) {
                 continue;
             }
-            match lease.check_deadline(now, scale) {
+            match lease.check_deadline(now) {
                 DeadlineCheck::Alive { deadline } => {
                     let slot = slot_of(deadline, now);
                     if lease.schedule(slot) {
@@ -451,9 +415,6 @@ impl LeaseTable {
     /// Returns the time at which [`LeaseTable::take_due`] has something to do next, or `None` if
     /// the timer wheel is empty.
     pub fn next_due(&self) -> Option<u64> {
-        if self.to_reschedule.lock().is_some() {
-            return Some(0);
-        }
         self.wheel.lock().slots.first_key_value().map(|(slot, _)| slot * SLOT_MS)
     }
 
@@ -461,32 +422,12 @@ impl LeaseTable {
         ExpiredLease { session, touched, heard, via: self.receiving_nodes.node(via) }
     }
 
-    /// Continues moving leases to earlier slots of the timer wheel after [`LeaseTable::set_scale`]
-    /// has shortened all TTLs. Handles whole partitions, until it has examined
-    /// [`RESCHEDULED_PER_CALL`] leases.
-    fn reschedule(&self, now: u64) {
-        let mut to_reschedule = self.to_reschedule.lock();
-        let (scale, mut looked_at) = (self.scale(), 0);
-        while looked_at < RESCHEDULED_PER_CALL
-            && let Some(number) = *to_reschedule
-        {
-            let part = self.parts[number].read();
-            for (session, lease) in &part.leases {
-                if lease.scheduled() != UNSCHEDULED {
-                    self.schedule(*session, lease, lease.deadline(scale), now);
-                }
-            }
-            looked_at += part.leases.len();
-            *to_reschedule = Some(number + 1).filter(|next| *next < self.parts.len());
-        }
-    }
-
     /// Checks again the deadline of a session that [`LeaseTable::take_due`] reported as expired,
     /// and puts it back into the timer wheel if it was renewed.
     pub fn recheck(&self, session: SessionId, now: u64) -> LeaseState {
         let part = self.part(session).read();
         let Some(lease) = part.leases.get(&session) else { return LeaseState::Gone };
-        match lease.check_deadline(now, self.scale()) {
+        match lease.check_deadline(now) {
             DeadlineCheck::Alive { deadline } => {
                 self.schedule(session, lease, deadline, now);
                 LeaseState::Alive
@@ -503,7 +444,7 @@ impl LeaseTable {
     pub fn mark_for_eviction(&self, session: SessionId, now: u64) -> MarkOutcome {
         let part = self.part(session).read();
         let Some(lease) = part.leases.get(&session) else { return MarkOutcome::Gone };
-        match lease.mark_for_eviction(session, now, self.scale()) {
+        match lease.mark_for_eviction(session, now) {
             LeaseMarkOutcome::Marked(marked) => MarkOutcome::Marked(marked),
             LeaseMarkOutcome::Alive { deadline } => {
                 self.schedule(session, lease, deadline, now);
@@ -542,11 +483,10 @@ impl LeaseTable {
     /// complete.
     pub fn count_late(&self, count: &mut LateCount, now: u64, limit: usize) -> bool {
         let mut looked_at = 0;
-        let scale = self.scale();
         while let Some(part) = self.parts.get(count.parts) {
             let part = part.read();
             for lease in part.leases.values() {
-                if let Some(via) = lease.late(now, scale) {
+                if let Some(via) = lease.late(now) {
                     let (heard, _) = lease.last_heard();
                     match self.receiving_nodes.node(via) {
                         Some(node) => *count.by_node.entry(node).or_default() += 1,
@@ -580,7 +520,7 @@ impl LeaseTable {
         for marked in sessions {
             let part = self.part(marked.session).read();
             let Some(lease) = part.leases.get(&marked.session) else { continue };
-            if let Some(deadline) = lease.unmark(&marked, self.scale()) {
+            if let Some(deadline) = lease.unmark(&marked) {
                 self.schedule(marked.session, lease, deadline, now);
             }
         }
@@ -593,7 +533,7 @@ impl LeaseTable {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::{AtomicBool, AtomicU64};
+    use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
     use std::sync::mpsc;
     use std::time::Duration;
 
@@ -840,33 +780,18 @@ mod tests {
     }
 
     #[test]
-    fn the_ttl_scale_applies_to_existing_leases() {
-        let table = LeaseTable::new(1);
-        table.touch(S, 1_000, Revision(1), 0);
-        table.set_scale(300);
-        assert_eq!(taken(&table, 2_999), []);
-        assert_eq!(table.renew(S, None, VIA, 2_999), Ok(1_000), "the TTL that was registered");
-        assert_eq!(taken(&table, 5_000), []);
-        table.set_scale(100);
-        assert_eq!(taken(&table, 5_000), [], "expired leases are examined in the next slot");
-        assert_eq!(taken(&table, 5_000 + SLOT_MS).len(), 1);
-    }
-
-    #[test]
-    fn a_client_that_follows_the_ttl_scale_misses_no_heartbeat() {
+    fn a_heartbeat_counts_as_missed_after_half_of_the_ttl() {
         let table = LeaseTable::new(1);
         table.touch(S, 15_000, Revision(1), 0);
-        table.set_scale(800);
         assert_eq!(table.renew(S, None, VIA, 0), Ok(15_000));
         let late = |now| {
             let mut count = LateCount::default();
             assert!(table.count_late(&mut count, now, 1_000));
             count.by(VIA)
         };
-        let advertised = ScalePercent(800).of(15_000);
-        assert_eq!(late(advertised / 3), 0, "its next heartbeat is due only now");
-        assert_eq!(late(advertised / 2), 0);
-        assert_eq!(late(advertised / 2 + 1), 1);
+        assert_eq!(late(15_000 / 3), 0, "its next heartbeat is due only now");
+        assert_eq!(late(15_000 / 2), 0);
+        assert_eq!(late(15_000 / 2 + 1), 1);
     }
 
     #[test]
@@ -893,20 +818,6 @@ mod tests {
         assert_eq!(taken(&table, begun + lease + 1_000 + SLOT_MS).len(), 1);
         assert_eq!(taken(&table, begun + lease + 1_999), []);
         assert_eq!(taken(&table, begun + lease + 2_000 + SLOT_MS).len(), 2);
-    }
-
-    #[test]
-    fn a_lower_ttl_scale_reaches_all_leases_of_a_large_table() {
-        let (table, sessions) = (LeaseTable::new(1), 3 * RESCHEDULED_PER_CALL);
-        table.set_scale(800);
-        (0..sessions as u64).for_each(|s| table.touch(SessionId(s), 1_000, Revision(1), 0));
-        table.set_scale(100);
-        for _ in 0..3 {
-            assert_eq!(table.next_due(), Some(0), "it is done in several steps");
-            assert_eq!(table.take_due(0, 1), None);
-        }
-        assert_eq!(table.next_due(), Some(1_000 + SLOT_MS));
-        assert_eq!(taken(&table, 1_000 + SLOT_MS).len(), sessions);
     }
 
     fn scheduled(table: &LeaseTable) -> usize {
@@ -1043,7 +954,6 @@ mod tests {
         PutBack(u64),
         Recheck(u64),
         Unmark(u64),
-        ScalePercent(u32),
         Pass(u64),
     }
 
@@ -1060,7 +970,6 @@ mod tests {
             1 => session().prop_map(Action::PutBack),
             1 => session().prop_map(Action::Recheck),
             1 => session().prop_map(Action::Unmark),
-            1 => prop_oneof![Just(100), 100..400u32].prop_map(Action::ScalePercent),
             4 => prop_oneof![9 => 1..200u64, 1 => 1..SCHEDULED_AHEAD_MS * 2].prop_map(Action::Pass),
         ]
     }
@@ -1072,6 +981,12 @@ mod tests {
         ttl: u64,
         touched: Revision,
         state: ModelState,
+    }
+
+    impl Modelled {
+        fn deadline(&self) -> u64 {
+            self.heard + self.ttl
+        }
     }
 
     #[derive(Clone, Copy, Debug, PartialEq)]
@@ -1089,15 +1004,10 @@ mod tests {
     #[derive(Debug, Default)]
     struct Model {
         sessions: BTreeMap<u64, Modelled>,
-        percent: u32,
         now: u64,
     }
 
     impl Model {
-        fn deadline(&self, known: &Modelled) -> u64 {
-            known.heard + ScalePercent(self.percent).of(known.ttl)
-        }
-
         fn schedule(&mut self, s: u64, from: u64) {
             let schedule = |known: &mut Modelled| known.state = ModelState::Scheduled { from };
             self.sessions.entry(s).and_modify(schedule);
@@ -1107,8 +1017,7 @@ mod tests {
         /// being evicted.
         fn is_late(&self, s: u64) -> Option<bool> {
             let known = self.sessions.get(&s)?;
-            (!matches!(known.state, ModelState::Ending(_)))
-                .then(|| self.deadline(known) <= self.now)
+            (!matches!(known.state, ModelState::Ending(_))).then(|| known.deadline() <= self.now)
         }
 
         fn apply(&mut self, table: &LeaseTable, action: &Action, touched: Revision) {
@@ -1169,24 +1078,13 @@ mod tests {
                         self.schedule(s, now);
                     }
                 }
-                Action::ScalePercent(percent) => {
-                    table.set_scale(percent);
-                    if percent < self.percent {
-                        self.sessions.values_mut().for_each(|known| {
-                            if let ModelState::Scheduled { from } = &mut known.state {
-                                *from = now;
-                            }
-                        });
-                    }
-                    self.percent = percent;
-                }
                 Action::Pass(ms) => self.now += ms,
             }
         }
 
         fn notice(&mut self, overdue: &ExpiredLease) {
             let known = self.sessions[&overdue.session.0];
-            assert!(self.deadline(&known) <= self.now, "returned before its deadline");
+            assert!(known.deadline() <= self.now, "returned before its deadline");
             assert!(matches!(known.state, ModelState::Scheduled { .. }), "returned twice");
             assert_eq!((overdue.touched, overdue.heard), (known.touched, known.heard));
             let held = Modelled { state: ModelState::Held, ..known };
@@ -1196,7 +1094,7 @@ mod tests {
         fn overlooked(&self) -> Option<u64> {
             let overlooked = |known: &Modelled| match known.state {
                 ModelState::Scheduled { from } => {
-                    self.deadline(known).max(from) + 2 * SLOT_MS <= self.now
+                    known.deadline().max(from) + 2 * SLOT_MS <= self.now
                 }
                 ModelState::Held | ModelState::Ending(_) => false,
             };
@@ -1212,7 +1110,7 @@ mod tests {
             actions in proptest::collection::vec(action(), 1..120),
         ) {
             let table = LeaseTable::new(1);
-            let mut model = Model { percent: 100, ..Model::default() };
+            let mut model = Model::default();
             for (action, revision) in actions.iter().zip(1..) {
                 model.apply(&table, action, Revision(revision));
                 for overdue in taken(&table, model.now) {

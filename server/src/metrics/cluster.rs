@@ -38,7 +38,7 @@ pub fn write(source: &MetricsSource, to: &mut Families<'_>) -> Result<(), Error>
     apply_batches(storage, to)?;
     state_hash(version, to)?;
     state(version.map(|version| &version.catalog), to)?;
-    heartbeats(running, version, to)?;
+    heartbeats(running, to)?;
     expiry(running, version, to)?;
     forwarded(running, to)?;
     watches(running, source.keeps_history, to)
@@ -313,19 +313,11 @@ fn shard_counts(catalog: &Catalog) -> shards::Counts {
     })
 }
 
-fn heartbeats(
-    running: Option<&RaftNode>,
-    version: Option<&Version>,
-    to: &mut Families<'_>,
-) -> Result<(), Error> {
+fn heartbeats(running: Option<&RaftNode>, to: &mut Families<'_>) -> Result<(), Error> {
     let calls = running.map(|running| running.heartbeats.calls());
-    let by_form = calls.map(|calls| [("single", calls.single), ("batched", calls.batched)]);
-    to.counters(
-        family(
-            "heartbeat_requests",
-            "Heartbeat requests of clients to this node, with a single heartbeat or a batch.",
-        ),
-        by_form.into_iter().flatten().map(|(form, count)| (vec![("form", form)], count as f64)),
+    to.counter(
+        family("heartbeat_requests", "Heartbeat requests of clients to this node."),
+        calls.map(|calls| calls.all as f64),
     )?;
     to.counter(
         family("heartbeat_requests_late", "Heartbeat requests to this node that waited for half a second or more, or were refused."),
@@ -351,10 +343,10 @@ fn heartbeats(
     )?;
     to.gauge(
         family(
-            "ttl_scale_ratio",
-            "Factor by which all TTLs and heartbeat intervals are scaled up; 1 means no scaling.",
+            "too_many_heartbeats",
+            "On the leader: 1 while there are more heartbeats than --max-heartbeats-per-second, else 0.",
         ),
-        version.map(|version| f64::from(version.catalog.ttl_scale().advertised_percent) / 100.0),
+        running.map(|r| f64::from(r.status.heartbeat_alarm.alarm().is_some())),
     )
 }
 

@@ -5,12 +5,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use roster_api::registry::Unavailable;
 use roster_registry::command::Outcome;
 
-/// Numbers of client writes by result, of heartbeat requests forwarded during startup, and of
-/// admitted nodes. All count from the start of the process.
+/// Numbers of client writes by result, and of admitted nodes. Both count from the start of the
+/// process.
 #[derive(Debug, Default)]
 pub struct Counts {
     proposals: [AtomicU64; PROPOSAL_RESULTS.len()],
-    forwarded_at_startup: AtomicU64,
     admissions: AtomicU64,
 }
 
@@ -54,15 +53,6 @@ impl Counts {
     pub fn proposals(&self) -> impl Iterator<Item = (&'static str, u64)> + '_ {
         let counts = self.proposals.iter().map(|count| count.load(Ordering::Relaxed));
         PROPOSAL_RESULTS.into_iter().zip(counts)
-    }
-
-    /// Counts a heartbeat request that was forwarded to the leader before Raft ran on this node.
-    pub fn forwarded_at_startup(&self) {
-        self.forwarded_at_startup.fetch_add(1, Ordering::Relaxed);
-    }
-
-    pub fn heartbeats_forwarded_at_startup(&self) -> u64 {
-        self.forwarded_at_startup.load(Ordering::Relaxed)
     }
 
     /// Counts that this node, as the leader, begins to add a node to the cluster.

@@ -193,13 +193,6 @@ fn writes(source: &MetricsSource, to: &mut Families<'_>) -> Result<(), Error> {
             "Times that this node, as the leader, began to add a new node or one with a replaced disk.",
         ),
         Some(source.counts.admissions() as f64),
-    )?;
-    to.counter(
-        family(
-            "heartbeat_requests_forwarded_at_startup",
-            "Heartbeat requests forwarded to the leader while this node was loading its state.",
-        ),
-        Some(source.counts.heartbeats_forwarded_at_startup() as f64),
     )
 }
 

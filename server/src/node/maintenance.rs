@@ -238,8 +238,8 @@ impl Progress {
 /// Checks periodically that a leader with a majority answers, until this node stops. Without an
 /// answer, this node reports that it is not ready, so that clients use another node.
 ///
-/// Each check also finds out whether full disks block the cluster's writes, and samples the load
-/// for the dashboard's charts.
+/// Each check also finds out whether full disks block the cluster's writes and whether there are too
+/// many heartbeats, and samples the load for the dashboard's charts.
 pub async fn check_leader(
     replica: Arc<Replica>,
     forward: Arc<Forward>,
@@ -252,6 +252,7 @@ pub async fn check_leader(
     let limit = election_timeout * LEADER_CHECK_TIMEOUTS;
     loop {
         ticks.tick().await;
+        status.check_heartbeat_rate();
         let answer = timeout(limit, forward.check_leader());
         let (answered, full_majority, ()) = tokio::join!(
             answer,

@@ -45,8 +45,6 @@ use tokio::sync::watch;
 use tokio_util::task::TaskTracker;
 
 use crate::config::{ClusterList, Config};
-use crate::leader::finder::LeaderFinder;
-use crate::leader::heartbeat_queue::HeartbeatQueue;
 use crate::metrics::counts::Counts;
 use crate::node::background::BackgroundPool;
 use crate::node::identity::{ClusterIdentity, DataDir, Identity};
@@ -55,7 +53,6 @@ use crate::node::startup_progress::StartupProgress;
 use crate::raft::dns::Lookups;
 use crate::raft::link::LinkContext;
 use crate::raft::peer_timing::PeerTiming;
-use crate::raft::peers::Peers;
 use crate::raft::refusals::Refusals;
 use crate::raft::removal::Removal;
 use crate::raft::rpc::{CalledBy, FormCluster, LogEnd, Probe, ProbeAnswer};
@@ -77,8 +74,6 @@ pub struct Node {
     waiting: Mutex<String>,
     /// Progress of loading the state at startup.
     pub loading: Arc<StartupProgress>,
-    /// Takes heartbeats to the leader. Set once this node's disk belongs to a cluster.
-    heartbeats: OnceLock<Arc<HeartbeatQueue>>,
     /// A probe from another new node whose `--cluster` list differs from this node's. The bootstrap
     /// loop checks this field and stops the node with an error that shows both lists.
     other_list: Mutex<Option<Probe>>,
@@ -129,7 +124,6 @@ impl Node {
             running: OnceLock::new(),
             waiting: Mutex::new("the node is starting".into()),
             loading: Arc::default(),
-            heartbeats: OnceLock::new(),
             other_list: Mutex::default(),
             learned_list: Mutex::default(),
             called_by: OnceLock::new(),
@@ -178,18 +172,6 @@ impl Node {
         let mut list = self.config.cluster.clone();
         list.0.extend(members.iter().map(|(id, member)| (*id, member.peer.clone())));
         *self.learned_list.lock() = Some(list);
-    }
-
-    /// Starts forwarding heartbeats to the cluster's leader, so that clients can send them here
-    /// while this node loads its state. Call it on the Tokio runtime that runs Raft.
-    pub fn start_heartbeat_queue(&self, clients: &Handle) -> Arc<HeartbeatQueue> {
-        let start = || {
-            let peers = Peers::new(Arc::new(self.link_context()), clients.clone());
-            let finder = LeaderFinder::new(self.identity(), self.cluster_list(), peers);
-            let timeout = self.config.request_timeout;
-            Arc::new(HeartbeatQueue::start(finder, self.timing.clone(), timeout, clients))
-        };
-        self.heartbeats.get_or_init(start).clone()
     }
 
     /// Returns this node's membership record.

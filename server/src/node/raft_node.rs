@@ -25,7 +25,7 @@ pub struct RaftNode {
     pub status: Arc<Status>,
     pub member_changes: Arc<MemberChanges>,
     pub forward: Arc<Forward>,
-    pub heartbeats: Arc<HeartbeatQueue>,
+    pub heartbeats: HeartbeatQueue,
     pub leases: Arc<Leases>,
     pub watches: Arc<Watches>,
     pub samples: Arc<Samples>,

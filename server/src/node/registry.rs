@@ -11,7 +11,7 @@ use roster_api::registry::{
     Administration, Alarm, Background, Check, ClusterNode, ClusterStatus, Consistency,
     DesiredWorkers, Events, Exposition, Feed, Health, Heartbeat, Heartbeats, HistoryIndex,
     HistoryPage, HistoryQuery, IfBusy, LastHeartbeat, Monitoring, NodeChange, NodeRefusal,
-    NodeStatus, Renewals, ResponseHeader, Role, Sample, SelfPreservationSettings, Store,
+    NodeStatus, Renewal, ResponseHeader, Role, Sample, SelfPreservationSettings, Store,
     SubscribeError, Unavailable,
 };
 use roster_api::subscribers::{Question, Report};
@@ -208,15 +208,8 @@ impl Store for Node {
 
 #[async_trait]
 impl Heartbeats for Node {
-    async fn heartbeats(&self, heartbeats: Vec<Heartbeat>) -> Result<Renewals, Unavailable> {
-        let Some(queue) = self.heartbeats.get() else {
-            // A node that belongs to no cluster yet does not know where to forward heartbeats.
-            return Err(Unavailable::NotReady(self.waiting.lock().clone()));
-        };
-        if self.running.get().is_none() {
-            self.counts.forwarded_at_startup();
-        }
-        queue.renew(heartbeats).await
+    async fn heartbeat(&self, heartbeat: Heartbeat) -> Result<Renewal, Unavailable> {
+        self.serving()?.heartbeats.renew(heartbeat).await
     }
 }
 

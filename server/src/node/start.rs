@@ -30,8 +30,7 @@ use tokio_util::task::TaskTracker;
 use crate::config::{ClusterList, Config, Security};
 use crate::leader::forward::Forward;
 use crate::leader::heartbeat_queue::HeartbeatQueue;
-use crate::leader::ttl_scaling::TtlScalingLimits;
-use crate::leader::{Leader, expiry_loop, rebalance, ttl_scaling};
+use crate::leader::{Leader, expiry_loop, rebalance};
 use crate::leases::Leases;
 use crate::logging::eviction_log::EvictionLog;
 use crate::node::admin_socket::AdminSocket;
@@ -271,13 +270,13 @@ async fn join_cluster(
     }
     let first = create_state_if_new(node, backup).await?;
     let is_creator = first.is_some();
-    let heartbeats = node.start_heartbeat_queue(&runtimes.clients);
     let opened = open_disk(node, runtimes, stop, first).await?;
     let earlier_lease = Duration::from_millis(node.identity().lease_ms);
     let abstains_until = node.timing.started() + earlier_lease;
     node.record_lease(earlier_lease.max(node.config.election_timeout))?;
     let peers = Arc::new(Peers::new(Arc::new(node.link_context()), runtimes.clients.clone()));
-    let running = start_raft(node, opened, peers.clone(), heartbeats, abstains_until).await?;
+    let running =
+        start_raft(node, opened, peers.clone(), &runtimes.clients, abstains_until).await?;
     let replica = &running.replica;
     node.set_opened(&replica.raft);
     if running.storage.log.is_in_doubt() {
@@ -286,7 +285,6 @@ async fn join_cluster(
     // Spawned outside of `tasks` below: that set is dropped at shutdown, which would abort this
     // task before it has closed the watchers.
     runtimes.clients.spawn(close_watchers(running.watches.clone()));
-    running.heartbeats.follow_raft(&running.forward);
     node.set_running(running.clone());
     tracing::info!(
         term = replica.term(),
@@ -327,9 +325,6 @@ fn spawn_tasks(
     tasks.spawn_on(dispatch(watches.clone()), &runtimes.clients);
     tasks.spawn(send_heartbeats(leader.clone(), raft.clone(), node.timing.clone()));
     tasks.spawn(expiry_loop::run(leader.clone(), config.self_preservation));
-    let (limits, asks) = (TtlScalingLimits::new(config), status.clone());
-    let calls_of_all = move || asks.clone().heartbeat_calls();
-    tasks.spawn(ttl_scaling::run(leader.clone(), limits, calls_of_all));
     tasks.spawn(rebalance::run(leader.clone()));
     tasks.spawn(candidacy.clone().follow_membership());
     tasks.spawn(candidacy.clone().control_election_timer(election_timeout));
@@ -542,7 +537,7 @@ async fn start_raft(
     node: &Arc<Node>,
     opened: OpenedDisk,
     peers: Arc<Peers>,
-    heartbeats: Arc<HeartbeatQueue>,
+    clients: &Handle,
     abstains_until: Instant,
 ) -> Result<Arc<RaftNode>, StartError> {
     let config = &node.config;
@@ -586,6 +581,8 @@ async fn start_raft(
         peers.clone(),
         config.request_timeout,
     );
+    let heartbeats =
+        HeartbeatQueue::start(&forward, node.timing.clone(), config.request_timeout, clients);
     let identity = node.identity();
     let forward = Arc::new(forward);
     let candidacy =
@@ -604,7 +601,6 @@ async fn start_raft(
         peers.clone(),
         candidacy.clone(),
         leases.clone(),
-        heartbeats.clone(),
     ));
     let member_changes = Arc::new(MemberChanges::new(
         config,

@@ -45,7 +45,7 @@ impl StartupProgress {
 
 impl fmt::Display for Stage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let hint = "Heartbeats are accepted meanwhile; send other requests to another node";
+        let hint = "Send requests to another node meanwhile";
         match self {
             Self::SnapshotFile(LoadProgress { records, of }) => write!(
                 f,

@@ -1,6 +1,5 @@
 //! The status that the members of a cluster ask each other for.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -21,8 +20,7 @@ use super::members::{followers_up, voter_limits};
 use super::replica::{CAUGHT_UP_WITHIN, Replica};
 use super::round_trips::RoundTrips;
 use crate::VERSION;
-use crate::leader::heartbeat_calls::HeartbeatCalls;
-use crate::leader::heartbeat_queue::HeartbeatQueue;
+use crate::leader::heartbeat_alarm::HeartbeatAlarm;
 use crate::leases::Leases;
 use crate::raft::candidacy::Candidacy;
 use crate::raft::known_leader;
@@ -40,7 +38,7 @@ pub struct Status {
     peers: Arc<Peers>,
     candidacy: Arc<Candidacy>,
     leases: Arc<Leases>,
-    heartbeats: Arc<HeartbeatQueue>,
+    pub heartbeat_alarm: HeartbeatAlarm,
     /// This node's TLS certificates; `None` without `--certs`.
     certificates: Option<Arc<Certificates>>,
     /// Counters of client requests.
@@ -57,14 +55,13 @@ impl Status {
         peers: Arc<Peers>,
         candidacy: Arc<Candidacy>,
         leases: Arc<Leases>,
-        heartbeats: Arc<HeartbeatQueue>,
     ) -> Self {
         Self {
             replica,
             peers,
             candidacy,
             leases,
-            heartbeats,
+            heartbeat_alarm: HeartbeatAlarm::new(node.config.max_heartbeats_per_second),
             certificates: node.encryption.certificates().cloned(),
             traffic: node.traffic.clone(),
             round_trips: RoundTrips::new(node.config.node_id, node.config.election_timeout),
@@ -105,15 +102,20 @@ impl Status {
                 .leader_status
                 .is_self()
                 .then(|| self.leases.heartbeats_per_second()),
-            heartbeat_calls: self.heartbeats.calls(),
             alarms: self.own_alarms(),
             elections: self.replica.leader_status.elections.ages(),
         }
     }
 
+    /// Raises or clears the alarm for too many heartbeats.
+    pub fn check_heartbeat_rate(&self) {
+        self.heartbeat_alarm.record(self.leases.heartbeats_per_second());
+    }
+
     /// Returns the problems that only this node knows of. A full disk is reported separately.
     fn own_alarms(&self) -> Vec<Alarm> {
         let mut alarms = Vec::from_iter(self.round_trips.alarm());
+        alarms.extend(self.heartbeat_alarm.alarm());
         for (since_ms, detail) in self.leases.shared_ids.describe(self.leases.clock.now()) {
             alarms.push(Alarm::new("shared-id", since_ms, detail));
         }
@@ -142,13 +144,6 @@ impl Status {
             (id, member, answer)
         });
         join_all(asked).await
-    }
-
-    /// Returns, for each member that answers, its counts of heartbeat requests from clients.
-    pub async fn heartbeat_calls(self: Arc<Self>) -> BTreeMap<NodeId, HeartbeatCalls> {
-        let calls =
-            |(id, _, answer): (_, _, Option<StatusAnswer>)| Some((id, answer?.heartbeat_calls));
-        self.ask_all().await.into_iter().filter_map(calls).collect()
     }
 
     pub async fn ask(&self, id: NodeId) -> Option<StatusAnswer> {

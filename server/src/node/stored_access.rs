@@ -1,5 +1,5 @@
 //! Keeps a copy of the access tokens in the data folder's `access.json`, so that a node can
-//! authenticate heartbeats while it loads its state.
+//! authenticate requests for its metrics and status while it loads its state.
 
 use std::io;
 use std::sync::Arc;
@@ -32,7 +32,7 @@ pub fn load(data: &DataDir) -> Option<Arc<Access>> {
             let path = data.path().join(FILE);
             tracing::warn!(
                 "cannot read the stored tokens in {}: {e}; until this node has loaded its state, \
-                 it can check no token and refuses heartbeats that need one",
+                 it can check no token and refuses requests that need one",
                 path.display()
             );
             None

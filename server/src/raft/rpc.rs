@@ -11,15 +11,14 @@ use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::AppendEntriesRequest;
-use roster_api::registry::{Alarm, ClusterNodeAnswer, NodeChange};
+use roster_api::registry::{Alarm, ClusterNodeAnswer, HeartbeatError, NodeChange, Renewed};
 use roster_registry::command::{EncodedCommand, Outcome};
-use roster_registry::names::{NodeId, SessionId};
+use roster_registry::names::{NodeId, Revision, SessionId};
 use roster_storage::raft_types::{LogId, PeerNode, SnapshotMeta, TypeConfig, Vote};
 use serde::{Deserialize, Serialize};
 
 use super::Raft;
 use crate::config::ClusterList;
-use crate::leader::heartbeat_calls::HeartbeatCalls;
 use crate::node::disk_space::Full;
 
 /// Paths of the peer port.
@@ -185,6 +184,15 @@ pub enum NotAppended {
 /// Reason why the called node does not answer as leader.
 pub type NotLeader = String;
 
+/// The leader's answer to a batch of heartbeats.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Renewals {
+    /// See [`roster_api::registry::Renewal::revision`].
+    pub revision: Revision,
+    /// The result of each heartbeat, in their order.
+    pub results: Vec<Result<Renewed, HeartbeatError>>,
+}
+
 /// Asks the leader to transfer the leadership to a node, or to remove a node from the cluster.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ChangeNode {
@@ -214,8 +222,6 @@ pub struct StatusAnswer {
     pub majority_full: Option<Full>,
     /// Heartbeats per second that the leader processes; `None` if this node is not the leader.
     pub heartbeats_per_second: Option<u64>,
-    /// Statistics of the heartbeat requests that this node received from clients.
-    pub heartbeat_calls: HeartbeatCalls,
     /// Problems that only this node knows of.
     pub alarms: Vec<Alarm>,
     /// The term and the age of the last elections that this node knows of.

@@ -39,7 +39,6 @@ use roster_registry::catalog::{
     Catalog, CatalogBuilder, Clock, HashedRecords, Inconsistent, Record, Restore, Restorer,
 };
 use roster_registry::command::{FIRST_LEVEL, LEVEL};
-use roster_registry::limits::SCALE_PERCENT_MAX;
 use roster_registry::msgpack;
 use roster_registry::names::Revision;
 use roster_registry::version::Version;
@@ -429,15 +428,14 @@ pub(super) fn restore(path: &Path, file: &File, restore: Restore) -> Result<Cata
 /// Checks the numbers that a restore takes from a backup's clock. A node must not check its own
 /// snapshots like this: whatever it began with, it has to read what it has written since.
 pub(super) fn verify_clock(path: &Path, catalog: &Catalog) -> Result<(), DiskError> {
-    let Clock { cluster_ms, ttl_scale, level, .. } = catalog.clock();
+    let Clock { cluster_ms, level, .. } = catalog.clock();
     if level < FIRST_LEVEL {
         return Err(DiskError::damaged(path, 0, format!("it has the impossible level {level}")));
     }
-    let scales = [100, ttl_scale.advertised_percent, ttl_scale.enforced_percent, SCALE_PERCENT_MAX];
-    if cluster_ms <= BACKUP_MS_MAX && scales.is_sorted() {
+    if cluster_ms <= BACKUP_MS_MAX {
         Ok(())
     } else {
-        Err(DiskError::damaged(path, 0, "its cluster time or TTL scale is impossible"))
+        Err(DiskError::damaged(path, 0, "its cluster time is impossible"))
     }
 }
 

@@ -54,7 +54,7 @@ use crate::openapi::refusals::{
 use crate::reads::background;
 use crate::reads::lists::ListCache;
 use crate::reads::shared_answers::{Compression, Question};
-use crate::registry::{Consistency, Heartbeat, HeartbeatTarget, HistoryQuery, IfBusy};
+use crate::registry::{Consistency, Heartbeat, HeartbeatTarget, HistoryQuery, IfBusy, Renewal};
 use crate::state::{Api, ApiRouter, ApiState};
 use crate::subscribers::Protocol;
 
@@ -809,8 +809,8 @@ async fn heartbeat(
 ) -> Result<Answer, ApiError> {
     let (key, sent_ms) = (upper_key(key)?, dirty.last_dirty_timestamp);
     let target = HeartbeatTarget::Instance { key: key.clone(), incarnation: None };
-    let (revision, renewed) = api.registry.heartbeat(Heartbeat::of(target)).await?;
-    renewed.map_err(|why| ApiError::from(why).at(revision))?;
+    let Renewal { revision, result } = api.registry.heartbeat(Heartbeat::of(target)).await?;
+    result.map_err(|why| ApiError::from(why).at(revision))?;
     let is_outdated = |version: Arc<Version>| {
         version.catalog.instance(&key).is_some_and(|live| {
             Standing::of(live).status == "UNKNOWN"

@@ -52,7 +52,7 @@ use crate::openapi::refusals::{
 use crate::openapi::shapes::{Machines, SentinelAnswer, SentinelVersion};
 use crate::reads::long_poll::in_app;
 use crate::registry::{
-    Heartbeat, HeartbeatError, HeartbeatTarget, HistoryQuery, LastHeartbeat, Renewed, Sender,
+    Heartbeat, HeartbeatError, HeartbeatTarget, HistoryQuery, LastHeartbeat, Renewal, Sender,
 };
 use crate::state::{Api, ApiRouter};
 
@@ -261,13 +261,13 @@ async fn take_heartbeat(
     let known = api.registry.read(&machine.key, STALE_READ).await;
     let live = known.as_ref().ok().and_then(|version| version.catalog.instance(&machine.key));
     let has_restarted = live.is_some_and(|live| !machine.continues(live));
-    let (answered_at, answer) = send(api, &machine).await?;
-    let revision = match answer {
+    let Renewal { revision: answered_at, result } = send(api, &machine).await?;
+    let revision = match result {
         // Several processes send heartbeats with this address. Do not update the instance's record,
         // or they would keep overwriting each other's data.
         Ok(renewed) if renewed.is_shared => answered_at,
         // The leader renewed the session. Update the instance if the heartbeat's fields differ from
-        // it. A node that is still loading its state cannot compare them, and just reports success.
+        // it. A new node that has no state yet cannot compare them, and just reports success.
         Ok(_) => match (&known, live) {
             (Ok(version), Some(live)) if has_restarted => {
                 begin(api, &machine, machine.restart(version, live)).await?
@@ -293,10 +293,7 @@ async fn take_heartbeat(
     Ok(success().at(revision))
 }
 
-async fn send(
-    api: &Api,
-    machine: &MachineHeartbeat,
-) -> Result<(Revision, Result<Renewed, HeartbeatError>), ApiError> {
+async fn send(api: &Api, machine: &MachineHeartbeat) -> Result<Renewal, ApiError> {
     let target = HeartbeatTarget::Instance { key: machine.key.clone(), incarnation: None };
     let sender = Sender { process: machine.process(), address: machine.origin.clone() };
     let sender = Some(Box::new(sender));

@@ -55,8 +55,6 @@ pub struct SingleNode {
     version: Mutex<Arc<Version>>,
     heard: Mutex<BTreeMap<SessionId, LastHeartbeat>>,
     pub commands: Mutex<Vec<Command>>,
-    /// All received heartbeats, by the call that brought them.
-    pub heartbeats: Mutex<Vec<Vec<Heartbeat>>>,
     pub fail: Mutex<Option<Unavailable>>,
     /// Number of written commands after which further commands fail with the error in `fail`.
     pub fail_after: AtomicU64,
@@ -85,8 +83,6 @@ pub struct SingleNode {
     pub busy: Mutex<Option<Unavailable>>,
     /// Background jobs wait while a test holds this lock.
     pub background_gate: tokio::sync::Mutex<()>,
-    /// Heartbeats wait while a test holds this lock.
-    pub heartbeat_gate: tokio::sync::Mutex<()>,
     pub log: Arc<SharedCache>,
 }
 
@@ -183,7 +179,7 @@ impl SingleNode {
     }
 
     fn renew(&self, catalog: &Catalog, heartbeat: Heartbeat) -> Result<Renewed, HeartbeatError> {
-        let Heartbeat { target, heartbeat_version: mark, acked_epochs, sender: _ } = heartbeat;
+        let Heartbeat { target, heartbeat_version: mark, sender: _ } = heartbeat;
         let is_observed = matches!(target, HeartbeatTarget::Observed { .. });
         let session = match target {
             HeartbeatTarget::Session(session) => session,
@@ -199,10 +195,8 @@ impl SingleNode {
         let known = catalog.session(session).ok_or(HeartbeatError::UnknownSession(session))?;
         let heard = LastHeartbeat { wall_ms: STARTED_MS + 500, ago_ms: 0, mark, is_observed };
         self.heard.lock().insert(session, heard);
-        // A real leader reports an epoch as stable once all members of the ring have acknowledged
-        // it. This fake does so as soon as the sender acknowledges it.
         let ttl_ms = known.ttl_ms();
-        Ok(Renewed { session, ttl_ms, stable_epochs: acked_epochs, is_shared: false })
+        Ok(Renewed { session, ttl_ms, is_shared: false })
     }
 
     pub fn version(&self) -> Arc<Version> {
@@ -313,14 +307,11 @@ impl Store for SingleNode {
 
 #[async_trait]
 impl Heartbeats for SingleNode {
-    async fn heartbeats(&self, heartbeats: Vec<Heartbeat>) -> Result<Renewals, Unavailable> {
+    async fn heartbeat(&self, heartbeat: Heartbeat) -> Result<Renewal, Unavailable> {
         self.check()?;
-        self.heartbeats.lock().push(heartbeats.clone());
-        drop(self.heartbeat_gate.lock().await);
         let version = self.version();
         let revision = Revision(version.revision().0 + self.ahead.load(Ordering::Relaxed));
-        let renew = |heartbeat| self.renew(&version.catalog, heartbeat);
-        Ok(Renewals { revision, results: heartbeats.into_iter().map(renew).collect() })
+        Ok(Renewal { revision, result: self.renew(&version.catalog, heartbeat) })
     }
 }
 

@@ -133,23 +133,17 @@ class Client:
         instance: str,
         *,
         incarnation: Optional[int] = None,
-        acked_epoch: Optional[int] = None,
         timeout: Optional[float] = None,
         node_timeout_min: float = 0.25,
     ) -> Renewed:
         """Renews the session of an instance. Fails with ``unknown-instance`` (:class:`NotFound`) if
         it must be registered again, and with ``stale-incarnation`` (:class:`Conflict`) if the id
         was registered anew since ``incarnation``, the number that :meth:`register` returned.
-        ``timeout`` limits the whole call; each node gets at least ``node_timeout_min``.
-
-        ``acked_epoch`` acknowledges an epoch (a version) of the app's ring: this instance has
-        stopped work on all keys that it does not own at this epoch. The ack does not cover other
-        instances of the session. ``stable_epochs`` in the response has the newest epoch that all
-        workers have acked: work on keys gained up to that epoch may start."""
+        ``timeout`` limits the whole call; each node gets at least ``node_timeout_min``."""
         call = Call(
             "PUT",
             _instance_path(app, instance) + "/heartbeat",
-            query=_query_of(incarnation=incarnation, acked_epoch=acked_epoch),
+            query=_query_of(incarnation=incarnation),
             timeout=timeout,
             node_timeout_min=node_timeout_min,
         )
@@ -243,22 +237,14 @@ class Client:
     def session_heartbeat(
         self,
         session: str,
-        acked_epochs: Optional[Mapping[str, int]] = None,
         *,
         timeout: Optional[float] = None,
         node_timeout_min: float = 0.25,
     ) -> Renewed:
-        """Renews a session.
-
-        ``acked_epochs`` maps apps to epochs (versions) of their rings. An entry confirms that *all*
-        instances of the app in this session have stopped work on the keys that they do not own at
-        that epoch. To confirm this for one instance, use :meth:`heartbeat`. ``stable_epochs`` in
-        the response has the newest epochs that all workers have confirmed."""
+        """Renews a session."""
         call = Call(
             "PUT",
             path("v1", "sessions", session) + "/heartbeat",
-            body=None if acked_epochs is None else json_body({"acked_epochs": dict(acked_epochs)}),
-            headers={} if acked_epochs is None else _JSON,
             timeout=timeout,
             node_timeout_min=node_timeout_min,
         )

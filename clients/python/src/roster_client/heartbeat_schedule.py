@@ -1,14 +1,12 @@
 """Decides when the next heartbeat is due. Time and randomness are arguments, so tests need no
 clock.
 
-Many clients may start, reconnect or get a shorter interval at the same moment. To keep their
-heartbeats from arriving in bursts, the first pause after any of these events is a random fraction
-of the interval. Later pauses have a jitter of 10%, so that heartbeats which coincide by chance
-drift apart."""
+Many clients may start or reconnect at the same moment. To keep their heartbeats from arriving in
+bursts, the first pause after these events is a random fraction of the interval. Later pauses have a
+jitter of 10%, so that heartbeats which coincide by chance drift apart."""
 
 from __future__ import annotations
 
-import math
 from typing import Optional
 
 INTERVAL_SECONDS_MIN = 0.01
@@ -24,8 +22,7 @@ RETRY_AFTER_SECONDS_MAX = 30.0
 # Maximum jitter of a pause, as a fraction of the interval.
 _JITTER = 0.1
 
-# Lower bound of the random pause after a start, an outage or a shortening of the interval, as a
-# fraction of the interval.
+# Lower bound of the random pause after a start or an outage, as a fraction of the interval.
 _FIRST_MIN = 0.1
 
 # If an answer took longer than this fraction of the interval, an outage has probably just ended,
@@ -54,8 +51,6 @@ class HeartbeatSchedule:
 
     def __init__(self, interval: float) -> None:
         self._interval = _bounded(interval)
-        # The previous heartbeat interval. `_turn` needs it when the cluster lengthens the interval.
-        self._before = self._interval
         self._fresh = True
         self._failures = 0
         self._retry_after: Optional[float] = None
@@ -73,9 +68,8 @@ class HeartbeatSchedule:
     def answered(self, interval: float, took: float) -> None:
         """Records a heartbeat that was acknowledged after ``took`` seconds, with the interval for
         the next ones."""
-        sooner = _bounded(interval) < self._interval
-        self._fresh = sooner or self.is_failing or took > self._interval * _LATE_PART
-        self._before, self._interval = self._interval, _bounded(interval)
+        self._fresh = self.is_failing or took > self._interval * _LATE_PART
+        self._interval = _bounded(interval)
         self._failures, self._retry_after = 0, None
 
     def failed(self, retry_after: Optional[float] = None) -> None:
@@ -93,18 +87,8 @@ class HeartbeatSchedule:
         elif self._fresh:
             pause = self._interval * (_FIRST_MIN + chance * (1.0 - _FIRST_MIN))
         else:
-            # Derive a second random number, for the jitter, from the later decimal digits of
-            # `chance`. `_turn` depends on the first digits, so the two are independent.
-            drift = math.fmod(chance * 1_000.0, 1.0)
-            pause = self._turn(chance) * (1.0 - _JITTER + 2.0 * _JITTER * drift)
+            pause = self._interval * (1.0 - _JITTER + 2.0 * _JITTER * chance)
         return max(pause, INTERVAL_SECONDS_MIN)
-
-    def _turn(self, chance: float) -> float:
-        """Returns the pause before jitter, which is normally the interval. Right after the cluster
-        has lengthened the interval, returns a random multiple of the old interval, at most the new
-        one. This keeps the heartbeats of many clients spread over the whole new interval."""
-        turns = max(math.ceil(self._interval / self._before), 1)
-        return min(self._before * (math.floor(chance * turns) + 1), self._interval)
 
     def _after_failures(self, safe_for: float, chance: float) -> float:
         """Returns the pause after a failure: the node's ``Retry-After`` plus a random backoff whose

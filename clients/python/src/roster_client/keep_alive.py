@@ -5,18 +5,16 @@ from __future__ import annotations
 
 import enum
 import logging
-import math
 import random
 import threading
 from dataclasses import replace
 from types import TracebackType
-from typing import TYPE_CHECKING, Mapping, NamedTuple, Optional, Tuple, Type
+from typing import TYPE_CHECKING, NamedTuple, Optional, Tuple, Type
 
 from . import models
 from .clock import lease_now
 from .errors import (
     Forbidden,
-    InvalidRequest,
     NotFound,
     Outcome,
     PreconditionFailed,
@@ -31,12 +29,6 @@ if TYPE_CHECKING:
     from .client import Client
 
 _log = logging.getLogger(__name__)
-
-# The heartbeat interval while an instance waits for all other workers to ack a new version (epoch)
-# of its ring. The answers to its heartbeats say when they have. The wait lasts at most
-# `_UNSTABLE_TTLS_MAX` TTLs, because a live worker may never ack.
-_UNSTABLE_INTERVAL_SECONDS = 0.2
-_UNSTABLE_TTLS_MAX = 2
 
 # Limits of the time that one node gets to answer a heartbeat.
 _NODE_TIMEOUT_SECONDS_MAX = 5.0
@@ -79,14 +71,6 @@ class Ended(enum.Enum):
     """This process is a forked child, and the instance is its parent's. Register another id."""
 
 
-class _AckedEpoch(NamedTuple):
-    """The newest ring epoch (version) that this instance has acked, and the time of the ack.
-    Replaced as a whole, so that readers need no lock."""
-
-    epoch: int
-    acked_at: float
-
-
 class _Lease(NamedTuple):
     """The time until which this process may do its work under one registration (``incarnation``) of
     the instance. Replaced as a whole, so that readers need no lock."""
@@ -115,10 +99,6 @@ class KeepAlive:
     TTL is over. The margin, by default a fifth of the TTL, is the time to stop all work, and allows
     for clocks that run at different rates. Work belongs to one incarnation: it must also stop when
     :meth:`safe_incarnation` changes.
-
-    **Workers of a ring** must do three things themselves when the ring changes: stop work on the
-    keys that they lost, then call :meth:`ack_epoch`, and start work on the keys that they gained
-    only after :attr:`stable_epochs` has reached the epoch (version) of the changed ring.
     """
 
     def __init__(
@@ -136,8 +116,6 @@ class KeepAlive:
         self._registration = registration
         self._margin = margin
         self._lock = threading.Lock()
-        self._acked_epoch: Optional[_AckedEpoch] = None
-        self._stable_epochs: Mapping[str, int] = {}
         self._error: Optional[RosterError] = None
         self._ended: Optional[Ended] = None
         # Set if an attempt to register may have created the instance without this process knowing.
@@ -145,8 +123,6 @@ class KeepAlive:
         # after that, another process has it.
         self._unknown_outcome_until: Optional[float] = None
         self._stop = threading.Event()
-        # Interrupts the pause between heartbeats. Set by `stop` and `ack_epoch`.
-        self._wake = threading.Event()
         self._done = threading.Event()
         sent_at = lease_now()
         if if_absent:
@@ -180,36 +156,6 @@ class KeepAlive:
         """The reason why heartbeats have ended; ``None`` while they continue."""
         return self._ended if self._process.is_current else Ended.FORKED
 
-    @property
-    def stable_epochs(self) -> Mapping[str, int]:
-        """Maps the instance's app to the newest epoch (version) of its ring that all workers have
-        acknowledged. The epoch never decreases. The map is empty until a heartbeat that carries an
-        ack from :meth:`ack_epoch` has been answered."""
-        return self._stable_epochs
-
-    def ack_epoch(self, app: str, epoch: int) -> None:
-        """Acknowledges an epoch (version) of the app's ring: this instance has stopped work on all
-        keys that it does not own at this epoch. Sends the ack immediately in a heartbeat, and
-        repeats it in later heartbeats. Until all workers have acked the epoch, heartbeats are sent
-        every 200 ms, for at most two TTLs.
-
-        Applies to this instance only, even if others belong to the same session: each has a
-        :class:`KeepAlive` of its own. Raises :class:`InvalidRequest` for another app, since an
-        instance is only on the ring of its own app."""
-        own = self._registered.app
-        if app != own:
-            raise InvalidRequest(
-                f"an instance of {own!r} is not on the ring of {app!r} and cannot ack its epochs; "
-                "use the KeepAlive of an instance of that app"
-            )
-        if not self._process.is_current:
-            return
-        with self._lock:
-            if self._acked_epoch is not None and epoch <= self._acked_epoch.epoch:
-                return
-            self._acked_epoch = _AckedEpoch(epoch, lease_now())
-        self._wake.set()
-
     def is_safe(self) -> bool:
         """Returns whether the instance is certainly registered. Becomes true again if an evicted
         instance registers anew; :meth:`safe_incarnation` shows that."""
@@ -239,7 +185,6 @@ class KeepAlive:
         if not self._process.is_current:
             return
         self._stop.set()
-        self._wake.set()
         self._set_lease(self._lease)
         if threading.current_thread() is not self._thread:
             self._thread.join()
@@ -313,11 +258,7 @@ class KeepAlive:
         sent_at = lease_now()
         while True:
             # Wait for the minimum pause even if the last heartbeat took the whole interval.
-            self._wake.wait(max(self._pause(sent_at), INTERVAL_SECONDS_MIN))
-            # Clear the event before reading the state, so that a later change interrupts the next
-            # pause.
-            self._wake.clear()
-            if self._stop.is_set():
+            if self._stop.wait(max(self._pause(sent_at), INTERVAL_SECONDS_MIN)):
                 return Ended.STOPPED
             if not self._process.is_current:
                 return Ended.FORKED
@@ -334,16 +275,7 @@ class KeepAlive:
             return schedule.pause(self.safe_for(), chance)
         if self._unregistered:
             return min(schedule.interval, _REREGISTRATION_DELAY_SECONDS_MAX) * chance
-        most = _UNSTABLE_INTERVAL_SECONDS if self._waits_for_stable_epoch() else math.inf
-        return sent_at + min(schedule.pause(self.safe_for(), chance), most) - lease_now()
-
-    def _waits_for_stable_epoch(self) -> bool:
-        """Returns whether this instance has recently acked a ring epoch (version) and still waits
-        for the other workers to ack it too."""
-        known, acked = self._registered, self._acked_epoch
-        if acked is None or acked.epoch <= self._stable_epochs.get(known.app, 0):
-            return False
-        return lease_now() - acked.acked_at < known.ttl * _UNSTABLE_TTLS_MAX
+        return sent_at + schedule.pause(self.safe_for(), chance) - lease_now()
 
     def _heartbeat(self, sent_at: float) -> Optional[Ended]:
         """Sends one heartbeat, or registers again, and handles the answer. After a heartbeat, the
@@ -355,13 +287,11 @@ class KeepAlive:
         # Each node gets half of the heartbeat interval to answer, which leaves time to try another
         # node before the TTL is over.
         node_timeout = max(min(interval / 2, _NODE_TIMEOUT_SECONDS_MAX), _NODE_TIMEOUT_SECONDS_MIN)
-        acked = self._acked_epoch
         try:
             renewed = self._client.heartbeat(
                 known.app,
                 known.id,
                 incarnation=known.incarnation,
-                acked_epoch=None if acked is None else acked.epoch,
                 timeout=max(interval, node_timeout),
                 node_timeout_min=node_timeout,
             )
@@ -379,7 +309,6 @@ class KeepAlive:
             known, ttl=renewed.ttl, heartbeat_interval=renewed.heartbeat_interval
         )
         self._schedule.answered(renewed.heartbeat_interval, lease_now() - sent_at)
-        self._record_stable_epochs(renewed.stable_epochs)
         self._error = None
         if renewed.record_revision > self._record_revision:
             self._read_record()
@@ -404,13 +333,6 @@ class KeepAlive:
             over = self._stop.is_set()
             self._lease = lease._replace(safe_until=0.0) if over else lease
 
-    def _record_stable_epochs(self, epochs: Mapping[str, int]) -> None:
-        """Records, for each app, the newest ring epoch (version) that all workers have acked. Never
-        lowers a recorded epoch, because a new leader may not know the earlier acks yet."""
-        known = self._stable_epochs
-        newer = {app: max(epoch, known.get(app, 0)) for app, epoch in epochs.items()}
-        self._stable_epochs = {**known, **newer}
-
     def _register_again(self) -> Optional[Ended]:
         known = self._registered
         sent_at = lease_now()
@@ -432,9 +354,6 @@ class KeepAlive:
         self._schedule = HeartbeatSchedule(registered.heartbeat_interval)
         self._set_lease(self._lease_of(registered, sent_at))
         self._error = None
-        # Do not reset `_acked_epoch`. Registering creates a new ring epoch (version), which the
-        # application may have acked before this answer arrived. An older ack is harmless: the
-        # cluster ignores acks of any epoch but the newest.
         return None
 
     def _handle_existing_instance(self, error: RosterError) -> Optional[Ended]:

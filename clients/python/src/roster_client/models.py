@@ -88,9 +88,6 @@ class Renewed:
     ttl: float
     heartbeat_interval: float
     revision: int
-    stable_epochs: Mapping[str, int] = field(default_factory=dict)
-    """For each app, the newest version (epoch) of its ring that all workers have acknowledged.
-    Empty unless this heartbeat itself acknowledged an epoch."""
     record_revision: int = 0
     """The revision at which the instance's record last changed. 0 if the node did not know that
     revision, or if the heartbeat was for a whole session."""
@@ -289,12 +286,10 @@ def parse_registered(body: Dict[str, Any]) -> Registered:
 
 
 def parse_renewed(body: Dict[str, Any]) -> Renewed:
-    stable_epochs = body.get("stable_epochs") or {}
     return Renewed(
         ttl=parse_duration(body["ttl"]),
         heartbeat_interval=parse_duration(body["heartbeat_interval"]),
         revision=_integer(body["revision"]),
-        stable_epochs={_string(app): _integer(epoch) for app, epoch in stable_epochs.items()},
         record_revision=_integer(body.get("record_revision", 0)),
     )
 

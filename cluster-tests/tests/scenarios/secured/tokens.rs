@@ -103,19 +103,16 @@ async fn a_quiet_log_names_who_sent_forbidden_items_read_a_backup_or_asked_to_ch
         metrics.value("roster_http_requests_denied_total", &[("reason", "forbidden")])
     };
     let before = denied().await;
-    for (path, body) in [
-        ("/v1/instances:batch", json!({"items": [{"op": "register", "app": "cart", "id": "a"}]})),
-        ("/v1/heartbeats", json!({"instances": [{"app": "shop", "id": "a"}]})),
-    ] {
-        ci.send(ci.request(Method::POST, path).json(&body)).await.expect("only the item fails");
-    }
-    assert_eq!(denied().await, before + 2.0);
+    let batch = json!({"items": [{"op": "register", "app": "cart", "id": "a"}]});
+    let batch = ci.request(Method::POST, "/v1/instances:batch").json(&batch);
+    ci.send(batch).await.expect("only the item fails");
+    assert_eq!(denied().await, before + 1.0);
     let backup = admin.begin(admin.request(Method::GET, "/v1/backup")).await.expect("it begins");
     backup.bytes().await.expect("all of it");
     // The line does not wait for the outcome, which a client that has left would never get.
     admin.delete("/v1/cluster/nodes/7").await.expect_err("there is no such node");
     let log = cluster.last_log(1);
-    for words in ["join cart", "join shop", "for a backup", "asked to remove node 7"] {
+    for words in ["join cart", "for a backup", "asked to remove node 7"] {
         assert!(log.contains(words), "no {words:?} in {log}");
     }
 }

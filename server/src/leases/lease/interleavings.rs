@@ -9,7 +9,7 @@ use loom::sync::{Arc, Mutex};
 use loom::thread::{JoinHandle, spawn};
 use roster_registry::names::{Revision, SessionId};
 
-use super::{DeadlineCheck, LeaseMarkOutcome, MarkedSession, ScalePercent, Via};
+use super::{DeadlineCheck, LeaseMarkOutcome, MarkedSession, Via};
 
 type Lease = super::Lease<AtomicU64, Mutex<Revision>>;
 
@@ -17,7 +17,6 @@ const SESSION: SessionId = SessionId(1);
 const TTL: u64 = 100;
 /// The current time in the tests. A lease from `lease()` has already expired at this time.
 const NOW: u64 = 150;
-const PLAIN: ScalePercent = ScalePercent(100);
 const FIRST: Revision = Revision(1);
 const SECOND: Revision = Revision(2);
 
@@ -33,13 +32,13 @@ fn heartbeats(lease: &Arc<Lease>) -> JoinHandle<bool> {
 
 fn touches(lease: &Arc<Lease>) -> JoinHandle<u64> {
     let lease = lease.clone();
-    spawn(move || lease.touch(TTL, SECOND, NOW, PLAIN))
+    spawn(move || lease.touch(TTL, SECOND, NOW))
 }
 
 /// Marks the lease for eviction. Returns the eviction to propose, if any.
 fn evict(lease: &Arc<Lease>) -> JoinHandle<Option<MarkedSession>> {
     let lease = lease.clone();
-    spawn(move || marked_session(lease.mark_for_eviction(SESSION, NOW, PLAIN)))
+    spawn(move || marked_session(lease.mark_for_eviction(SESSION, NOW)))
 }
 
 fn marked_session(outcome: LeaseMarkOutcome) -> Option<MarkedSession> {
@@ -56,7 +55,7 @@ fn result<T>(thread: JoinHandle<T>) -> T {
 
 /// Returns true if the lease's deadline is `NOW + TTL` and it is not marked for eviction.
 fn is_alive(lease: &Lease) -> bool {
-    lease.check_deadline(NOW, PLAIN) == DeadlineCheck::Alive { deadline: NOW + TTL }
+    lease.check_deadline(NOW) == DeadlineCheck::Alive { deadline: NOW + TTL }
 }
 
 /// Runs a scenario that spawns three threads. Such a scenario has too many interleavings to explore
@@ -110,9 +109,9 @@ fn an_old_touch_is_named_by_the_eviction_or_removes_its_mark() {
         let (touched, evict) = (lease.clone(), evict(&lease));
         // Record an update of the session's instance (a "touch"). Its timestamp 0 is too old to
         // extend the lease, so the lease stays expired.
-        touched.touch(TTL, SECOND, 0, PLAIN);
+        touched.touch(TTL, SECOND, 0);
         let proposed = result(evict).expect("it is late all the time");
-        let marked = lease.check_deadline(NOW, PLAIN) == DeadlineCheck::Marked;
+        let marked = lease.check_deadline(NOW) == DeadlineCheck::Marked;
         assert_eq!(proposed.touched == SECOND, marked, "apply drops what names the first touch");
     });
 }
@@ -129,10 +128,7 @@ fn concurrent_touches_and_heartbeats_are_both_kept() {
         let heard = if acknowledged { NOW + 50 } else { NOW };
         assert_eq!(lease.last_heard().0, heard);
         assert!(proposed.is_none_or(|marked| marked.touched == FIRST));
-        assert_eq!(
-            lease.check_deadline(NOW, PLAIN),
-            DeadlineCheck::Alive { deadline: heard + TTL }
-        );
+        assert_eq!(lease.check_deadline(NOW), DeadlineCheck::Alive { deadline: heard + TTL });
     });
 }
 
@@ -140,23 +136,18 @@ fn concurrent_touches_and_heartbeats_are_both_kept() {
 fn unmarking_a_dropped_eviction_keeps_the_mark_of_a_later_one() {
     loom::model(|| {
         let lease = lease();
-        let dropped =
-            marked_session(lease.mark_for_eviction(SESSION, NOW, PLAIN)).expect("it is late");
+        let dropped = marked_session(lease.mark_for_eviction(SESSION, NOW)).expect("it is late");
         let other = lease.clone();
         let again = spawn(move || {
             // Update the session, which clears the first eviction mark, and mark it again. The
             // timestamp 0 keeps the last heartbeat time, so the two marks differ only in revision.
-            other.touch(TTL, SECOND, 0, PLAIN);
-            marked_session(other.mark_for_eviction(SESSION, NOW, PLAIN))
+            other.touch(TTL, SECOND, 0);
+            marked_session(other.mark_for_eviction(SESSION, NOW))
         });
-        let spared = lease.unmark(&dropped, PLAIN).is_some();
+        let spared = lease.unmark(&dropped).is_some();
         let proposed = result(again);
         assert!(proposed.is_some_and(|marked| marked.touched == SECOND));
-        assert_eq!(
-            lease.check_deadline(NOW, PLAIN),
-            DeadlineCheck::Marked,
-            "spared before: {spared}"
-        );
+        assert_eq!(lease.check_deadline(NOW), DeadlineCheck::Marked, "spared before: {spared}");
         assert!(lease.renew(None, Via::NONE, NOW).is_none());
     });
 }

@@ -1,0 +1,74 @@
+//! The alarm for more heartbeats than `--max-heartbeats-per-second`.
+
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use roster_api::registry::Alarm;
+use roster_world::wall_ms;
+use tokio::time::Instant;
+
+/// Time for which the rate must be too high. Shorter peaks are normal, as after an election.
+const RAISED_AFTER: Duration = Duration::from_secs(10);
+
+/// Compares the heartbeats that this node processes as the leader with the limit.
+#[derive(Debug)]
+pub struct HeartbeatAlarm {
+    per_second_max: u64,
+    excess: Mutex<Option<Excess>>,
+}
+
+/// A time in which the rate has always been too high.
+#[derive(Clone, Copy, Debug)]
+struct Excess {
+    since: Instant,
+    /// The same moment, in milliseconds since 1970.
+    since_ms: u64,
+    /// The latest rate.
+    per_second: u64,
+}
+
+impl HeartbeatAlarm {
+    pub fn new(per_second_max: u64) -> Self {
+        Self { per_second_max, excess: Mutex::default() }
+    }
+
+    /// Records the number of heartbeats in the last second.
+    pub fn record(&self, per_second: u64) {
+        let mut excess = self.excess.lock();
+        *excess = match *excess {
+            _ if per_second <= self.per_second_max => None,
+            Some(known) => Some(Excess { per_second, ..known }),
+            None => Some(Excess { since: Instant::now(), since_ms: wall_ms(), per_second }),
+        };
+    }
+
+    pub fn alarm(&self) -> Option<Alarm> {
+        let excess = self.excess.lock().filter(|excess| excess.since.elapsed() >= RAISED_AFTER)?;
+        let detail = format!(
+            "the cluster gets {} heartbeats per second, and --max-heartbeats-per-second is {}. Run \
+             an agent on each host, put the instances of a process on one session, or use longer \
+             TTLs. If the nodes have CPU to spare, raise the limit",
+            excess.per_second, self.per_second_max
+        );
+        Some(Alarm::new("too-many-heartbeats", excess.since_ms, detail))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::advance;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_lasting_excess_raises_the_alarm() {
+        let rate = HeartbeatAlarm::new(100);
+        for (per_second, is_raised) in
+            [(101, false), (100, false), (101, false), (500, true), (101, true), (100, false)]
+        {
+            rate.record(per_second);
+            advance(RAISED_AFTER / 2).await;
+            assert_eq!(rate.alarm().is_some(), is_raised, "at {per_second}");
+        }
+    }
+}
