@@ -13,18 +13,18 @@ use http::StatusCode;
 use roster_registry::catalog::{Catalog, Instance};
 use roster_registry::command::{Outcome, Refusal, Reply};
 use roster_registry::names::{
-    Incarnation, InstanceId, InstanceKey, InvalidName, LockKey, LockKind, NodeId, Revision,
-    SessionId, ShardSetName,
+    Incarnation, InstanceKey, InvalidName, LockKey, LockKind, NodeId, Revision, SessionId,
+    ShardSetName,
 };
 use roster_wire::error::{self, FieldError};
-pub(crate) use roster_wire::error::{Code, ProblemDocument, sets};
+pub use roster_wire::error::{Code, ProblemDocument, sets};
+use roster_wire::token::PREFIX;
 
-use crate::http::access::PREFIX;
 use crate::registry::{HeartbeatError, NodeRefusal, SubscribeError, Unavailable};
 
 /// An error answer.
 #[derive(Clone, Debug)]
-pub(crate) struct ApiError(Arc<Problem>);
+pub struct ApiError(Arc<Problem>);
 
 #[derive(Clone, Debug)]
 struct Problem {
@@ -55,7 +55,7 @@ struct Problem {
 
 /// An invalid value in a request or a batch item: which field, and why.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Invalid {
+pub struct Invalid {
     pub field: Cow<'static, str>,
     pub why: String,
 }
@@ -104,7 +104,7 @@ fn without_secrets(message: &str) -> String {
 }
 
 impl ApiError {
-    fn new(code: Code, detail: impl Into<String>) -> Self {
+    pub fn new(code: Code, detail: impl Into<String>) -> Self {
         Self(Arc::new(Problem {
             status: code.status(),
             code: code.as_str().into(),
@@ -208,23 +208,6 @@ impl ApiError {
 
     pub fn unknown_route() -> Self {
         Self::new(Code::UnknownRoute, "no route matches this path")
-    }
-
-    pub fn eureka_is_off() -> Self {
-        Self::new(
-            Code::UnknownRoute,
-            "this node does not serve clients of Eureka; start it with --eureka",
-        )
-    }
-
-    pub fn in_no_app(id: &InstanceId) -> Self {
-        Self::new(Code::UnknownInstance, format!("no app has a live instance \"{id}\""))
-    }
-
-    pub fn outdated_record(key: &InstanceKey) -> Self {
-        let InstanceKey { app, id } = key;
-        let detail = format!("instance \"{id}\" of app \"{app}\" is outdated; register it again");
-        Self::new(Code::UnknownInstance, detail)
     }
 
     pub fn method_not_allowed() -> Self {
@@ -604,7 +587,7 @@ fn described(live: &Instance) -> String {
 }
 
 /// Returns a command's reply with its revision, or the refusal as an error.
-pub(crate) fn decided(outcome: Outcome) -> Result<(Revision, Reply), ApiError> {
+pub fn decided(outcome: Outcome) -> Result<(Revision, Reply), ApiError> {
     let revision = outcome.revision;
     match outcome.result {
         Ok(reply) => Ok((revision, reply)),

@@ -4,40 +4,52 @@
 //! [`registry::Registry`], and renders the result. Invalid requests are refused here, with a status
 //! of 4xx. This crate has no access to Raft, disks or other nodes.
 //!
-//! [`service`] is the entry point. `routes` holds the handlers, one file per resource, and `compat`
-//! those for the protocols of other systems. `http` has the middleware and the extractors, `reads`
-//! the lists, filters, long polls and watches, and `openapi` completes the API's description.
-//! `convert` makes commands of the messages in `roster_wire`, and answers of what the node reports.
-//! `state` is what the handlers share, `subscribers` knows who follows which app, and `error` maps
-//! errors to status codes.
+//! [`router`] is the entry point. The modules depend one way. `routes` holds the handlers, one file
+//! per resource, and `openapi` completes their description. `reads` has the lists, filters, long
+//! polls and watches. `convert` makes commands of the messages in `roster_wire`, and answers of what
+//! the node reports. `route` makes a router of tables of handlers, and `state` is what they share.
+//! `http` has the middleware and the extractors, `error` maps errors to status codes, and
+//! `subscribers` knows who follows which app.
+//!
+//! `roster-compat` adds the protocols of other systems, and is the reason why so much is public.
 
-mod compat;
-mod convert;
-mod error;
-mod http;
+pub mod convert;
+pub mod error;
+pub mod http;
 pub mod log_limiter;
-mod openapi;
-pub mod options;
-mod reads;
+pub mod openapi;
+pub mod reads;
 pub mod registry;
+pub mod route;
 mod routes;
-mod state;
+pub mod state;
 pub mod subscribers;
 
 use std::sync::Arc;
 
-pub use compat::sentinel::machine_refusals::MachineRefusal;
-pub use compat::sentinel::messages::machine_process;
-pub use http::conventions::AUDIT;
+use axum::Router;
 pub use http::extract::{ClientConnection, ConnectionKind};
+pub use http::failure_log::AUDIT;
 pub use http::in_use::InUse;
-pub use http::service::{ApiService, service};
+pub use http::options::{ApiOptions, Authentication, NodeLimits};
 pub use http::traffic::AccessIssue;
 pub use http::{token_expiry, traffic};
-pub use options::{ApiOptions, Authentication, NodeLimits, SentinelSettings};
+pub use routes::routes;
 
+use http::conventions::Conventions;
 use http::retry_after::RetryAfter;
-use registry::Health;
+use registry::{Health, Registry};
+use route::Routes;
+use state::ApiState;
+
+/// Creates the router that serves `routes`, such as those of [`routes()`], on any listener. Clones
+/// share all state.
+///
+/// The server adds two extensions to each request: the [`ClientConnection`] and its [`InUse`] mark.
+pub fn router(registry: Arc<dyn Registry>, options: ApiOptions, routes: Routes) -> Router {
+    let conventions = Conventions::new(registry.clone(), &options);
+    routes.into_router(ApiState::new(registry, options), conventions)
+}
 
 /// Returns a function that renders the raw HTTP/1 response, an `overloaded` error, for a connection
 /// that exceeds `limit`. The caller then closes the connection. `Retry-After` varies between

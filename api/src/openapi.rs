@@ -2,15 +2,16 @@
 //! their handlers, schemas and query parameters on their types, other parameters in `parameters`,
 //! and errors in the table of codes in `error`.
 //!
-//! utoipa-axum registers each route together with its description, so every route is documented.
-//! `finish` adds the parts that all operations have in common: headers and error answers.
+//! A table of routes does not compile unless each handler has a description. `finish` adds the
+//! parts that all operations have in common: headers and error answers. The node serves the result
+//! from `openapi.json`, which a test keeps current.
 
 mod finish;
-pub(crate) mod parameters;
-pub(crate) mod refusals;
+pub mod parameters;
+pub mod refusals;
 pub(crate) mod shapes;
 
-pub(crate) use roster_wire::schemas;
+use roster_wire::schemas;
 use utoipa::OpenApi;
 
 use crate::error::ProblemDocument;
@@ -41,10 +42,6 @@ use shapes::WatchLine;
         (name = "tokens", description = "Names, secrets and grants of clients. Only a cluster with `--certs` asks for tokens."),
         (name = "cluster", description = "The cluster, its nodes, and self-preservation."),
         (name = "health", description = "Health checks and metrics."),
-        (name = "prometheus", description = "Targets for Prometheus."),
-        (name = "consul", description = "Reads of Consul's catalogue and health checks."),
-        (name = "eureka", description = "Paths of Eureka, for its clients. Only nodes with `--eureka` serve them."),
-        (name = "sentinel", description = "Paths of Sentinel's dashboard, for its transports."),
         (name = "dashboard", description = "Roster's dashboard."),
     ),
     components(schemas(
@@ -54,9 +51,7 @@ use shapes::WatchLine;
 )]
 struct Head;
 
-/// Returns the OpenAPI document as JSON, given the descriptions of all routes.
-pub(crate) fn encode(routes: utoipa::openapi::OpenApi) -> Vec<u8> {
-    let description = Head::openapi().merge_from(routes);
-    // Encoding can only fail through a bug in the descriptions, which the tests find.
-    serde_json::to_vec(&finish::finished(description)).expect("a JSON value")
+/// Returns the OpenAPI document, given its parts, such as the descriptions of all routes.
+pub fn document(parts: impl IntoIterator<Item = utoipa::openapi::OpenApi>) -> serde_json::Value {
+    finish::finished(parts.into_iter().fold(Head::openapi(), |all, part| all.merge_from(part)))
 }

@@ -296,7 +296,6 @@ pub struct HistoryPage {
 pub struct Heartbeat {
     pub target: HeartbeatTarget,
     /// A number that the client sends, which the leader stores with the time of the heartbeat.
-    /// Sentinel's dashboard shows it as `heartbeatVersion`.
     pub heartbeat_version: Option<i64>,
     /// The process that sent the heartbeat, if it identifies itself. The leader uses this to detect
     /// several processes that share one instance id.
@@ -318,6 +317,8 @@ pub struct Sender {
     pub process: SmolStr,
     /// The address that the heartbeat came from, which may be that of a proxy.
     pub address: SmolStr,
+    /// The description of the process that the instance is registered with, if that is another one.
+    pub registered: Option<SmolStr>,
 }
 
 /// The session that a heartbeat renews.

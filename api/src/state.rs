@@ -1,7 +1,6 @@
 //! The state shared by all handlers, and [`Api`], the handle through which a handler acts with its
 //! caller's grants.
 
-use std::future::Future;
 use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,42 +14,31 @@ use roster_registry::names::Revision;
 use roster_registry::version::Version;
 use roster_wire::query::ReadParams;
 use tokio::sync::Semaphore;
-use tokio::time::sleep;
-use utoipa_axum::router::OpenApiRouter;
+use tokio::time::timeout;
 
-use crate::compat::sentinel::rare_heartbeats::RareHeartbeats;
 use crate::error::{ApiError, decided};
 use crate::http::access::{Caller, GuardedRegistry, Subject};
 use crate::http::budget::Accounts;
 use crate::http::conventions::record_read;
-use crate::http::extract::BodyLimit;
+use crate::http::extract::{BodyLimit, LINEARIZABLE_READ, STALE_READ};
 use crate::http::in_flight::InFlight;
 use crate::http::in_use::InUse;
-use crate::options::ApiOptions;
-use crate::reads::background;
-use crate::reads::kept_versions::KeptVersions;
-use crate::reads::lists::{self, ListCache, ListId, Page, Paging, Pins};
-use crate::registry::{Check, Consistency, Health, IfBusy, Registry};
+use crate::http::options::ApiOptions;
+use crate::registry::{Check, Consistency, Health, Registry};
 
-/// Interval at which waiting work checks how much the state has changed.
-const CHANGE_CHECK_EVERY: Duration = Duration::from_millis(20);
-
-/// Routes whose handlers share the [`ApiState`], together with their OpenAPI descriptions.
-pub(crate) type ApiRouter = OpenApiRouter<Arc<ApiState>>;
+/// Maximum wait for a linearizable read before falling back to a stale read. Kept short because
+/// some clients of other registries time out after a few seconds.
+const LEADER_WAIT: Duration = Duration::from_secs(1);
 
 /// The state shared by all requests.
-pub(crate) struct ApiState {
+pub struct ApiState {
     /// Private, so that handlers reach the node only through [`Api`], which checks the caller's
     /// grants.
     registry: Arc<dyn Registry>,
     pub options: ApiOptions,
-    pub lists: ListCache,
-    pub pins: Arc<Pins>,
-    pub kept_versions: Arc<KeptVersions>,
-    pub accounts: Accounts,
+    pub(crate) accounts: Accounts,
     /// The caches of other modules, one per type. See [`Self::cache`].
     caches: Mutex<Extensions>,
-    pub rare_heartbeats: RareHeartbeats,
     /// A semaphore with one permit, so that the node sends only one backup at a time.
     pub backup_slot: Arc<Semaphore>,
 }
@@ -63,17 +51,11 @@ impl FromRef<Arc<ApiState>> for BodyLimit {
 
 impl ApiState {
     pub fn new(registry: Arc<dyn Registry>, options: ApiOptions) -> Self {
-        let kept_versions = Arc::new(KeptVersions::new(options.limits.state_bytes));
-        let pins = Arc::new(Pins::new(registry.response_header().node, kept_versions.clone()));
         Self {
             registry,
             accounts: Accounts::new(options.limits),
-            kept_versions,
             options,
-            lists: ListCache::new(lists::encode),
-            pins,
             caches: Mutex::default(),
-            rare_heartbeats: RareHeartbeats::default(),
             backup_slot: Arc::new(Semaphore::new(1)),
         }
     }
@@ -81,7 +63,12 @@ impl ApiState {
     /// Returns this node's single cache of type `T`, creating it on first use. Looking caches up by
     /// type lets each module keep its cache type private.
     pub fn cache<T: Default + Send + Sync + 'static>(&self) -> Arc<T> {
-        self.caches.lock().get_or_insert_default::<Arc<T>>().clone()
+        self.cache_with(T::default)
+    }
+
+    /// Like [`Self::cache`], for a type that `make` creates. `make` must not look up a cache.
+    pub fn cache_with<T: Send + Sync + 'static>(&self, make: impl FnOnce() -> T) -> Arc<T> {
+        self.caches.lock().get_or_insert_with(|| Arc::new(make())).clone()
     }
 
     /// Returns what health checks ask the node, for which they need no grant.
@@ -126,7 +113,7 @@ impl ApiState {
 /// A handler's access to the node, limited to the caller's grants. Handlers list this extractor
 /// first, so that a request with a wrong token is refused before anything else in it is validated.
 #[derive(Clone)]
-pub(crate) struct Api {
+pub struct Api {
     pub registry: GuardedRegistry,
     state: Arc<ApiState>,
 }
@@ -170,63 +157,17 @@ impl Api {
         decided(self.registry.propose(command).await?)
     }
 
-    /// Opens a page of a list. A request with a cursor reads the version of the state that the
-    /// earlier pages came from; a request without one reads the current state.
-    pub async fn page(
+    /// Tries a linearizable read, and falls back to a stale read if that fails or takes longer than
+    /// a second. Clients of other registries cannot ask for stale reads, and an old list is
+    /// more useful to them than an error. The header `Roster-Consistency` reports which kind of
+    /// read was used.
+    pub async fn read_even_without_leader(
         &self,
-        listed: ListId,
-        reading: ReadParams,
-        paging: Paging,
-    ) -> Result<Page, ApiError> {
-        let mut listed = ListId { caller: self.registry.caller_name(), ..listed };
-        if listed.app.is_none() && listed.set.is_none() {
-            listed.readable = self.registry.readable()?;
+        subject: Subject<'_>,
+    ) -> Result<Arc<Version>, ApiError> {
+        match timeout(LEADER_WAIT, self.read(subject.clone(), LINEARIZABLE_READ)).await {
+            Ok(Ok(version)) => Ok(version),
+            Ok(Err(_)) | Err(_) => self.read(subject, STALE_READ).await,
         }
-        if let Some(cursor) = paging.cursor() {
-            self.registry.authorize(listed.subject())?;
-            let restart_from = self.registry.response_header().applied;
-            let page = self.pins.page(listed, cursor, paging.limit, restart_from)?;
-            record_read(&page.version, page.consistency);
-            return Ok(page);
-        }
-        let version = self.read(listed.subject(), reading).await?;
-        Ok(Page::new(listed, version, reading.consistency, paging, self.pins.clone()))
-    }
-
-    /// Runs long work in the background; fails with `overloaded` if the queue is full. The work
-    /// must not wait for the leader or for a change, because it would block the queued work
-    /// meanwhile.
-    pub async fn run_in_background<T: Send + 'static>(
-        &self,
-        work: impl Future<Output = T> + Send + 'static,
-    ) -> Result<T, ApiError> {
-        let _place = tokio::select! {
-            biased;
-            place = self.registry.budget.background_place(IfBusy::Refuse) => place?,
-            () = self.until_state_is_replaced() => return Err(ApiError::overloaded(
-                "the state changed too much while this request waited for others of its token; \
-                 try again",
-            )),
-        };
-        background::run(&*self.registry, work, IfBusy::Refuse).await
-    }
-
-    /// Waits until as much has been replaced or removed as the state may have. Work that waits keeps
-    /// the version that it will read, and with it all of that.
-    async fn until_state_is_replaced(&self) {
-        let freed_bytes = || self.registry.newest().catalog.freed_bytes();
-        let before = freed_bytes();
-        while freed_bytes().abs_diff(before) < self.options.limits.state_bytes {
-            sleep(CHANGE_CHECK_EVERY).await;
-        }
-    }
-
-    /// Like [`Self::run_in_background`], for short work that waits as long as needed.
-    pub async fn run_when_free<T: Send + 'static>(
-        &self,
-        work: impl Future<Output = T> + Send + 'static,
-    ) -> Result<T, ApiError> {
-        let _place = self.registry.budget.background_place(IfBusy::Wait).await?;
-        background::run(&*self.registry, work, IfBusy::Wait).await
     }
 }

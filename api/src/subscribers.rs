@@ -13,7 +13,6 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use roster_registry::access::Readable;
 use roster_registry::names::{AppName, InstanceId, NodeId, Revision, TokenName};
-use roster_registry::vips::is_shown;
 use roster_wire::subscriber::SubscriberView;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
@@ -22,9 +21,6 @@ use tokio::time::Instant;
 /// Time for which a subscriber without a connection is expected back. It is the longest pause that
 /// Roster's clients make between two attempts.
 const EXPECTED_BACK_WITHIN: Duration = Duration::from_secs(5);
-
-/// Like [`EXPECTED_BACK_WITHIN`], for Eureka's clients, which ask every 30 s.
-const EUREKA_EXPECTED_BACK_WITHIN: Duration = Duration::from_secs(45);
 
 /// Time after which the answer to a long poll counts, if no next request has proved its arrival.
 const ANSWER_COUNTS_AFTER: Duration = Duration::from_secs(1);
@@ -46,21 +42,29 @@ pub(crate) const DEPENDENCIES_MAX: usize = 10_000;
 /// What a subscriber that has left has acknowledged: it will never use an instance again.
 pub(crate) const LEFT: Revision = Revision(u64::MAX);
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Protocol {
-    Watch,
-    LongPoll,
-    Consul,
-    Eureka,
+/// The way in which a subscriber follows apps.
+#[derive(Clone, Copy, Debug)]
+pub struct Protocol {
+    pub name: &'static str,
+    /// Time for which a subscriber without a connection is expected back.
+    pub expected_back_within: Duration,
+    /// Time after which an answer counts, if no next request has proved its arrival.
+    pub answer_counts_after: Duration,
+    /// Tells whether its clients see an app.
+    pub shows: fn(&AppName) -> bool,
 }
 
 impl Protocol {
-    fn as_str(self) -> &'static str {
-        match self {
-            Self::Watch => "watch",
-            Self::LongPoll => "long-poll",
-            Self::Consul => "consul",
-            Self::Eureka => "eureka",
+    pub(crate) const WATCH: Self = Self::waiting("watch");
+    pub(crate) const LONG_POLL: Self = Self::waiting("long-poll");
+
+    /// Returns a protocol whose clients always have a request waiting, and see all apps.
+    pub const fn waiting(name: &'static str) -> Self {
+        Self {
+            name,
+            expected_back_within: EXPECTED_BACK_WITHIN,
+            answer_counts_after: ANSWER_COUNTS_AFTER,
+            shows: |_| true,
         }
     }
 }
@@ -69,7 +73,8 @@ impl Protocol {
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Subscriber {
     pub address: Option<IpAddr>,
-    pub protocol: Protocol,
+    /// The name of its [`Protocol`].
+    pub protocol: &'static str,
     pub token: Option<TokenName>,
     /// The name of a subscriber that acknowledges.
     pub id: Option<InstanceId>,
@@ -154,9 +159,14 @@ impl Default for Subscribers {
 impl Subscribers {
     /// Records a subscriber until some time after the subscription is dropped. It takes the place of
     /// an equal one that is expected back.
-    pub(crate) fn subscribe(&self, subscriber: Subscriber, readable: Readable) -> Subscription {
+    pub(crate) fn subscribe(
+        &self,
+        subscriber: Subscriber,
+        protocol: Protocol,
+        readable: Readable,
+    ) -> Subscription {
         let progress = Arc::<Progress>::default();
-        let entry = Entry::new(subscriber, readable, progress.clone());
+        let entry = Entry::new(subscriber, protocol, readable, progress.clone());
         let mut table = self.table();
         let identity = entry.subscriber.identity();
         let earlier = table.numbers_of(&identity).find(|it| table.entries[it].absence.is_some());
@@ -181,9 +191,10 @@ impl Subscribers {
         }
         if !is_known {
             let (Name { token, id }, follows) = (name, Some(BTreeSet::new()));
-            let (protocol, id) = (Protocol::Watch, Some(id));
+            let (protocol, id) = (Protocol::WATCH.name, Some(id));
             let subscriber = Subscriber { address: None, protocol, token, id, app: None, follows };
-            let entry = Entry::new(subscriber, Readable::default(), Arc::default());
+            let entry =
+                Entry::new(subscriber, Protocol::WATCH, Readable::default(), Arc::default());
             let number = table.insert(Entry { acknowledged: revision, ..entry });
             table.expect_back(number, Revision(0));
         }
@@ -239,10 +250,10 @@ impl Subscribers {
 }
 
 /// A request's entry among the [`Subscribers`].
-pub(crate) struct Subscription {
+pub struct Subscription {
     subscribers: Subscribers,
     number: u64,
-    pub progress: Arc<Progress>,
+    pub(crate) progress: Arc<Progress>,
     answered: Revision,
 }
 
@@ -282,6 +293,7 @@ impl Progress {
 #[derive(Debug)]
 struct Entry {
     subscriber: Arc<Subscriber>,
+    protocol: Protocol,
     readable: Readable,
     progress: Arc<Progress>,
     acknowledged: Revision,
@@ -299,9 +311,14 @@ struct Absence {
 }
 
 impl Entry {
-    fn new(subscriber: Subscriber, readable: Readable, progress: Arc<Progress>) -> Self {
+    fn new(
+        subscriber: Subscriber,
+        protocol: Protocol,
+        readable: Readable,
+        progress: Arc<Progress>,
+    ) -> Self {
         let (subscriber, acknowledged) = (Arc::new(subscriber), Revision(0));
-        Self { subscriber, readable, progress, acknowledged, asked: None, absence: None }
+        Self { subscriber, protocol, readable, progress, acknowledged, asked: None, absence: None }
     }
 
     /// Returns the revision up to which the subscriber is known to have all changes.
@@ -309,10 +326,7 @@ impl Entry {
         if self.subscriber.id.is_some() {
             return self.acknowledged;
         }
-        let counts = |absence: &Absence| {
-            self.subscriber.protocol == Protocol::Eureka
-                || now >= absence.since + ANSWER_COUNTS_AFTER
-        };
+        let counts = |absence: &Absence| now >= absence.since + self.protocol.answer_counts_after;
         let answered = self.absence.filter(counts).map(|absence| absence.answered);
         self.progress.reached().max(answered.unwrap_or_default())
     }
@@ -334,7 +348,7 @@ impl Entry {
             id: id.as_ref().map(ToString::to_string),
             token: token.as_ref().map(ToString::to_string),
             address: address.map(|address| address.to_string()),
-            protocol: protocol.as_str().into(),
+            protocol: (*protocol).into(),
             node: node.to_string(),
             connected: self.absence.is_none(),
             revision: Some(self.known(now)).filter(|known| known.0 > 0),
@@ -378,10 +392,7 @@ impl Table {
         }
         *used += subscriber.bytes();
         let since = Instant::now();
-        let until = match subscriber.protocol {
-            Protocol::Eureka => since + EUREKA_EXPECTED_BACK_WITHIN,
-            Protocol::Watch | Protocol::LongPoll | Protocol::Consul => since + EXPECTED_BACK_WITHIN,
-        };
+        let until = since + entry.protocol.expected_back_within;
         self.by_identity.insert((subscriber.identity(), number));
         self.by_deadline.insert((until, number));
         entry.absence = Some(Absence { since, until, answered });
@@ -411,10 +422,8 @@ impl Table {
         let under = |key: Option<AppName>| self.by_app.range((key.clone(), 0)..=(key, u64::MAX));
         let numbers = under(Some(app.clone())).chain(under(None)).map(|(_, number)| *number);
         numbers.filter(|number| {
-            let Entry { subscriber, readable, acknowledged, .. } = &self.entries[number];
-            *acknowledged != LEFT
-                && readable.covers(app.as_str())
-                && (subscriber.protocol != Protocol::Eureka || is_shown(app))
+            let Entry { protocol, readable, acknowledged, .. } = &self.entries[number];
+            *acknowledged != LEFT && readable.covers(app.as_str()) && (protocol.shows)(app)
         })
     }
 }

@@ -17,7 +17,6 @@ use crate::command::{BatchItem, Command, CoveredApps, Refusal, ReleasedBy};
 use crate::limits::TOKEN_SECRETS_MAX;
 use crate::names::{AppName, Revision, SessionId, TokenName};
 use crate::quota::{Quota, Quotas};
-use crate::vips;
 
 /// The level of access that a grant gives. Each level includes the levels before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -190,14 +189,10 @@ impl Grants {
         }
     }
 
-    /// Requires the grant `join` for every name by which others find an instance of `app` with this
-    /// payload.
-    pub fn require_for_instance(&self, app: &AppName, payload: &[u8]) -> Result<(), Missing> {
+    /// Requires the grant `join` for every name by which others find an instance of `app`.
+    pub fn require_for_instance(&self, app: &AppName, aliases: &[SmolStr]) -> Result<(), Missing> {
         self.require(Level::Join, app.as_str())?;
-        if self.require_for_all(Level::Join).is_ok() {
-            return Ok(());
-        }
-        vips::services(app, payload).iter().try_for_each(|name| self.require(Level::Join, name))
+        aliases.iter().try_for_each(|alias| self.require(Level::Join, alias))
     }
 
     /// Requires a grant of at least this level for `*`, which covers all names.
@@ -241,11 +236,8 @@ impl Command {
         match self {
             Self::PutApp(c) => grants.require(Operate, c.app.as_str()),
             Self::DeleteApp(c) => grants.require(Operate, c.app.as_str()),
-            Self::Register(c) => grants.require_for_instance(&c.key.app, c.profile.payload()),
-            Self::Patch(c) => match &c.payload {
-                Some(payload) => grants.require_for_instance(&c.key.app, payload),
-                None => grants.require(Join, c.key.app.as_str()),
-            },
+            Self::Register(c) => grants.require_for_instance(&c.key.app, c.profile.aliases()),
+            Self::Patch(c) => grants.require(Join, c.key.app.as_str()),
             Self::Deregister(c) => {
                 let level = if c.by_operator { Operate } else { Join };
                 grants.require(level, c.key.app.as_str())
@@ -309,7 +301,7 @@ impl BatchItem {
     pub fn authorize(&self, grants: &Grants) -> Result<(), Missing> {
         let (level, key) = match self {
             Self::Register(c) => {
-                return grants.require_for_instance(&c.key.app, c.profile.payload());
+                return grants.require_for_instance(&c.key.app, c.profile.aliases());
             }
             Self::Deregister(c) if c.by_operator => (Level::Operate, &c.key),
             Self::Deregister(c) => (Level::Join, &c.key),

@@ -190,7 +190,7 @@ impl Condition {
 /// The settings of an app. `None` means the default.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AppPolicy {
-    /// The app's type in Sentinel's dashboard: 0 for an ordinary app; 1, 11 or 12 for a gateway.
+    /// The app's type, which only other systems' protocols interpret: 0 for an ordinary app.
     pub kind: i32,
     /// Default TTL of the app's instances, in milliseconds.
     pub ttl_ms: Option<u64>,
@@ -244,7 +244,7 @@ pub struct Register {
     /// incarnation instead of updating it in place, even if both have the same session.
     #[serde(default, skip_serializing_if = "is_false")]
     pub takeover: bool,
-    /// If set, creates the app if it does not exist, with this value as its Sentinel app type
+    /// If set, creates the app if it does not exist, with this value as its type
     /// ([`AppPolicy::kind`]). If `None`, the app must exist.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub create_app: Option<i32>,

@@ -29,12 +29,15 @@ const SHAPES_MAX: usize = 16;
 /// instance has changed, and then counts for no quota.
 const SHAPE_BYTES_MAX: usize = 1024;
 
+/// Memory of an alias without its text, in bytes.
+const ALIAS_BYTES: usize = 24;
+
 /// The description of an instance. Texts have at most `TEXT_BYTES_MAX` bytes, checked by the API.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Profile {
     pub ip: SmolStr,
-    /// 0 if the instance has no port. The REST API accepts 0 to 65,535. Sentinel's heartbeat
-    /// endpoint accepts larger numbers, too, hence the `u32`.
+    /// 0 if the instance has no port. The REST API accepts 0 to 65,535. The protocols of other
+    /// systems may accept larger numbers, too, hence the `u32`.
     pub port: u32,
     pub hostname: SmolStr,
     pub version: SmolStr,
@@ -45,6 +48,9 @@ pub struct Profile {
     /// Opaque bytes, base64 in JSON.
     pub payload: Vec<u8>,
     pub health: Health,
+    /// Further names by which clients of other systems find the instance. Each needs a grant like
+    /// the name of its app.
+    pub aliases: Vec<SmolStr>,
 }
 
 /// A [`Profile`] that takes little memory. Immutable.
@@ -65,6 +71,7 @@ struct Shape(Box<str>);
 struct Rare {
     payload: Box<[u8]>,
     health: Health,
+    aliases: Box<[SmolStr]>,
 }
 
 impl PackedProfile {
@@ -113,6 +120,11 @@ impl PackedProfile {
         self.rare.as_ref().map_or(&[], |rare| &rare.payload)
     }
 
+    /// See [`Profile::aliases`].
+    pub fn aliases(&self) -> &[SmolStr] {
+        self.rare.as_ref().map_or(&[], |rare| &rare.aliases)
+    }
+
     pub fn health(&self) -> &Health {
         static HEALTHY: Health =
             Health { status: HealthStatus::Healthy, detail: SmolStr::new_static("") };
@@ -142,12 +154,15 @@ impl PackedProfile {
             metadata: Arc::new(self.metadata().map(|(k, v)| (k.into(), v.into())).collect()),
             payload: self.payload().into(),
             health: self.health().clone(),
+            aliases: self.aliases().into(),
         }
     }
 
     /// Returns the approximate size in bytes, including the texts shared with other profiles.
     pub fn memory_bytes(&self) -> usize {
-        self.shape.0.len() + self.own.len() + self.payload().len() + self.health().detail.len()
+        let aliases: usize = self.aliases().iter().map(|alias| ALIAS_BYTES + alias.len()).sum();
+        let rare = self.payload().len() + self.health().detail.len() + aliases;
+        self.shape.0.len() + self.own.len() + rare
     }
 
     fn of(shape: Arc<Shape>, own: impl Into<Box<str>>, rare: Rare) -> Self {
@@ -175,12 +190,23 @@ pub struct Fields<'a, M> {
     pub metadata: M,
     pub payload: &'a [u8],
     pub health: Health,
+    pub aliases: &'a [SmolStr],
 }
 
 impl<'a, M: Iterator<Item = (&'a str, &'a str)> + Clone> From<Fields<'a, M>> for PackedProfile {
     fn from(fields: Fields<'a, M>) -> Self {
-        let Fields { ip, port, hostname, version, zone, weight, metadata, payload, health } =
-            fields;
+        let Fields {
+            ip,
+            port,
+            hostname,
+            version,
+            zone,
+            weight,
+            metadata,
+            payload,
+            health,
+            aliases,
+        } = fields;
         let (mut entries, mut keys, mut values) = (0, 0, 0);
         for (key, value) in metadata.clone() {
             (entries, keys, values) = (entries + 1, keys + key.len(), values + value.len());
@@ -200,7 +226,8 @@ impl<'a, M: Iterator<Item = (&'a str, &'a str)> + Clone> From<Fields<'a, M>> for
             shape.text(key);
             own.text(value);
         }
-        Self::of(Arc::new(Shape(shape.0.into())), own.0, Rare { payload: payload.into(), health })
+        let rare = Rare { payload: payload.into(), health, aliases: aliases.into() };
+        Self::of(Arc::new(Shape(shape.0.into())), own.0, rare)
     }
 }
 
@@ -216,6 +243,7 @@ impl From<&Profile> for PackedProfile {
             metadata: profile.metadata.iter().map(|(k, v)| (k.as_str(), v.as_str())),
             payload: &profile.payload,
             health: profile.health.clone(),
+            aliases: &profile.aliases,
         })
     }
 }
@@ -399,17 +427,21 @@ mod tests {
         let health = (proptest::sample::select(&HealthStatus::ALL), text());
         let health =
             proptest::option::of(health.prop_map(|(status, text)| Health::new(status, text)));
-        (texts, any::<u32>(), any::<u16>(), metadata, payload, health).prop_map(
-            |((ip, hostname, version, zone), port, weight, metadata, payload, health)| Profile {
-                ip,
-                port,
-                hostname,
-                version,
-                zone,
-                weight,
-                metadata: Arc::new(metadata),
-                payload,
-                health: health.unwrap_or_default(),
+        let aliases = prop::collection::vec("[A-Z]{1,4}".prop_map(SmolStr::from), 0..2);
+        (texts, any::<u32>(), any::<u16>(), metadata, payload, health, aliases).prop_map(
+            |((ip, hostname, version, zone), port, weight, metadata, payload, health, aliases)| {
+                Profile {
+                    ip,
+                    port,
+                    hostname,
+                    version,
+                    zone,
+                    weight,
+                    metadata: Arc::new(metadata),
+                    payload,
+                    aliases,
+                    health: health.unwrap_or_default(),
+                }
             },
         )
     }

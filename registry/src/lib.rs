@@ -24,4 +24,3 @@ mod records;
 pub mod ring;
 pub mod shards;
 pub mod version;
-pub mod vips;

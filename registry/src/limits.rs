@@ -63,10 +63,6 @@ pub const GRACE_MS_MIN: u64 = 2 * TTL_MS_DEFAULT;
 /// Number of heartbeats that a client is asked to send within one TTL.
 pub const HEARTBEATS_PER_TTL: u64 = 3;
 
-/// TTL of instances registered by Sentinel's heartbeat, the same as `unhealthyMachineMillis` in
-/// Sentinel's dashboard. It spans several heartbeats, since Sentinel's clients never retry one.
-pub const SENTINEL_TTL_MS: u64 = 60_000;
-
 /// The largest weight of an instance; the smallest is 1.
 pub const WEIGHT_MAX: u16 = 1024;
 

@@ -726,6 +726,7 @@ fn hash_of_instance(key: &InstanceKey, value: &Instance) -> u64 {
             write_text(bytes, health.status.as_str());
             write_text(bytes, &health.detail);
         }
+        profile.aliases().iter().for_each(|alias| write_text(bytes, alias));
     })
 }
 

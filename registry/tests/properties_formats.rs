@@ -34,6 +34,7 @@ fn register() -> Register {
             metadata: Arc::new([("k".into(), "v".into())].into_iter().collect()),
             payload: vec![0, 255],
             health: Health::default(),
+            aliases: Vec::new(),
         }
         .into(),
         session: None,
@@ -111,6 +112,7 @@ fn estimates_of_item_sizes_are_close_and_never_too_low() {
             weight: u16::MAX,
             metadata: Arc::new(metadata.collect()),
             payload: vec![0; length],
+            aliases: Vec::new(),
             health: Health::new(HealthStatus::Maintenance, text.clone()),
         };
         let long = Register {

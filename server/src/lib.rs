@@ -9,7 +9,8 @@
 //! - `watch`: the fan-out of changes to watchers, and the event history.
 //! - [`config`], `metrics`, [`logging`].
 //!
-//! The replicated state is in `roster-registry`, the HTTP API in `roster-api`.
+//! The replicated state is in `roster-registry`, the HTTP API in `roster-api` and
+//! `roster-compat`.
 
 pub mod config;
 mod leader;

@@ -143,7 +143,7 @@ described! {
     /// The scope of self-preservation: all instances, those of one app, or those that send their
     /// heartbeats to one node.
     EvictionScope = words(["all", "app", "node"]);
-    /// The type of an app, a number that Sentinel's clients report as `app_type`.
+    /// The type of an app, a number that clients of other systems report. 0 is an ordinary app.
     AppKind = ObjectBuilder::new()
         .schema_type(Type::Integer)
         .minimum(Some(i32::MIN))

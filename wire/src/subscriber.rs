@@ -21,7 +21,7 @@ pub struct SubscriberView {
     /// The IP address from which it connects, which may be that of a proxy.
     #[schema(required)]
     pub address: Option<String>,
-    /// `watch`, `long-poll`, `consul` or `eureka`.
+    /// `watch`, `long-poll`, or the name of another system, such as `consul`.
     pub protocol: String,
     /// The node that serves it.
     pub node: String,

@@ -13,6 +13,9 @@ use utoipa::openapi::schema::{AdditionalProperties, Object, ObjectBuilder, Schem
 use crate::scalar::{Integer, Millis, Moment};
 use crate::schemas::{Expires, Sha256Text, ShortText};
 
+/// The prefix of every token's text. Secret scanners recognize leaked tokens by this prefix.
+pub const PREFIX: &str = "rst_";
+
 /// A token to create or change. The cluster gets only the SHA-256 of the token string that clients
 /// authenticate with, so nobody but the token's owner knows that string.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]

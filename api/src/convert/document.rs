@@ -1,9 +1,10 @@
 //! Documents: JSON values written by clients.
 
-use roster_registry::limits::DOCUMENT_DEPTH_MAX;
+use roster_registry::limits::{DOCUMENT_BYTES_MAX, DOCUMENT_DEPTH_MAX};
 use serde_json::Value;
 
 use crate::error::{ApiError, Invalid};
+use crate::http::extract::Content;
 
 /// The body of a `PUT`: a JSON value that common parsers accept. Lists and watch streams embed
 /// whole documents, so a single document that a client's parser rejects would make the entire
@@ -11,7 +12,19 @@ use crate::error::{ApiError, Invalid};
 pub(crate) struct DocumentBody(String);
 
 impl DocumentBody {
-    pub fn read(bytes: &[u8]) -> Result<Self, ApiError> {
+    /// Parses the body of a request: any JSON value.
+    pub fn of(content: &Content) -> Result<Self, ApiError> {
+        content.expect_json()?;
+        if content.bytes.len() > DOCUMENT_BYTES_MAX {
+            return Err(ApiError::too_large(format!(
+                "the document is {} bytes; the limit is {DOCUMENT_BYTES_MAX}",
+                content.bytes.len()
+            )));
+        }
+        Self::read(&content.bytes)
+    }
+
+    fn read(bytes: &[u8]) -> Result<Self, ApiError> {
         let text = str::from_utf8(bytes)
             .map_err(|e| ApiError::malformed(format!("the body is not valid UTF-8: {e}")))?;
         if depth(text) > DOCUMENT_DEPTH_MAX {

@@ -9,7 +9,7 @@ use roster_registry::events::{
     Change, Event, InstanceState, Kind, Notification, NotificationPosition, Reason,
 };
 use roster_registry::health::Health;
-use roster_registry::names::{AppName, InstanceKey, Revision, TokenName};
+use roster_registry::names::{AppName, Revision, TokenName};
 use roster_wire::app::AppView;
 use roster_wire::document::DocumentView;
 use roster_wire::event::{
@@ -23,8 +23,6 @@ use roster_wire::self_preservation::AlarmView;
 use roster_wire::shard::ShardView;
 use serde::Serialize;
 use serde_json::value::{RawValue, to_raw_value};
-
-use crate::reads::filter::Wanted;
 
 /// Renders an event, or returns `None` if it is an internal event that clients never see.
 /// `wall_ms` is the time of the change, or `None` in a watch's initial state. A single
@@ -231,7 +229,7 @@ fn id(event: &Event, kind: Kind) -> Option<Cow<'_, str>> {
 #[derive(Clone, Copy)]
 pub(crate) struct MatchedEvent {
     pub position: NotificationPosition,
-    matching: Matching,
+    pub matching: Matching,
 }
 
 /// The result of matching an event against a filter.
@@ -240,36 +238,6 @@ pub(crate) enum Matching {
     Now,
     /// The instance matched before the event and no longer does.
     Before,
-}
-
-/// Applies a watcher's filter to an event.
-pub(crate) fn filter_event(
-    notification: Notification<'_>,
-    wanted: &Wanted,
-) -> Option<MatchedEvent> {
-    let matching = matching(notification.event, wanted)?;
-    Some(MatchedEvent { position: notification.position, matching })
-}
-
-/// Matches an event against a filter on instances. Returns `None` if the instance matched neither
-/// before nor after the change. Events about anything other than instances always match.
-pub(crate) fn matching(event: &Event, wanted: &Wanted) -> Option<Matching> {
-    let matches = |key: &InstanceKey, seen: &InstanceState| {
-        wanted.matches(&key.app, &key.id, &seen.instance, seen.state.as_str())
-    };
-    match event {
-        _ if wanted.is_all() => Some(Matching::Now),
-        Event::InstancePut { key, now, .. } | Event::InstanceDeleted { key, last: now, .. }
-            if matches(key, now) =>
-        {
-            Some(Matching::Now)
-        }
-        Event::InstancePut { key, before: Some(before), .. } if matches(key, before) => {
-            Some(Matching::Before)
-        }
-        Event::InstancePut { .. } | Event::InstanceDeleted { .. } => None,
-        _ => Some(Matching::Now),
-    }
 }
 
 /// Renders one of the events of a change.
@@ -287,6 +255,15 @@ pub(crate) enum Format {
     Sse,
     /// One JSON object per line.
     Lines,
+}
+
+impl Format {
+    pub fn content_type(self) -> &'static str {
+        match self {
+            Self::Sse => "text/event-stream",
+            Self::Lines => "application/x-ndjson",
+        }
+    }
 }
 
 /// A buffer that formats a watch's events and markers as SSE or NDJSON, and collects them into the

@@ -76,6 +76,7 @@ fn packed(body: &InstanceBody) -> Result<PackedProfile, Invalid> {
         zone: within_short_text("zone", text(&body.zone))?,
         weight: weight(body.weight)?,
         metadata: metadata.iter(),
+        aliases: &[],
         payload: &payload(body.payload.as_deref().unwrap_or_default())?,
         health: body.health.clone().map(health).transpose()?.unwrap_or_default(),
     }))

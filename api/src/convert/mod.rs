@@ -11,7 +11,7 @@ pub(crate) mod event;
 pub(crate) mod instance;
 pub(crate) mod lock;
 pub(crate) mod ring;
-pub(crate) mod scalar;
+pub mod scalar;
 pub(crate) mod self_preservation;
 pub(crate) mod session;
 pub(crate) mod shard_set;

@@ -99,7 +99,7 @@ pub(crate) fn reason(text: impl Into<SmolStr>) -> Result<SmolStr, Invalid> {
 
 /// Checks that a short text field, such as a host name or a session's name, is within the length
 /// limit and has no control characters.
-pub(crate) fn short_text(field: &'static str, text: SmolStr) -> Result<SmolStr, Invalid> {
+pub fn short_text(field: &'static str, text: SmolStr) -> Result<SmolStr, Invalid> {
     within_short_text(field, &text)?;
     Ok(text)
 }
@@ -126,13 +126,13 @@ const HOST_BYTES_MAX: usize = 253;
 
 /// Returns whether a text is `0.0.0.0` or `::`, in any spelling. Servers listen on these addresses,
 /// but a client that connects to one reaches its own machine.
-pub(crate) fn is_wildcard(text: &str) -> bool {
+pub fn is_wildcard(text: &str) -> bool {
     let ip = text.split_once('%').map_or(text, |(ip, _)| ip);
     ip.parse::<IpAddr>().is_ok_and(|ip| ip.to_canonical().is_unspecified())
 }
 
 /// Checks the address of an instance: an IP address, a host name, or nothing.
-pub(crate) fn address(text: &str) -> Result<&str, Invalid> {
+pub fn address(text: &str) -> Result<&str, Invalid> {
     if is_wildcard(text) {
         let why = "stands for all interfaces of a server; give the address at which others reach \
                    the instance";
@@ -169,7 +169,7 @@ fn is_host_name(text: &str) -> bool {
         && !last.bytes().all(|byte| byte.is_ascii_digit())
 }
 
-pub(crate) fn metadata_within<'a>(
+pub fn metadata_within<'a>(
     metadata: impl Iterator<Item = (&'a str, &'a str)>,
 ) -> Result<(), Invalid> {
     let (entries, bytes) =

@@ -12,12 +12,9 @@ use std::str::FromStr;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use axum::extract::MatchedPath;
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use http::header::{ACCEPT, AUTHORIZATION, HOST, HeaderName, ORIGIN, REFERER, USER_AGENT};
-use http::{Extensions, HeaderMap, HeaderValue};
+use http::{Extensions, HeaderMap};
 use roster_registry::access::{
     Access, Author, Digest, Grants, LOCAL, Level, Missing, Readable, Secret, SessionKey, Token,
 };
@@ -28,21 +25,20 @@ use roster_registry::names::{
 };
 use roster_registry::version::Version;
 use roster_wire::query::ReadParams;
+use roster_wire::token::PREFIX;
 use roster_world::wall_ms;
 use sha2::{Digest as _, Sha256};
 use smol_str::{SmolStr, ToSmolStr};
 use tokio::sync::mpsc;
 
-use crate::compat::foreign_paths::{
-    MACHINE, is_changed_by_get, is_consul_request, is_eureka_route,
-};
 use crate::error::{ApiError, Invalid};
 use crate::http::budget::{Accounts, Budget};
-use crate::http::conventions::AUDIT;
+use crate::http::class::Class;
 use crate::http::extract::{ClientConnection, ConnectionKind, DocumentKey};
+use crate::http::failure_log::AUDIT;
 use crate::http::in_flight::WatchClaims;
+use crate::http::options::{ApiOptions, Authentication};
 use crate::http::traffic::AccessIssue;
-use crate::options::{ApiOptions, Authentication};
 use crate::registry::{
     Consistency, Feed, Heartbeat, HistoryPage, HistoryQuery, Node, NodeChange, Registry, Renewal,
     SubscribeError,
@@ -51,12 +47,6 @@ use crate::registry::{
 /// The header in which a browser says whether the page that sent a request belongs to this server
 /// (`same-origin`) or to another site.
 const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
-
-/// The header in which Consul's clients send a token.
-const CONSUL_TOKEN: HeaderName = HeaderName::from_static("x-consul-token");
-
-/// The prefix of every token's text. Secret scanners recognize leaked tokens by this prefix.
-pub(crate) const PREFIX: &str = "rst_";
 
 /// The sender of a request. `access` holds the cluster's tokens as of the last check of the
 /// sender's grants. A running watch repeats that check only when the tokens have changed.
@@ -157,34 +147,12 @@ fn connection_kind(extensions: &Extensions) -> Option<ConnectionKind> {
 /// `Authorization` header cannot be parsed, the text is empty, so that the request is refused like
 /// one with a wrong token.
 fn token_text<'a>(headers: &'a HeaderMap, extensions: &Extensions) -> Option<Cow<'a, str>> {
-    let text = |header: &'a HeaderValue| header.to_str().unwrap_or_default();
-    let Some(header) = headers.get(AUTHORIZATION) else {
-        return headers
-            .get(CONSUL_TOKEN)
-            .filter(|_| is_consul_request(extensions))
-            .map(|header| text(header).into());
-    };
-    let (scheme, token) = text(header).split_once(' ').unwrap_or_default();
-    if scheme.eq_ignore_ascii_case("bearer") {
-        return Some(token.trim().into());
+    if let Some(text) = Class::of(extensions).token.and_then(|token| token(headers)) {
+        return Some(text.into());
     }
-    // Eureka's clients cannot send bearer tokens. They only support basic authentication, with a
-    // name and password from their URL, so the password carries the token.
-    let is_of_eureka = || extensions.get::<MatchedPath>().is_some_and(is_eureka_route);
-    let is_basic = scheme.eq_ignore_ascii_case("basic") && is_of_eureka();
-    Some(is_basic.then(|| password(token.trim())).flatten().unwrap_or_default().into())
-}
-
-/// Returns the password of basic authentication.
-fn password(credentials: &str) -> Option<String> {
-    let decoded = String::from_utf8(STANDARD.decode(credentials).ok()?).ok()?;
-    decoded.split_once(':').map(|(_, password)| password.to_owned())
-}
-
-/// Returns whether a request is a health check, which needs no token.
-fn is_health_check(extensions: &Extensions) -> bool {
-    let route = extensions.get::<MatchedPath>();
-    route.is_some_and(|route| ["/livez", "/readyz"].contains(&route.as_str()))
+    let header = headers.get(AUTHORIZATION)?.to_str().unwrap_or_default();
+    let (scheme, token) = header.split_once(' ').unwrap_or_default();
+    Some(if scheme.eq_ignore_ascii_case("bearer") { token.trim() } else { "" }.into())
 }
 
 /// Refuses a request without a token if a browser sent it for a page of another site (cross-site
@@ -204,17 +172,17 @@ fn refuse_foreign_pages(
         let rest = page.split_once("//").map(|(_, rest)| rest);
         rest.and_then(|rest| rest.split('/').next()) != Some(host)
     };
-    let route = || extensions.get::<MatchedPath>().map(MatchedPath::as_str);
+    let class = || Class::of(extensions);
     let is_browser = || text(USER_AGENT).is_some_and(|agent| agent.starts_with("Mozilla/"));
     let is_foreign = match text(SEC_FETCH_SITE) {
         // Browsers say this of a page that the user asked for, but also of one that they prefetch.
-        Some("none") => route().is_some_and(is_changed_by_get),
+        Some("none") => class().writes_on_get,
         Some(site) => ["cross-site", "same-site"].contains(&site),
         // Over plain HTTP, browsers omit `Sec-Fetch-Site`, so check the other headers.
         None => match [ORIGIN, REFERER].map(text) {
             // A page can have both left out of a `GET`, whose answer it cannot read. That does harm
             // only where a `GET` changes something.
-            [None, None] => is_browser() && route().is_some_and(is_changed_by_get),
+            [None, None] => is_browser() && class().writes_on_get,
             pages => pages.into_iter().flatten().any(is_other),
         },
     };
@@ -223,12 +191,9 @@ fn refuse_foreign_pages(
                    preserve the Host header";
         return Err(ApiError::forbidden(why));
     }
-    // Sentinel's clients are exempt from the `Host` check below: even when given an IP address,
-    // they send its name from a reverse DNS lookup as `Host`. Unlike browsers, they send no
-    // `Accept`.
-    let is_of_sentinel =
-        || route() == Some(MACHINE) && !headers.contains_key(ACCEPT) && !is_browser();
-    if host_names.is_some_and(|names| !is_of_this_node(host, names)) && !is_of_sentinel() {
+    // Unlike browsers, the clients of such routes send no `Accept`.
+    let is_exempt = || class().takes_any_host && !headers.contains_key(ACCEPT) && !is_browser();
+    if host_names.is_some_and(|names| !is_of_this_node(host, names)) && !is_exempt() {
         let why = format!(
             "this node does not serve clients under the name {host:?}; use localhost or an IP \
              address, or add the name to --host-names. If a proxy sent this request, let the proxy \
@@ -300,7 +265,7 @@ impl Caller {
             if connection_kind(extensions) == Some(ConnectionKind::PlaintextOnTlsPort) {
                 options.traffic.count_access(AccessIssue::Plain);
             }
-            if identity == Identity::Anybody && !is_health_check(extensions) {
+            if identity == Identity::Anybody && !Class::of(extensions).is_health_check {
                 options.traffic.count_access(AccessIssue::NoToken);
             }
         }
@@ -341,7 +306,7 @@ impl Caller {
 /// The objects that a read request accesses. They determine the grant that the caller needs: by
 /// default a `read` grant that covers the name of each app, shard set or lock.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Subject<'a> {
+pub enum Subject<'a> {
     Name(&'a str),
     /// All apps, shard sets and locks. Reading them needs the grant `read *`.
     Everything,
@@ -425,7 +390,7 @@ fn authorize_events(filter: &EventFilter, grants: &Grants) -> Result<(), Missing
 /// trait [`Node`], such as those for the node's status, need no grants and are available through
 /// `Deref`.
 #[derive(Clone)]
-pub(crate) struct GuardedRegistry {
+pub struct GuardedRegistry {
     registry: Arc<dyn Registry>,
     caller: Caller,
     pub budget: Budget,
@@ -440,7 +405,7 @@ impl Deref for GuardedRegistry {
 }
 
 impl GuardedRegistry {
-    pub fn new(registry: Arc<dyn Registry>, caller: Caller, accounts: &Accounts) -> Self {
+    pub(crate) fn new(registry: Arc<dyn Registry>, caller: Caller, accounts: &Accounts) -> Self {
         let budget = match caller.name() {
             None => accounts.of_anybody(),
             Some(name) => match caller.access.tokens.get(&name) {
@@ -517,14 +482,14 @@ impl GuardedRegistry {
 
     /// Returns the validator of session ids for requests that renew or close a session, or add
     /// something to a session.
-    pub fn session_ids(&self) -> SessionIds {
+    pub(crate) fn session_ids(&self) -> SessionIds {
         self.session_ids_from(Level::Operate)
     }
 
     /// Returns the validator of session ids. A caller who has at least the access `level` on all
     /// names (a grant such as `operate *`) may identify a session by its number alone. Any other
     /// caller needs the full id, which includes a secret code.
-    pub fn session_ids_from(&self, level: Level) -> SessionIds {
+    pub(crate) fn session_ids_from(&self, level: Level) -> SessionIds {
         let access = self.access();
         let is_trusted = self.caller.identity.token(&access).is_ok_and(|token| {
             token.is_none_or(|token| token.grants.require_for_all(level).is_ok())

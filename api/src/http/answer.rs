@@ -6,16 +6,15 @@ use bytes::Bytes;
 use http::header::{CACHE_CONTROL, CONTENT_TYPE, ETAG, HeaderName, HeaderValue, IF_NONE_MATCH};
 use http::{HeaderMap, StatusCode};
 use roster_registry::names::Revision;
+use roster_wire::headers::{CONSISTENCY, REVISION};
 use serde::Serialize;
 
-use crate::convert::event::Format;
 use crate::error::ApiError;
-use crate::http::conventions::{CONSISTENCY, REVISION};
 use crate::registry::{Consistency, Encoding};
 
-pub(crate) type HandlerResult = Result<Answer, ApiError>;
+pub type HandlerResult = Result<Answer, ApiError>;
 
-pub(crate) struct Answer(Response);
+pub struct Answer(Response);
 
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 const MSGPACK: HeaderValue = HeaderValue::from_static("application/msgpack");
@@ -51,12 +50,8 @@ impl Answer {
     }
 
     /// 200 with an endless body, which proxies must neither cache nor buffer.
-    pub fn stream(format: Format, body: Body) -> Self {
-        let content_type = match format {
-            Format::Sse => HeaderValue::from_static("text/event-stream"),
-            Format::Lines => HeaderValue::from_static("application/x-ndjson"),
-        };
-        let mut answer = Self::new(content_type, body);
+    pub fn stream(content_type: &'static str, body: Body) -> Self {
+        let mut answer = Self::new(HeaderValue::from_static(content_type), body);
         let headers = answer.0.headers_mut();
         headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
         headers.insert("x-accel-buffering", HeaderValue::from_static("no"));

@@ -23,8 +23,8 @@ use tokio::task::yield_now;
 use tokio::time::timeout;
 
 use crate::error::ApiError;
-use crate::options::NodeLimits;
-use crate::reads::weak_map::WeakMap;
+use crate::http::options::NodeLimits;
+use crate::http::weak_map::WeakMap;
 use crate::registry::IfBusy;
 
 /// By default, a token may use one in this many parts of what the node has.
@@ -135,7 +135,7 @@ impl Accounts {
 
 /// A caller's account, with the quotas that its token had when the request began.
 #[derive(Clone)]
-pub(crate) struct Budget {
+pub struct Budget {
     account: Arc<Account>,
     token: Option<(TokenName, Arc<Token>)>,
 }
@@ -178,7 +178,7 @@ impl Budget {
     }
 
     /// Returns how much of a resource the token uses now.
-    pub fn used(&self, resource: Resource) -> u64 {
+    pub(crate) fn used(&self, resource: Resource) -> u64 {
         self.account.own.of(resource).load(Ordering::Relaxed)
     }
 
@@ -191,7 +191,7 @@ impl Budget {
 
     /// Fails if the token or the node has reached its limit for `resource`. `wanted` matters only on
     /// a full node, which still has [`RESERVED_BYTES`] for each token.
-    pub fn check_room(&self, resource: Resource, wanted: usize) -> Result<(), ApiError> {
+    pub(crate) fn check_room(&self, resource: Resource, wanted: usize) -> Result<(), ApiError> {
         self.check_quota(resource)?;
         if self.token.is_some() && self.used(resource) + wanted as u64 <= RESERVED_BYTES {
             return Ok(());
@@ -211,7 +211,7 @@ impl Budget {
     }
 
     /// Fails if the token has reached its own limit for `resource`.
-    pub fn check_quota(&self, resource: Resource) -> Result<(), ApiError> {
+    pub(crate) fn check_quota(&self, resource: Resource) -> Result<(), ApiError> {
         let quota = match resource {
             Resource::Connections => Quota::Connections,
             Resource::Watches => Quota::Watches,
@@ -245,12 +245,12 @@ impl Budget {
     }
 
     /// Claims an amount, unless the token or the node has reached its limit.
-    pub fn claim(&self, resource: Resource, amount: usize) -> Result<Claim, ApiError> {
+    pub(crate) fn claim(&self, resource: Resource, amount: usize) -> Result<Claim, ApiError> {
         self.check_room(resource, amount)?;
         Ok(self.claim_anyway(resource, amount))
     }
 
-    pub fn claim_anyway(&self, resource: Resource, amount: usize) -> Claim {
+    pub(crate) fn claim_anyway(&self, resource: Resource, amount: usize) -> Claim {
         let amount = amount as u64;
         for gauges in [&self.account.own, &self.account.of_node] {
             gauges.of(resource).fetch_add(amount, Ordering::Relaxed);
@@ -260,7 +260,7 @@ impl Budget {
 
     /// Claims bytes that count only once, however many of the token's requests hold them. `key`
     /// identifies them.
-    pub fn claim_shared(&self, resource: Resource, key: u64, bytes: usize) -> Arc<Claim> {
+    pub(crate) fn claim_shared(&self, resource: Resource, key: u64, bytes: usize) -> Arc<Claim> {
         self.account.shared.get_or_make(key, || self.claim_anyway(resource, bytes))
     }
 

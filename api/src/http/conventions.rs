@@ -6,40 +6,32 @@
 use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 
 use axum::body::Body;
-use axum::extract::{MatchedPath, Request, State};
-use axum::middleware::Next;
+use axum::extract::{MatchedPath, Request};
 use axum::response::Response;
+use futures::future::BoxFuture;
 use http::header::{CONTENT_TYPE, HOST, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
 use http::{HeaderMap, StatusCode};
 use roster_registry::names::{NodeId, Revision};
 use roster_registry::version::Version;
-pub(crate) use roster_wire::headers::{CONSISTENCY, REVISION};
-use roster_wire::headers::{NODE, REQUEST_ID, TERM};
+use roster_wire::headers::{CONSISTENCY, NODE, REQUEST_ID, REVISION, TERM};
 use roster_world::wall_ms;
 use tracing::{Instrument, Span};
 
 use crate::error::ApiError;
 use crate::http::budget::Budget;
+use crate::http::class::Class;
+use crate::http::failure_log::FailureLog;
 use crate::http::in_flight::InFlight;
 use crate::http::in_use::InUse;
+use crate::http::options::{ApiOptions, Authentication};
 use crate::http::retry_after::RetryAfter;
 use crate::http::traffic::{AccessIssue, CountedRequest, RequestOutcome, Traffic};
-use crate::log_limiter::{LogLimiter, LogLimits};
-use crate::options::{ApiOptions, Authentication};
-use crate::registry::{Consistency, Health, ResponseHeader, Unavailable};
+use crate::registry::{Consistency, Health, Unavailable};
 
 /// Maximum length of a client's own request id, which is echoed if it is printable.
 const REQUEST_ID_BYTES_MAX: usize = 128;
-
-/// Maximum number of log lines per second about failed requests. Without a limit, a cluster that
-/// has no leader would log thousands of refused heartbeats per second.
-const LINES_PER_SECOND_MAX: u64 = 10;
-
-/// Routes of health checks. Their 5xx answers are not logged as failures.
-const PROBES: [&str; 2] = ["/readyz", "/livez"];
 
 /// The version of the state that a request has read.
 #[derive(Clone, Copy)]
@@ -97,25 +89,27 @@ impl Conventions {
 
 /// Serves a request by the conventions that hold for all routes.
 pub(crate) async fn apply(
-    State(conventions): State<Arc<Conventions>>,
+    conventions: &Conventions,
+    class: Class,
     mut request: Request,
-    next: Next,
+    handler: impl FnOnce(Request) -> BoxFuture<'static, Response>,
 ) -> Response {
     let template = request.extensions().get::<MatchedPath>().map(MatchedPath::as_str);
     let mut counted = conventions.traffic.begin(request.method(), template);
     let request_id = conventions.ids.of(request.headers());
-    let in_flight = InFlight::new(&request, template);
+    let in_flight = InFlight::new(&request, class);
+    request.extensions_mut().insert(class);
     request.extensions_mut().insert(in_flight.clone());
     if !conventions.needs_tokens {
         accept_without_token(&mut request);
     }
 
-    let handler = async move { (next.run(request).await, STATE_READ.with(Cell::get)) };
+    let handler = async move { (handler(request).await, STATE_READ.with(Cell::get)) };
     let (mut response, state_read) =
-        STATE_READ.scope(Cell::new(None), handler).instrument(span(&counted, &request_id)).await;
+        STATE_READ.scope(Cell::new(None), handler).instrument(span(class, &request_id)).await;
 
     let is_in_budget = in_flight.answer(&mut response);
-    finish(&mut response, &request_id, &mut counted, state_read, &conventions);
+    finish(&mut response, &request_id, &mut counted, class, state_read, conventions);
     response.headers_mut().insert(REQUEST_ID, request_id);
     if !is_in_budget {
         in_flight.answer_otherwise(&mut response, &conventions.refusals);
@@ -141,9 +135,9 @@ fn accept_without_token(request: &mut Request) {
 /// Creates the span that adds the request id to all log lines of a request. On high-traffic routes
 /// such as heartbeats, the span is only enabled at debug level, because creating it costs more than
 /// renewing a lease.
-fn span(counted: &CountedRequest, request_id: &HeaderValue) -> Span {
+fn span(class: Class, request_id: &HeaderValue) -> Span {
     let id = || request_id.to_str().unwrap_or_default();
-    if counted.is_frequent() {
+    if class.is_frequent {
         tracing::debug_span!(target: ACCESS, "request", request_id = id())
     } else {
         tracing::info_span!(target: ACCESS, "request", request_id = id())
@@ -153,15 +147,12 @@ fn span(counted: &CountedRequest, request_id: &HeaderValue) -> Span {
 /// The `tracing` target of per-request log lines, by which `--log` can select them.
 const ACCESS: &str = "roster::access";
 
-/// The target of audit log lines: requests refused for a missing token or grant, and actions of
-/// operators that the event history does not record.
-pub const AUDIT: &str = "roster::audit";
-
 /// Counts and logs an answer, adds the common headers, and writes the body of an error.
 fn finish(
     response: &mut Response,
     request_id: &HeaderValue,
     counted: &mut CountedRequest,
+    class: Class,
     state_read: Option<StateRead>,
     conventions: &Conventions,
 ) {
@@ -205,7 +196,9 @@ fn finish(
             (counted.method(), counted.route()),
         );
     }
-    conventions.failures.log(&error, id(), counted.route(), &response_header);
+    if !class.is_health_check {
+        conventions.failures.log(&error, id(), counted.route(), &response_header);
+    }
     let body = error.body(id(), conventions.registry.leader(), revision);
     *response.body_mut() = Body::from(body);
 }
@@ -277,63 +270,4 @@ impl RequestIds {
 
 fn is_sane(id: &[u8]) -> bool {
     (1..=REQUEST_ID_BYTES_MAX).contains(&id.len()) && id.iter().all(u8::is_ascii_graphic)
-}
-
-/// Logs failed or refused requests, at most [`LINES_PER_SECOND_MAX`] lines per second. The next
-/// line says how many were omitted.
-pub(crate) struct FailureLog(LogLimiter<()>);
-
-impl Default for FailureLog {
-    fn default() -> Self {
-        let (lines_max, period) = (LINES_PER_SECOND_MAX, Duration::from_secs(1));
-        Self(LogLimiter::new(LogLimits { lines_max, period, keys_max: 1 }))
-    }
-}
-
-impl FailureLog {
-    fn log(&self, error: &ApiError, request_id: &str, route: &str, header: &ResponseHeader) {
-        if !error.status().is_server_error() || PROBES.contains(&route) {
-            return;
-        }
-        let Some(suppressed_lines) = self.0.admit(()) else { return };
-        let suppressed_lines = Some(suppressed_lines).filter(|count| *count > 0);
-        let status = error.status().as_u16();
-        let (code, detail, outcome) = (error.code(), error.detail(), error.outcome().as_str());
-        let (term, revision) = (header.term, header.applied.0);
-        tracing::warn!(
-            request_id,
-            route,
-            status,
-            code,
-            outcome,
-            term,
-            revision,
-            suppressed_lines,
-            "request failed: {detail}"
-        );
-    }
-
-    /// Logs a request that was refused for a missing token or grant.
-    fn log_denial(
-        &self,
-        error: &ApiError,
-        request_id: Option<&str>,
-        (method, route): (&str, &str),
-    ) {
-        let Some(suppressed_lines) = self.0.admit(()) else { return };
-        let suppressed_lines = Some(suppressed_lines).filter(|count| *count > 0);
-        let client = error.client().map(tracing::field::display);
-        let code = error.code();
-        tracing::warn!(
-            target: AUDIT,
-            request_id,
-            client,
-            method,
-            route,
-            code,
-            suppressed_lines,
-            "request refused: {}",
-            error.detail()
-        );
-    }
 }

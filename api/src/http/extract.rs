@@ -17,7 +17,6 @@ use http::request::Parts;
 use http_body::Body as _;
 use http_body_util::BodyExt;
 use roster_registry::command::{Condition, Request as Once};
-use roster_registry::limits::DOCUMENT_BYTES_MAX;
 use roster_registry::names::{
     AppName, DocumentName, IdempotencyKey, InstanceId, InstanceKey, LockName, NodeId, ShardSetName,
     TokenName,
@@ -30,19 +29,18 @@ use smol_str::{SmolStr, ToSmolStr};
 use tokio::time::timeout;
 use twox_hash::XxHash64;
 
-use crate::convert::document::DocumentBody;
 use crate::error::{ApiError, Invalid};
 use crate::http::in_flight::InFlight;
 use crate::registry::{Consistency, Encoding};
 
 /// `{app}` of the path.
-pub(crate) struct App(pub AppName);
+pub struct App(pub AppName);
 
 /// `{app}` and `{id}` of the path.
-pub(crate) struct Key(pub InstanceKey);
+pub struct Key(pub InstanceKey);
 
 /// `{id}` of the path: an instance of any app, or a subscriber.
-pub(crate) struct Id(pub InstanceId);
+pub struct Id(pub InstanceId);
 
 /// `{app}` and `{name}` of the path.
 #[derive(Clone)]
@@ -141,7 +139,7 @@ pub enum ConnectionKind {
 
 /// The client's IP address, or `unknown`. The event history records it as the author of a change if
 /// the request has neither a token nor `?by=`.
-pub(crate) struct Origin(pub SmolStr);
+pub struct Origin(pub SmolStr);
 
 impl<S: Send + Sync> FromRequestParts<S> for Origin {
     type Rejection = Infallible;
@@ -155,11 +153,11 @@ impl<S: Send + Sync> FromRequestParts<S> for Origin {
 }
 
 /// Options for a linearizable read.
-pub(crate) const LINEARIZABLE_READ: ReadParams =
+pub const LINEARIZABLE_READ: ReadParams =
     ReadParams { consistency: Consistency::Linearizable, min_revision: None };
 
 /// Options for a stale read, which answers from this node's memory without asking the leader.
-pub(crate) const STALE_READ: ReadParams =
+pub const STALE_READ: ReadParams =
     ReadParams { consistency: Consistency::Stale, min_revision: None };
 
 /// The condition of a write: `If-None-Match: *` or `If-Match: "r<revision>"`.
@@ -228,7 +226,7 @@ fn encoding(headers: &HeaderMap) -> Encoding {
 }
 
 /// A request body within the size limit, with the headers needed to parse it.
-pub(crate) struct Content {
+pub struct Content {
     pub bytes: Bytes,
     kind: Kind,
     path: String,
@@ -247,7 +245,7 @@ enum Kind {
 }
 
 /// Maximum size of a request body in bytes.
-pub(crate) struct BodyLimit(pub usize);
+pub struct BodyLimit(pub usize);
 
 impl<S: Send + Sync> FromRequest<S> for Content
 where
@@ -398,7 +396,7 @@ impl Content {
         from_json(&self.bytes)
     }
 
-    fn expect_json(&self) -> Result<(), ApiError> {
+    pub fn expect_json(&self) -> Result<(), ApiError> {
         match self.kind {
             Kind::Json | Kind::Form => Ok(()),
             Kind::Msgpack | Kind::Other => Err(ApiError::content_type("application/json")),
@@ -408,18 +406,6 @@ impl Content {
     /// Parses the body as JSON; `None` on any error.
     pub fn json_if_valid<'a, T: Deserialize<'a>>(&'a self) -> Option<T> {
         self.expect_json().ok().and_then(|()| serde_json::from_slice(&self.bytes).ok())
-    }
-
-    /// Parses a body that is an app's document: any JSON value.
-    pub fn document(&self) -> Result<DocumentBody, ApiError> {
-        self.expect_json()?;
-        if self.bytes.len() > DOCUMENT_BYTES_MAX {
-            return Err(ApiError::too_large(format!(
-                "the document is {} bytes; the limit is {DOCUMENT_BYTES_MAX}",
-                self.bytes.len()
-            )));
-        }
-        DocumentBody::read(&self.bytes)
     }
 
     /// Same as [`Content::json`], with the default for an empty body.

@@ -11,16 +11,16 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures::{FutureExt, TryStreamExt};
 use http::header::CONTENT_LENGTH;
-use http::{Method, Request, StatusCode, Version};
+use http::{Request, StatusCode, Version};
 use http_body::Body as _;
 use parking_lot::Mutex;
 use roster_registry::events::{Change, EventFilter};
 use roster_registry::names::Revision;
 
-use crate::compat::foreign_paths::MACHINE;
 use crate::error::ApiError;
 use crate::http::budget::{Budget, Claim, Resource};
-use crate::reads::lists::Frames;
+use crate::http::class::Class;
+use crate::http::frames::Frames;
 use crate::registry::{Feed, FeedItem};
 
 /// Memory of a request without its body, in bytes.
@@ -40,28 +40,6 @@ const HEADER_BYTES: usize = 128;
 /// Memory for each app and lock that a watch names, in bytes.
 const WATCHED_NAME_BYTES: usize = 512;
 
-/// The requests that keep something alive or give it up, and those that show what is wrong. They
-/// pass whatever the quotas say.
-const UPKEEP: [(Method, &str); 13] = [
-    (Method::PUT, "/v1/apps/{app}/instances/{id}/heartbeat"),
-    (Method::PUT, "/v1/sessions/{session}/heartbeat"),
-    (Method::PUT, "/eureka/apps/{app}/{id}"),
-    (Method::GET, "/registry/machine"),
-    (Method::POST, "/registry/machine"),
-    (Method::DELETE, "/v1/apps/{app}/instances/{id}"),
-    (Method::DELETE, "/v1/sessions/{session}"),
-    (Method::DELETE, "/eureka/apps/{app}/{id}"),
-    (Method::POST, "/v1/locks/{name}/release"),
-    (Method::POST, "/v1/elections/{name}/resign"),
-    (Method::POST, "/v1/shard-sets/{set}/workers/{id}/release"),
-    (Method::GET, "/v1/whoami"),
-    (Method::GET, "/metrics"),
-];
-
-/// The routes that change nothing, although their method is `POST`.
-const COMPUTING: [&str; 3] =
-    ["/v1/apps/{app}/ring/owners", "/v1/apps/{app}/ring/simulate", "/v1/shard-sets/{set}/plan"];
-
 /// The claims of one request. The middleware puts it into the request's extensions, and it begins
 /// to count once the caller is known.
 #[derive(Clone)]
@@ -76,9 +54,7 @@ pub(crate) struct InFlight {
 type Admitted = (Budget, Vec<Claim>);
 
 impl InFlight {
-    /// `template` is the path of the request's route.
-    pub fn new(request: &Request<Body>, template: Option<&str>) -> Self {
-        let method = request.method();
+    pub fn new(request: &Request<Body>, class: Class) -> Self {
         let stream_bytes = (request.version() == Version::HTTP_2).then(|| {
             let target = request.uri().path_and_query().map_or(0, |it| it.as_str().len());
             let headers = request.headers().iter();
@@ -87,11 +63,8 @@ impl InFlight {
                     .map(|(name, value)| HEADER_BYTES + name.as_str().len() + value.len())
                     .sum::<usize>()
         });
-        let is_upkeep = UPKEEP.iter().any(|(of, path)| of == method && Some(*path) == template);
-        let resource = if is_upkeep { Resource::Upkeep } else { Resource::Traffic };
-        // Sentinel's transports send heartbeats with `GET`.
-        let is_read = (method.is_safe() && template != Some(MACHINE))
-            || template.is_some_and(|path| COMPUTING.contains(&path));
+        let resource = if class.is_upkeep { Resource::Upkeep } else { Resource::Traffic };
+        let is_read = class.only_reads || (request.method().is_safe() && !class.writes_on_get);
         Self { resource, is_read, stream_bytes, admitted: Arc::default() }
     }
 

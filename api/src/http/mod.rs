@@ -1,14 +1,18 @@
 //! What all routes share: middleware, extractors and answers.
 
-pub(crate) mod access;
-pub(crate) mod answer;
-pub(crate) mod budget;
+pub mod access;
+pub mod answer;
+pub mod budget;
+pub mod class;
 pub(crate) mod conventions;
-pub(crate) mod extract;
+pub mod extract;
+pub(crate) mod failure_log;
+pub mod frames;
 pub(crate) mod in_flight;
 pub(crate) mod in_use;
-pub(crate) mod query;
+pub(crate) mod options;
+pub mod query;
 pub(crate) mod retry_after;
-pub(crate) mod service;
 pub mod token_expiry;
 pub mod traffic;
+pub(crate) mod weak_map;

@@ -26,7 +26,7 @@ const PARAMETER_BYTES: usize = 128;
 /// The query parameters of a request. `T` is a struct with a field for each parameter, a tuple of
 /// such structs, or `()` for an operation without parameters. Refuses all other parameters, such as
 /// misspelt ones, and repetitions of those that are not a `Vec`.
-pub(crate) struct Query<T>(pub T);
+pub struct Query<T>(pub T);
 
 impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for Query<T> {
     type Rejection = ApiError;
@@ -40,7 +40,7 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for Query<T> {
 }
 
 /// Returns a request's query, after counting the memory that it takes once it is parsed.
-pub(crate) fn counted_query(parts: &Parts) -> Result<&str, ApiError> {
+pub fn counted_query(parts: &Parts) -> Result<&str, ApiError> {
     let query = parts.uri.query().unwrap_or_default();
     if query.len() >= LONG_QUERY_BYTES
         && let Some(in_flight) = parts.extensions.get::<InFlight>()
@@ -52,7 +52,7 @@ pub(crate) fn counted_query(parts: &Parts) -> Result<&str, ApiError> {
 
 /// Decodes the pairs of a form or a query as leniently as a servlet container: invalid UTF-8 is
 /// replaced.
-pub(crate) fn form_pairs(raw: &[u8]) -> impl Iterator<Item = (String, String)> + '_ {
+pub fn form_pairs(raw: &[u8]) -> impl Iterator<Item = (String, String)> + '_ {
     let text = |part: &[u8]| String::from_utf8_lossy(part).into_owned();
     decoded_pairs(raw).map(move |(name, value)| (text(&name), text(&value)))
 }

@@ -16,8 +16,7 @@ use roster_registry::histogram::{Distribution, Histogram};
 use roster_world::wall_ms;
 use tokio::time::Instant;
 
-use crate::compat::sentinel::machine_refusals::{MachineRefusal, MachineRefusals};
-use crate::http::conventions::FailureLog;
+use crate::http::failure_log::FailureLog;
 
 const MS: u64 = 1_000_000;
 
@@ -112,7 +111,6 @@ struct Shared {
     begun: AtomicU64,
     /// One entry per route of the router, created by its first request.
     routes: RwLock<BTreeMap<String, Arc<Route>>>,
-    machine_refusals: MachineRefusals,
     access: [AtomicU64; AccessIssue::ALL.len()],
     denials: FailureLog,
     /// Time at which the last complete backup was sent, in milliseconds since 1970; 0 if none was.
@@ -183,11 +181,6 @@ impl Traffic {
             .collect()
     }
 
-    /// Returns the number of refused heartbeats from Sentinel's clients for each reason.
-    pub fn refused_machines(&self) -> impl Iterator<Item = (MachineRefusal, u64)> + '_ {
-        self.0.machine_refusals.counts()
-    }
-
     /// Returns the number of requests with each [`AccessIssue`], such as a missing token.
     pub fn access_issues(&self) -> impl Iterator<Item = (AccessIssue, u64)> + '_ {
         AccessIssue::ALL.into_iter().zip(self.0.access.iter().map(|n| n.load(Ordering::Relaxed)))
@@ -208,10 +201,6 @@ impl Traffic {
 
     pub(crate) fn denials(&self) -> &FailureLog {
         &self.0.denials
-    }
-
-    pub(crate) fn machine_refusals(&self) -> &MachineRefusals {
-        &self.0.machine_refusals
     }
 
     fn routes(&self) -> Vec<Arc<Route>> {
@@ -269,12 +258,6 @@ impl CountedRequest {
     pub fn route(&self) -> &str {
         &self.route.template
     }
-
-    /// Returns true for the routes of heartbeats and all routes below `/v1/apps/`, which get far
-    /// more requests than all others.
-    pub fn is_frequent(&self) -> bool {
-        self.route.is_frequent
-    }
 }
 
 impl Drop for CountedRequest {
@@ -293,16 +276,12 @@ fn method_name(method: usize) -> &'static str {
 
 struct Route {
     template: String,
-    is_frequent: bool,
     methods: [OnceLock<Box<MethodCounters>>; METHODS.len() + 1],
 }
 
 impl Route {
     fn new(template: &str) -> Self {
-        let is_frequent = template.starts_with("/v1/apps/")
-            || template.ends_with("/heartbeat")
-            || template == "/registry/machine";
-        Self { template: template.to_owned(), is_frequent, methods: Default::default() }
+        Self { template: template.to_owned(), methods: Default::default() }
     }
 
     fn count(&self, method: usize, answered: RequestOutcome, took: Duration) {

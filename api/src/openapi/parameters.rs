@@ -1,31 +1,36 @@
-//! Parameters of operations that no struct describes: names in the path, headers, and the queries of
-//! Consul. Extractor types implement `IntoParams` directly. Parameters that a handler reads by hand
+//! Parameters of operations that no struct describes: names in the path, and headers.
+//! Extractor types implement `IntoParams` directly. Parameters that a handler reads by hand
 //! have no extractor, so they get a marker type here.
 
 use roster_wire::query::VALUES_MAX;
-use roster_wire::scalar::Millis;
+use roster_wire::schemas::{Name, Number, SessionText, Tag, TokenText};
 use serde_json::Value;
+use utoipa::ToSchema;
 use utoipa::openapi::path::{Parameter, ParameterBuilder, ParameterIn};
 use utoipa::openapi::schema::{ArrayBuilder, ObjectBuilder, Type};
 use utoipa::openapi::{Ref, RefOr, Required, Schema};
-use utoipa::{IntoParams, ToSchema};
 
-use super::schemas::{Name, Number, SessionText, ShortText, Tag, TokenText};
 use crate::http::extract::{
     App, DocumentKey, Id, Key, Lock, NodeNumber, Session, Set, SetWorker, Token, When,
 };
 
+/// Defines marker types, each with the parameters that it stands for.
+#[macro_export]
 macro_rules! parameters {
     ($($(#[$doc:meta])* $name:ident [$($parameter:expr),* $(,)?])*) => {
         $($(#[$doc])* pub(crate) enum $name {})*
-        params_of! { $($name [$($parameter),*])* }
+        $crate::params_of! { $($name [$($parameter),*])* }
     };
 }
 
+/// Implements `IntoParams` for types.
+#[macro_export]
 macro_rules! params_of {
     ($($name:ident [$($parameter:expr),* $(,)?])*) => {$(
-        impl IntoParams for $name {
-            fn into_params(_: impl Fn() -> Option<ParameterIn>) -> Vec<Parameter> {
+        impl ::utoipa::IntoParams for $name {
+            fn into_params(
+                _: impl Fn() -> Option<::utoipa::openapi::path::ParameterIn>,
+            ) -> Vec<::utoipa::openapi::path::Parameter> {
                 vec![$($parameter),*]
             }
         }
@@ -50,28 +55,6 @@ params_of! {
 }
 
 parameters! {
-    /// A blocking query of Consul.
-    ConsulPoll [
-        query("index", reference::<Number>(), "Answers when the list has changed after this `X-Consul-Index`, or unchanged when `wait` is over."),
-        query("wait", reference::<Millis>(), "Maximum wait, at most 10m [default: 5m]."),
-        query("dc", text(), "The datacentre. There is only `dc1`."),
-    ]
-    /// The status of Consul's checks.
-    CheckStatus [
-        path::<ShortText>("state", "`passing`, `critical` or `any`. No check has another status."),
-    ]
-    /// Selects instances as Consul does.
-    WhichServices [
-        query("tag", several(text()), "Only instances with this tag: a metadata entry as `key=value`, or `key` if the value is empty. If repeated, with all of them."),
-    ]
-    /// Selects the instances whose check passes.
-    Passing [
-        query("passing", text(), "Only instances that may be called, unless `false`."),
-    ]
-    /// The name by which Eureka's clients look for instances.
-    EurekaVip [
-        path::<Name>("vip", "The VIP address."),
-    ]
     /// Idempotent retries.
     Idempotent [
         header("Idempotency-Key", reference::<Name>(), "Makes retries safe: for 10 minutes every node answers a repeated request with the first answer."),
@@ -100,7 +83,7 @@ fn parameter(name: &str, location: ParameterIn, schema: RefOr<Schema>, about: &s
         .build()
 }
 
-fn query(name: &str, schema: RefOr<Schema>, about: &str) -> Parameter {
+pub fn query(name: &str, schema: RefOr<Schema>, about: &str) -> Parameter {
     parameter(name, ParameterIn::Query, schema, about)
 }
 
@@ -108,7 +91,7 @@ fn header(name: &str, schema: RefOr<Schema>, about: &str) -> Parameter {
     parameter(name, ParameterIn::Header, schema, about)
 }
 
-fn path<T: ToSchema>(name: &str, about: &str) -> Parameter {
+pub fn path<T: ToSchema>(name: &str, about: &str) -> Parameter {
     required(parameter(name, ParameterIn::Path, reference::<T>(), about))
 }
 
@@ -117,11 +100,11 @@ fn required(mut parameter: Parameter) -> Parameter {
     parameter
 }
 
-fn reference<T: ToSchema>() -> RefOr<Schema> {
+pub fn reference<T: ToSchema>() -> RefOr<Schema> {
     Ref::from_schema_name(T::name()).into()
 }
 
-fn text() -> RefOr<Schema> {
+pub fn text() -> RefOr<Schema> {
     ObjectBuilder::new().schema_type(Type::String).into()
 }
 
@@ -130,6 +113,6 @@ fn words(words: &[&str]) -> RefOr<Schema> {
     ObjectBuilder::new().schema_type(Type::String).enum_values(Some(words)).into()
 }
 
-fn several(item: RefOr<Schema>) -> RefOr<Schema> {
+pub fn several(item: RefOr<Schema>) -> RefOr<Schema> {
     ArrayBuilder::new().items(item).max_items(Some(VALUES_MAX)).into()
 }

@@ -7,31 +7,31 @@ use utoipa::IntoResponses;
 use utoipa::openapi::{Ref, RefOr, Response};
 
 use crate::error::Code;
-pub(crate) use crate::error::sets::*;
+pub use crate::error::sets::*;
 
 /// The error responses of an operation, for use in `responses(...)` of `#[utoipa::path]`. `CODES`
 /// is a bit set of error codes; codes with the same HTTP status share one response.
-pub(crate) enum Refused<const CODES: u64> {}
+pub enum Refused<const CODES: u64> {}
 
 /// Errors of every operation that needs a token: missing or wrong tokens, invalid parameters, a
 /// quota that is reached, and too many connections.
-pub(crate) const ANY: u64 =
+pub const ANY: u64 =
     UNAUTHENTICATED | FORBIDDEN | UNKNOWN_FIELD | INVALID | RATE_LIMITED | OVERLOADED;
 
 /// Errors of reads: those in [`ANY`], and those of a node that cannot serve at the moment.
-pub(crate) const READ: u64 = ANY | NO_LEADER | NOT_READY | READ_ONLY | TIMEOUT;
+pub const READ: u64 = ANY | NO_LEADER | NOT_READY | READ_ONLY | TIMEOUT;
 
 /// Errors of lists with cursors.
-pub(crate) const LIST: u64 = READ | COMPACTED;
+pub const LIST: u64 = READ | COMPACTED;
 
 /// Errors of commands that go through the log.
-pub(crate) const WRITE: u64 = READ | TOO_LARGE;
+pub const WRITE: u64 = READ | TOO_LARGE;
 
 /// Errors of operations with a request body.
-pub(crate) const BODY: u64 = MALFORMED | CONTENT_TYPE | TOO_LARGE;
+pub const BODY: u64 = MALFORMED | CONTENT_TYPE | TOO_LARGE;
 
 /// Errors of operations that accept an idempotency key.
-pub(crate) const ONCE: u64 = KEY_REUSED;
+pub const ONCE: u64 = KEY_REUSED;
 
 impl<const CODES: u64> IntoResponses for Refused<CODES> {
     fn responses() -> BTreeMap<String, RefOr<Response>> {

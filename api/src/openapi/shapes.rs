@@ -9,8 +9,6 @@ use serde::Serialize;
 use serde_json::Value;
 use utoipa::ToSchema;
 
-use crate::compat::sentinel::messages::MachineInfo;
-
 /// A document: any JSON value.
 #[derive(ToSchema)]
 #[schema(value_type = Value)]
@@ -41,38 +39,4 @@ pub(crate) struct EventLine {
 pub(crate) enum RenewedOrRegistered {
     Registered(RegisteredView),
     Renewed(RenewedView),
-}
-
-/// A response that only reports success or failure, in the format of Sentinel's dashboard.
-#[derive(ToSchema)]
-pub(crate) struct SentinelAnswer {
-    success: bool,
-    /// 0 on success, else an error code.
-    code: i32,
-    msg: String,
-    /// Always null.
-    #[schema(required)]
-    data: Option<bool>,
-}
-
-/// Roster's version, in the format of Sentinel's dashboard.
-#[derive(ToSchema)]
-pub(crate) struct SentinelVersion {
-    success: bool,
-    code: i32,
-    msg: String,
-    /// Roster's version; null if it is unknown.
-    #[schema(required)]
-    data: Option<String>,
-}
-
-/// The machines of an app, in the format of Sentinel's dashboard.
-#[derive(ToSchema)]
-pub(crate) struct Machines<'a> {
-    success: bool,
-    code: i32,
-    msg: String,
-    /// Null if the app does not exist.
-    #[schema(required)]
-    data: Option<Vec<MachineInfo<'a>>>,
 }

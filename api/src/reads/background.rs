@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 use tokio::task::yield_now;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use crate::error::ApiError;
 use crate::registry::{Background, IfBusy, Unavailable};
+use crate::state::Api;
 
 /// Maximum number of items in a response that is rendered on the request's own thread. Larger
 /// responses are rendered in the background. Small ones delay other requests only briefly, and so
@@ -26,9 +27,51 @@ const STEP: Duration = Duration::from_millis(5);
 /// Default limit on the total time of a computation.
 const TOTAL_MAX: Duration = Duration::from_secs(5);
 
+/// Interval at which waiting work checks how much the state has changed.
+const CHANGE_CHECK_EVERY: Duration = Duration::from_millis(20);
+
+impl Api {
+    /// Runs long work in the background; fails with `overloaded` if the queue is full. The work
+    /// must not wait for the leader or for a change, because it would block the queued work
+    /// meanwhile.
+    pub async fn run_in_background<T: Send + 'static>(
+        &self,
+        work: impl Future<Output = T> + Send + 'static,
+    ) -> Result<T, ApiError> {
+        let _place = tokio::select! {
+            biased;
+            place = self.registry.budget.background_place(IfBusy::Refuse) => place?,
+            () = self.until_state_is_replaced() => return Err(ApiError::overloaded(
+                "the state changed too much while this request waited for others of its token; \
+                 try again",
+            )),
+        };
+        run(&*self.registry, work, IfBusy::Refuse).await
+    }
+
+    /// Waits until as much has been replaced or removed as the state may have. Work that waits keeps
+    /// the version that it will read, and with it all of that.
+    async fn until_state_is_replaced(&self) {
+        let freed_bytes = || self.registry.newest().catalog.freed_bytes();
+        let before = freed_bytes();
+        while freed_bytes().abs_diff(before) < self.options.limits.state_bytes {
+            sleep(CHANGE_CHECK_EVERY).await;
+        }
+    }
+
+    /// Like [`Self::run_in_background`], for short work that waits as long as needed.
+    pub async fn run_when_free<T: Send + 'static>(
+        &self,
+        work: impl Future<Output = T> + Send + 'static,
+    ) -> Result<T, ApiError> {
+        let _place = self.registry.budget.background_place(IfBusy::Wait).await?;
+        run(&*self.registry, work, IfBusy::Wait).await
+    }
+}
+
 /// Runs long work in the background and returns its result. It counts for no token's share, so use
 /// this only for work on whose result callers with different tokens wait.
-pub(crate) async fn run<T: Send + 'static>(
+pub async fn run<T: Send + 'static>(
     threads: &dyn Background,
     work: impl Future<Output = T> + Send + 'static,
     if_busy: IfBusy,
@@ -44,10 +87,10 @@ pub(crate) async fn run<T: Send + 'static>(
 }
 
 /// The error returned when a computation exceeds its time limit.
-pub(crate) struct TimeLimitExceeded;
+pub struct TimeLimitExceeded;
 
 /// Measures the time a computation uses. Time spent waiting while other tasks run is not counted.
-pub(crate) struct YieldTimer {
+pub struct YieldTimer {
     step: Instant,
     used: Duration,
     total_max: Duration,

@@ -140,7 +140,7 @@ impl Api {
         }
         let (address, token) = (self.registry.caller_address(), self.registry.caller_name());
         let follows = interest.apps.clone();
-        let subscriber = Subscriber { address, protocol, token, id, app, follows };
-        Some(self.options.subscribers.subscribe(subscriber, interest.readable.clone()))
+        let subscriber = Subscriber { address, protocol: protocol.name, token, id, app, follows };
+        Some(self.options.subscribers.subscribe(subscriber, protocol, interest.readable.clone()))
     }
 }

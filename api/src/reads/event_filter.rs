@@ -1,13 +1,16 @@
-//! The parameters that select events, for watches, lists of changes and the history.
+//! The parameters that select events, for watches, lists of changes and the history, and the
+//! matching of events against a filter on instances.
 
 use std::collections::BTreeSet;
 
-use roster_registry::events::{EventFilter, Kind, Kinds};
-use roster_registry::names::{AppName, LockKey, LockKind, LockName};
+use roster_registry::events::{Event, EventFilter, InstanceState, Kind, Kinds, Notification};
+use roster_registry::names::{AppName, InstanceKey, LockKey, LockKind, LockName};
 use roster_wire::query::EventFilterParams;
 use smol_str::SmolStr;
 
+use crate::convert::event::{MatchedEvent, Matching};
 use crate::error::Invalid;
+use crate::reads::filter::Wanted;
 
 /// Returns the filter for `app=`, `lock=`, `election=` and `kind=`. Each may be repeated, and
 /// `kind=` also accepts a comma-separated list.
@@ -56,4 +59,34 @@ fn kind(word: &str) -> Result<Kind, Invalid> {
         let known = Kind::VISIBLE.map(Kind::as_str).join(", ");
         Invalid::new("kind", format!("{word:?} is not known; there are {known}"))
     })
+}
+
+/// Applies a watcher's filter to an event.
+pub(crate) fn filter_event(
+    notification: Notification<'_>,
+    wanted: &Wanted,
+) -> Option<MatchedEvent> {
+    let matching = matching(notification.event, wanted)?;
+    Some(MatchedEvent { position: notification.position, matching })
+}
+
+/// Matches an event against a filter on instances. Returns `None` if the instance matched neither
+/// before nor after the change. Events about anything other than instances always match.
+pub(crate) fn matching(event: &Event, wanted: &Wanted) -> Option<Matching> {
+    let matches = |key: &InstanceKey, seen: &InstanceState| {
+        wanted.matches(&key.app, &key.id, &seen.instance, seen.state.as_str())
+    };
+    match event {
+        _ if wanted.is_all() => Some(Matching::Now),
+        Event::InstancePut { key, now, .. } | Event::InstanceDeleted { key, last: now, .. }
+            if matches(key, now) =>
+        {
+            Some(Matching::Now)
+        }
+        Event::InstancePut { key, before: Some(before), .. } if matches(key, before) => {
+            Some(Matching::Before)
+        }
+        Event::InstancePut { .. } | Event::InstanceDeleted { .. } => None,
+        _ => Some(Matching::Now),
+    }
 }

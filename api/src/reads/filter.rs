@@ -91,7 +91,7 @@ pub(crate) fn states(text: &str) -> Result<Vec<State>, Invalid> {
 
 /// Selects instances by filter, search text and state.
 #[derive(Default)]
-pub(crate) struct Wanted {
+pub struct Wanted {
     filter: Option<IdedExpr>,
     search: Option<String>,
     states: Option<Vec<State>>,

@@ -11,6 +11,8 @@ use parking_lot::Mutex;
 use roster_registry::names::Revision;
 use roster_registry::version::Version;
 
+use crate::state::ApiState;
+
 /// The versions that somebody needs.
 pub(crate) struct KeptVersions {
     bytes_max: u64,
@@ -30,6 +32,12 @@ impl KeptVersion {
     /// Returns the version; `None` if it was dropped to make room.
     pub fn get(&self) -> Option<Arc<Version>> {
         self.version.lock().clone()
+    }
+}
+
+impl ApiState {
+    pub(crate) fn kept_versions(&self) -> Arc<KeptVersions> {
+        self.cache_with(|| KeptVersions::new(self.options.limits.state_bytes))
     }
 }
 

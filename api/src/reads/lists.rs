@@ -4,16 +4,13 @@
 use std::cell::Cell;
 use std::cmp::Reverse;
 use std::collections::HashMap;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use axum::body::Body;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
-use http_body::{Frame, SizeHint};
 use parking_lot::{Mutex, RwLock};
 use roster_registry::access::Readable;
 use roster_registry::catalog::{App, Catalog, Instance};
@@ -23,7 +20,7 @@ use roster_registry::names::{
 };
 use roster_registry::version::Version;
 use roster_wire::instance::InstanceView;
-use roster_wire::query::{LIMIT_DEFAULT, LIMIT_MAX, LongPageParams, PageParams};
+use roster_wire::query::{LIMIT_DEFAULT, LIMIT_MAX, LongPageParams, PageParams, ReadParams};
 use roster_world::wall_ms;
 use serde::{Serialize, Serializer};
 use tokio::time::Instant;
@@ -31,10 +28,13 @@ use tokio::time::Instant;
 use crate::error::{ApiError, Invalid};
 use crate::http::access::Subject;
 use crate::http::answer::Answer;
+use crate::http::conventions::record_read;
+use crate::http::frames::Frames;
 use crate::reads::background::YieldTimer;
 use crate::reads::filter::Wanted;
 use crate::reads::kept_versions::{KeptVersion, KeptVersions};
 use crate::registry::Consistency;
+use crate::state::Api;
 
 /// Maximum number of old versions of the state that are kept in memory for pagination cursors. At
 /// the limit, the token with the most of them loses its least recently used one, and requests with
@@ -453,7 +453,7 @@ fn key_of_cursor(text: &str) -> Result<InstanceKey, Invalid> {
 type Encode = fn(&Catalog, &AppName, &App) -> Bytes;
 
 /// A cache of encoded instance lists of whole apps, valid until an instance of the app changes.
-pub(crate) struct ListCache {
+pub struct ListCache {
     encode: Encode,
     cached: RwLock<CachedLists>,
 }
@@ -533,40 +533,38 @@ pub(crate) fn list_body(encoded: Bytes, revision: Revision) -> Body {
     Body::new(Frames::new(vec![head, encoded, tail.into()]))
 }
 
-/// A response body of known length, made of several buffers so that cached lists can be sent
-/// without copying.
-pub(crate) struct Frames {
-    left: std::vec::IntoIter<Bytes>,
-    bytes: u64,
-}
-
-impl Frames {
-    /// Creates a body from `frames`, none of which may be empty.
-    pub fn new(frames: Vec<Bytes>) -> Self {
-        let bytes = frames.iter().map(|frame| frame.len() as u64).sum();
-        Self { left: frames.into_iter(), bytes }
-    }
-}
-
-impl http_body::Body for Frames {
-    type Data = Bytes;
-    type Error = std::convert::Infallible;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        _: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
-        let next = self.left.next();
-        self.bytes -= next.as_ref().map_or(0, |frame| frame.len() as u64);
-        Poll::Ready(next.map(|frame| Ok(Frame::data(frame))))
+impl Api {
+    /// Opens a page of a list. A request with a cursor reads the version of the state that the
+    /// earlier pages came from; a request without one reads the current state.
+    pub(crate) async fn page(
+        &self,
+        listed: ListId,
+        reading: ReadParams,
+        paging: Paging,
+    ) -> Result<Page, ApiError> {
+        let mut listed = ListId { caller: self.registry.caller_name(), ..listed };
+        if listed.app.is_none() && listed.set.is_none() {
+            listed.readable = self.registry.readable()?;
+        }
+        if let Some(cursor) = paging.cursor() {
+            self.registry.authorize(listed.subject())?;
+            let restart_from = self.registry.response_header().applied;
+            let page = self.pins().page(listed, cursor, paging.limit, restart_from)?;
+            record_read(&page.version, page.consistency);
+            return Ok(page);
+        }
+        let version = self.read(listed.subject(), reading).await?;
+        Ok(Page::new(listed, version, reading.consistency, paging, self.pins()))
     }
 
-    fn is_end_stream(&self) -> bool {
-        self.left.len() == 0
+    fn pins(&self) -> Arc<Pins> {
+        let versions = self.kept_versions();
+        self.cache_with(|| Pins::new(self.registry.response_header().node, versions))
     }
 
-    fn size_hint(&self) -> SizeHint {
-        SizeHint::with_exact(self.bytes)
+    /// Returns the cache of each app's instances, encoded for [`list_body`].
+    pub(crate) fn lists(&self) -> Arc<ListCache> {
+        self.cache_with(|| ListCache::new(encode))
     }
 }
 

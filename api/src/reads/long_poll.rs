@@ -13,11 +13,11 @@ use roster_registry::version::Version;
 use roster_wire::query::PollParams;
 use tokio::time::Instant;
 
-use crate::convert::event::matching;
 use crate::convert::scalar;
 use crate::error::{ApiError, Invalid};
 use crate::http::access::Subject;
 use crate::reads::background::YieldTimer;
+use crate::reads::event_filter::matching;
 use crate::reads::filter::Wanted;
 use crate::registry::{FeedItem, SubscribeError};
 use crate::state::Api;
@@ -28,7 +28,7 @@ const WAIT: Duration = Duration::from_secs(30);
 
 /// The parameters of a long poll. The read waits for a change after the revision `?index=`, for at
 /// most the duration `?wait=`.
-pub(crate) struct Poll {
+pub struct Poll {
     index: Revision,
     wait: Duration,
     /// Set if the client is a subscriber.
@@ -257,11 +257,7 @@ pub(crate) fn changes_list(event: &Event, wanted: &Wanted) -> bool {
 }
 
 /// Matches the events of these kinds in an app; with `id`, only those of the object with this id.
-pub(crate) fn in_app<const N: usize>(
-    app: &AppName,
-    kinds: [Kind; N],
-    id: Option<&str>,
-) -> EventFilter {
+pub fn in_app<const N: usize>(app: &AppName, kinds: [Kind; N], id: Option<&str>) -> EventFilter {
     EventFilter {
         apps: Some([app.clone()].into()),
         kinds: kinds.into_iter().collect(),

@@ -24,9 +24,9 @@ use tokio::time::Instant;
 
 use crate::error::ApiError;
 use crate::http::answer::{Answer, HandlerResult};
+use crate::http::frames::Frames;
+use crate::http::weak_map::WeakMap;
 use crate::reads::background::{self, INLINE_ITEMS_MAX, YieldTimer};
-use crate::reads::lists::Frames;
-use crate::reads::weak_map::WeakMap;
 use crate::registry::IfBusy;
 use crate::state::Api;
 
@@ -38,7 +38,7 @@ const STEP_BYTES: usize = 64 * 1024;
 
 /// The compression that a client accepts (`Accept-Encoding`).
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) enum Compression {
+pub enum Compression {
     None,
     Gzip,
 }
@@ -59,7 +59,7 @@ impl<S: Send + Sync> FromRequestParts<S> for Compression {
 }
 
 /// A request for a list.
-pub(crate) struct Question {
+pub struct Question {
     /// Names the route, and everything but the state on which the answer depends.
     text: String,
     compression: Compression,
@@ -107,7 +107,7 @@ impl Api {
     ) -> HandlerResult {
         let (asked, wanted) = (Instant::now(), read.revision());
         // A request may wait long, and must not keep all that changes meanwhile.
-        let kept = self.kept_versions.keep(&read);
+        let kept = self.kept_versions().keep(&read);
         drop(read);
         let queue = self.cache::<Questions>().get_or_make((text, compression), Queue::default);
         // This comes first, so that other tokens do not wait behind one that has used up its share.

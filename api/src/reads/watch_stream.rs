@@ -21,11 +21,12 @@ use roster_wire::query::ReadParams;
 use smol_str::SmolStr;
 use tokio::time::Instant;
 
-use crate::convert::event::{Format, Frames, Mark, MatchedEvent, filter_event};
+use crate::convert::event::{Format, Frames, Mark, MatchedEvent};
 use crate::error::ApiError;
 use crate::http::budget::{Budget, Claim, Resource};
 use crate::http::in_flight::holding;
 use crate::reads::background::{INLINE_ITEMS_MAX, YieldTimer};
+use crate::reads::event_filter::filter_event;
 use crate::reads::filter::Wanted;
 use crate::reads::kept_versions::KeptVersion;
 use crate::registry::{Feed, FeedItem, SubscribeError};
@@ -178,7 +179,7 @@ impl WatchStream {
     pub async fn begin(api: Api, options: WatchOptions) -> Result<(Self, Revision), ApiError> {
         // This comes before the initial state is read, so no drain of a later revision overlooks it.
         let (id, app) = (options.subscriber.clone(), options.subscriber_app.clone());
-        let subscription = api.subscribe(Protocol::Watch, &options.interest, id, app);
+        let subscription = api.subscribe(Protocol::WATCH, &options.interest, id, app);
         let mut frames = Frames::new(options.format);
         let (phase, revision) = match options.from {
             None => begin_initial_state(&api, &options, &mut frames).await?,
@@ -360,7 +361,7 @@ async fn begin_initial_state(
     let feed = api.registry.follow(options.interest.clone(), revision, options.max_wait).await?;
     let feed = feed.map_err(|why| ApiError::not_followed(why, revision))?;
     frames.mark(&Mark::InitialStateBegin(revision));
-    let version = api.kept_versions.keep(&version);
+    let version = api.kept_versions().keep(&version);
     Ok((Phase::Snapshot { version, revision, position: Box::default(), feed }, revision))
 }
 

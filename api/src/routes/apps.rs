@@ -8,7 +8,7 @@ use roster_registry::version::Version;
 use roster_wire::app::{AppDeleted, AppLine, AppView, PolicyBody};
 use roster_wire::list::AppList;
 use roster_wire::query::{DeleteAppParams, ListAppsParams, PageParams, PollParams, ReadParams};
-use utoipa_axum::routes;
+use roster_wire::schemas::Tag;
 
 use crate::convert::app::policy;
 use crate::error::{ApiError, Invalid};
@@ -19,15 +19,20 @@ use crate::openapi::refusals::{
     APP_EXISTS, APP_IN_USE, APP_NOT_EMPTY, BODY, LIST, PRECONDITION_FAILED, READ, Refused,
     UNKNOWN_APP, WRITE,
 };
-use crate::openapi::schemas::Tag;
 use crate::reads::background::INLINE_ITEMS_MAX;
 use crate::reads::filter::states;
 use crate::reads::lists::{ListId, Page, Paging};
 use crate::reads::long_poll::{Poll, app_changed, changes_app, in_app};
-use crate::state::{Api, ApiRouter};
+use crate::route::{Routes, routes};
+use crate::state::Api;
 
-pub(super) fn router() -> ApiRouter {
-    ApiRouter::new().routes(routes!(list)).routes(routes!(read, put, delete))
+pub(super) fn routes() -> Routes {
+    routes! {
+        GET "/v1/apps" => list;
+        GET "/v1/apps/{app}" => read [is_frequent];
+        PUT "/v1/apps/{app}" => put [is_frequent];
+        DELETE "/v1/apps/{app}" => delete [is_frequent];
+    }
 }
 
 /// Lists apps in the order of their names.

@@ -15,7 +15,6 @@ use roster_wire::list::{SetShardList, WorkerList};
 use roster_wire::query::{
     IncarnationParams, ListAssignmentsParams, LongPageParams, PageParams, PollParams, ReadParams,
 };
-use utoipa_axum::routes;
 
 use super::batch::propose_sequentially;
 use super::shard_sets::known;
@@ -31,19 +30,21 @@ use crate::openapi::refusals::{
 use crate::reads::background::YieldTimer;
 use crate::reads::lists::{ListId, Page, Paging};
 use crate::reads::long_poll::{Poll, changes_worker, in_app, worker_changed};
-use crate::state::{Api, ApiRouter};
+use crate::route::{Routes, routes};
+use crate::state::Api;
 
 /// Bytes to reserve in each log entry for the fields other than the shards, such as the names of
 /// the shard set and of the worker.
 const OVERHEAD_BYTES: usize = 4 * 1024;
 
-pub(super) fn router() -> ApiRouter {
-    ApiRouter::new()
-        .routes(routes!(shards))
-        .routes(routes!(workers))
-        .routes(routes!(worker))
-        .routes(routes!(release_by_worker))
-        .routes(routes!(release_by_operator))
+pub(super) fn routes() -> Routes {
+    routes! {
+        GET "/v1/shard-sets/{set}/shards" => shards;
+        GET "/v1/shard-sets/{set}/workers" => workers;
+        GET "/v1/shard-sets/{set}/workers/{id}" => worker;
+        POST "/v1/shard-sets/{set}/workers/{id}/release" => release_by_worker [is_upkeep];
+        POST "/v1/shard-sets/{set}/release" => release_by_operator;
+    }
 }
 
 /// Lists the shards of a set with their holders, in the order of their ids.

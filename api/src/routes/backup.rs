@@ -10,14 +10,14 @@ use roster_wire::query::ReadParams;
 use roster_world as world;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
-use utoipa_axum::routes;
 
 use crate::error::ApiError;
 use crate::http::access::Subject;
 use crate::http::answer::{Answer, HandlerResult};
 use crate::http::query::Query;
 use crate::openapi::refusals::{READ, Refused};
-use crate::state::{Api, ApiRouter};
+use crate::route::{Routes, routes};
+use crate::state::Api;
 
 /// The maximum number of pieces of the response body, each of about 100 KiB, that are buffered for
 /// a slow client.
@@ -36,8 +36,10 @@ const NICE: i32 = 10;
 /// run unthrottled.
 const CATCH_UP_MAX: Duration = Duration::from_millis(500);
 
-pub(super) fn router() -> ApiRouter {
-    ApiRouter::new().routes(routes!(read))
+pub(super) fn routes() -> Routes {
+    routes! {
+        GET "/v1/backup" => read;
+    }
 }
 
 /// Returns a backup: the whole state as one file, from which `roster serve --restore` creates a new

@@ -8,7 +8,6 @@ use roster_registry::command::{Batch, BatchItem, Command, Reply, Request};
 use roster_registry::limits::COMMAND_BYTES_MAX;
 use roster_registry::names::{InstanceKey, Revision};
 use roster_wire::batch::{BatchBody, BatchView, ItemFailed, ItemView};
-use utoipa_axum::routes;
 
 use crate::convert::batch::{item_view, items};
 use crate::error::{ApiError, decided};
@@ -18,7 +17,8 @@ use crate::http::extract::Content;
 use crate::http::query::Query;
 use crate::openapi::parameters::Idempotent;
 use crate::openapi::refusals::{BODY, ONCE, Refused, WRITE};
-use crate::state::{Api, ApiRouter};
+use crate::route::{Routes, routes};
+use crate::state::Api;
 
 /// Bytes to reserve in each log entry for the fields other than the items, including the longest
 /// possible idempotency key.
@@ -27,8 +27,10 @@ const OVERHEAD_BYTES: usize = 4 * 1024;
 /// Memory of an item with its result, without its names, in bytes.
 const RESULT_BYTES: usize = 512;
 
-pub(super) fn router() -> ApiRouter {
-    ApiRouter::new().routes(routes!(batch))
+pub(super) fn routes() -> Routes {
+    routes! {
+        POST "/v1/instances:batch" => batch;
+    }
 }
 
 /// Registers and deregisters up to 5,000 instances, each with its own result.

@@ -9,7 +9,6 @@ use roster_registry::names::Revision;
 use roster_wire::event::{Changed, ChangesView};
 use roster_wire::query::{ChangesParams, EventFilterParams, ReadParams, SubscriberParams};
 use tokio::time::Instant;
-use utoipa_axum::routes;
 
 use crate::convert::event::{changed, changed_bytes};
 use crate::convert::scalar;
@@ -22,7 +21,8 @@ use crate::openapi::refusals::{LIST, Refused};
 use crate::reads::event_filter::event_filter;
 use crate::reads::long_poll::Poll;
 use crate::registry::FeedItem;
-use crate::state::{Api, ApiRouter};
+use crate::route::{Routes, routes};
+use crate::state::Api;
 use crate::subscribers::Protocol;
 
 /// Maximum number of changed objects in an answer. If more have changed, the request fails, and the
@@ -37,8 +37,10 @@ const LAG_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 /// memory) to catch up with the applied revision. Catching up normally takes milliseconds.
 const LAG_MAX: Duration = Duration::from_secs(5);
 
-pub(super) fn router() -> ApiRouter {
-    ApiRouter::new().routes(routes!(changes))
+pub(super) fn routes() -> Routes {
+    routes! {
+        GET "/v1/changes" => changes;
+    }
 }
 
 /// Lists the objects that changed after a revision, without their values.
@@ -68,7 +70,7 @@ async fn changes(
     })?;
     let wait = params.wait.map(scalar::wait).transpose()?.unwrap_or_default();
     let subscribe = |_| {
-        Poll::new(index, wait).subscribe(&api, Protocol::LongPoll, &interest, of.subscriber_app)
+        Poll::new(index, wait).subscribe(&api, Protocol::LONG_POLL, &interest, of.subscriber_app)
     };
     let subscription = params.wait.and_then(subscribe);
     // `upto` is the revision of a read, and `collect` returns at least all changes up to it. So a

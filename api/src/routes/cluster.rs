@@ -14,7 +14,6 @@ use roster_wire::cluster::{
 use roster_wire::query::{ReadParams, ReadinessParams};
 use roster_wire::scalar::Moment;
 use roster_world::wall_ms;
-use utoipa_axum::routes;
 
 use crate::convert::cluster::{cluster_view, hide_names};
 use crate::error::{ApiError, ProblemDocument};
@@ -26,17 +25,19 @@ use crate::openapi::refusals::{
     ANY, INVALID, NEEDS_UPGRADE, OVERLOADED, Refused, UNKNOWN_FIELD, WRITE,
 };
 use crate::registry::{Check, ClusterNode, Consistency};
-use crate::state::{Api, ApiRouter, ApiState};
+use crate::route::{Routes, routes};
+use crate::state::{Api, ApiState};
 
-pub(super) fn router() -> ApiRouter {
-    ApiRouter::new()
-        .routes(routes!(cluster))
-        .routes(routes!(samples))
-        .routes(routes!(upgrade))
-        .routes(routes!(node))
-        .routes(routes!(diagnostics))
-        .routes(routes!(livez))
-        .routes(routes!(readyz))
+pub(super) fn routes() -> Routes {
+    routes! {
+        GET "/v1/cluster" => cluster;
+        GET "/v1/cluster/samples" => samples;
+        POST "/v1/cluster/upgrade" => upgrade;
+        GET "/v1/node" => node;
+        GET "/v1/node/diagnostics" => diagnostics;
+        GET "/livez" => livez [is_health_check];
+        GET "/readyz" => readyz [is_health_check];
+    }
 }
 
 /// Reads the status of the cluster as seen by this node. Works without a leader.

@@ -8,9 +8,10 @@ use roster_registry::version::Version;
 use roster_wire::document::{DocumentChanged, DocumentView};
 use roster_wire::list::DocumentList;
 use roster_wire::query::{AuthorParams, CreateAppParams, PageParams, PollParams, ReadParams};
+use roster_wire::schemas::Tag;
 use smol_str::{SmolStr, ToSmolStr, format_smolstr};
-use utoipa_axum::routes;
 
+use crate::convert::document::DocumentBody;
 use crate::convert::scalar::short_text;
 use crate::error::{ApiError, Invalid};
 use crate::http::answer::{Answer, HandlerResult};
@@ -20,15 +21,20 @@ use crate::openapi::refusals::{
     BODY, DOCUMENT_EXISTS, LIST, PRECONDITION_FAILED, READ, Refused, UNKNOWN_APP, UNKNOWN_DOCUMENT,
     WRITE,
 };
-use crate::openapi::schemas::Tag;
 use crate::openapi::shapes::AnyDocument;
 use crate::reads::filter::Wanted;
 use crate::reads::lists::{ListId, Paging};
 use crate::reads::long_poll::{Poll, changes_list, document_changed, in_app};
-use crate::state::{Api, ApiRouter};
+use crate::route::{Routes, routes};
+use crate::state::Api;
 
-pub(super) fn router() -> ApiRouter {
-    ApiRouter::new().routes(routes!(list)).routes(routes!(read, put, delete))
+pub(super) fn routes() -> Routes {
+    routes! {
+        GET "/v1/apps/{app}/documents" => list [is_frequent];
+        GET "/v1/apps/{app}/documents/{name}" => read [is_frequent];
+        PUT "/v1/apps/{app}/documents/{name}" => put [is_frequent];
+        DELETE "/v1/apps/{app}/documents/{name}" => delete [is_frequent];
+    }
 }
 
 /// Lists the documents of an app in the order of their names.
@@ -142,7 +148,7 @@ async fn put(
 ) -> HandlerResult {
     let create_app = creation.create_app.unwrap_or(true);
     let by = author(params, api.registry.caller_name(), origin)?;
-    let value = content.document()?.into_text().into();
+    let value = DocumentBody::of(&content)?.into_text().into();
     let DocumentKey { app, name } = key.clone();
     let command = PutDocument { app, name, value, by, create_app, condition };
     let (revision, reply) = api.propose(Command::PutDocument(command)).await?;

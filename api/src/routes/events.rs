@@ -12,7 +12,6 @@ use roster_wire::event::EventList;
 use roster_wire::query::{EventFilterParams, HistoryParams, Order, PageParams, ReadParams};
 use roster_wire::scalar::Moment;
 use tokio::time::Instant;
-use utoipa_axum::routes;
 
 use crate::convert::event::{HistoryView, reason_code};
 use crate::convert::scalar::parse_time;
@@ -23,7 +22,8 @@ use crate::openapi::refusals::{READ, Refused};
 use crate::reads::event_filter::event_filter;
 use crate::reads::lists::Paging;
 use crate::registry::{HistoryPage, HistoryQuery};
-use crate::state::{Api, ApiRouter};
+use crate::route::{Routes, routes};
+use crate::state::Api;
 
 /// Size of one read of the history, see [`HistoryQuery::count`].
 const STEP: usize = 256;
@@ -35,8 +35,10 @@ const PAGE_TIME: Duration = Duration::from_secs(1);
 /// Size in bytes at which a page is full, however few events it has.
 const PAGE_BYTES: usize = 8 << 20;
 
-pub(super) fn router() -> ApiRouter {
-    ApiRouter::new().routes(routes!(events))
+pub(super) fn routes() -> Routes {
+    routes! {
+        GET "/v1/events" => events;
+    }
 }
 
 /// Lists events from the history. A page may have fewer events than the limit even if more pages

@@ -8,7 +8,7 @@ use roster_wire::heartbeat::RenewedView;
 use roster_wire::instance::{InstanceBody, RegisteredView, heartbeat_interval};
 use roster_wire::query::HeartbeatParams;
 use roster_wire::scalar::Millis;
-use utoipa_axum::routes;
+use roster_wire::schemas::Tag;
 
 use super::instances;
 use crate::convert::instance::RegisterHow;
@@ -21,13 +21,16 @@ use crate::openapi::refusals::{
     ADDRESS_REUSED, BODY, Refused, STALE_INCARNATION, UNKNOWN_APP, UNKNOWN_INSTANCE,
     UNKNOWN_SESSION, WRITE,
 };
-use crate::openapi::schemas::Tag;
 use crate::openapi::shapes::RenewedOrRegistered;
 use crate::registry::{Heartbeat, HeartbeatError, HeartbeatTarget, Renewal};
-use crate::state::{Api, ApiRouter};
+use crate::route::{Routes, routes};
+use crate::state::Api;
 
-pub(super) fn router() -> ApiRouter {
-    ApiRouter::new().routes(routes!(one)).routes(routes!(session))
+pub(super) fn routes() -> Routes {
+    routes! {
+        PUT "/v1/apps/{app}/instances/{id}/heartbeat" => one [is_upkeep, is_frequent];
+        PUT "/v1/sessions/{session}/heartbeat" => session [is_upkeep, is_frequent];
+    }
 }
 
 /// Renews the session of an instance.

@@ -19,7 +19,7 @@ use roster_wire::query::{
     AfterParams, DeregisterParams, DrainWaitParams, IncarnationParams, PageParams, PollParams,
     ReadParams, RegisterParams, SearchParams, SubscriberParams,
 };
-use utoipa_axum::routes;
+use roster_wire::schemas::Tag;
 
 use crate::convert::instance::{self, RegisterHow, registered_view, with_last_heartbeat};
 use crate::convert::scalar::reason;
@@ -31,7 +31,6 @@ use crate::openapi::refusals::{
     BODY, INSTANCE_EXISTS, LIST, PRECONDITION_FAILED, READ, Refused, STALE_INCARNATION,
     UNKNOWN_APP, UNKNOWN_INSTANCE, UNKNOWN_SESSION, WRITE,
 };
-use crate::openapi::schemas::Tag;
 use crate::reads::background::{INLINE_BYTES_MAX, INLINE_ITEMS_MAX};
 use crate::reads::drain::Drain;
 use crate::reads::filter::Wanted;
@@ -39,15 +38,20 @@ use crate::reads::lists::{ListId, Matches, Page, Paging, cursor_of_key, list_bod
 use crate::reads::long_poll::{Poll, in_app, instance_changed, members_changed};
 use crate::reads::shared_answers::{Compression, Question};
 use crate::registry::{Consistency, LastHeartbeat};
-use crate::state::{Api, ApiRouter};
+use crate::route::{Routes, routes};
+use crate::state::Api;
 use crate::subscribers::Protocol;
 
-pub(super) fn router() -> ApiRouter {
-    ApiRouter::new()
-        .routes(routes!(list))
-        .routes(routes!(register, read, patch, deregister))
-        .routes(routes!(put_health))
-        .routes(routes!(search))
+pub(super) fn routes() -> Routes {
+    routes! {
+        GET "/v1/apps/{app}/instances" => list [is_frequent];
+        PUT "/v1/apps/{app}/instances/{id}" => register [is_frequent];
+        GET "/v1/apps/{app}/instances/{id}" => read [is_frequent];
+        PATCH "/v1/apps/{app}/instances/{id}" => patch [is_frequent];
+        DELETE "/v1/apps/{app}/instances/{id}" => deregister [is_upkeep, is_frequent];
+        PUT "/v1/apps/{app}/instances/{id}/health" => put_health [is_frequent];
+        GET "/v1/instances" => search;
+    }
 }
 
 /// Registers an instance, or updates it.
@@ -364,7 +368,7 @@ async fn list(
         let wanted = &query.wanted;
         let known = |version: &Version, index| members_changed(version, &name, wanted, index);
         let interest = in_app(&name, [Kind::App, Kind::Instance], None);
-        subscription = poll.subscribe(&api, Protocol::LongPoll, &interest, of.subscriber_app);
+        subscription = poll.subscribe(&api, Protocol::LONG_POLL, &interest, of.subscriber_app);
         api.await_wanted(poll, interest, wanted, known).await?;
     }
     let ListQuery { paging, heartbeats, listed, wanted } = query;
@@ -404,9 +408,9 @@ fn is_small(app: &AppEntry) -> bool {
 async fn whole(api: &Api, name: AppName, page: Page) -> HandlerResult {
     let revision = page.version.revision();
     let app = page.catalog().app(&name).ok_or_else(|| Refusal::UnknownApp(name.clone()))?;
-    let encoded = match api.lists.known(&name, app) {
+    let encoded = match api.lists().known(&name, app) {
         Some(known) => known,
-        None if is_small(app) => api.lists.encoded(page.catalog(), &name, app),
+        None if is_small(app) => api.lists().encoded(page.catalog(), &name, app),
         None => {
             let (limit, read) = (page.limit, page.version.clone());
             drop(page);
@@ -417,7 +421,7 @@ async fn whole(api: &Api, name: AppName, page: Page) -> HandlerResult {
                 if app.instances.len() > limit {
                     return Err(ApiError::overloaded("the list grew while it waited; ask again"));
                 }
-                let encoded = api.lists.encoded(&version.catalog, &name, app);
+                let encoded = api.lists().encoded(&version.catalog, &name, app);
                 Ok(Answer::json_body(list_body(encoded, version.revision())))
             };
             return api.shared_answer(question, read, answer).await;

@@ -7,7 +7,7 @@ use roster_wire::lock::{
     LockChanged, LockView, ReleaseBody, ResignBody,
 };
 use roster_wire::query::{BreakParams, CheckParams, PageParams, PollParams, ReadParams};
-use utoipa_axum::routes;
+use roster_wire::schemas::Tag;
 
 use super::lock_queue::{AcquireOutcome, AfterWait, REPEATABLE};
 use crate::convert::lock::{self, acquire_request, campaign_request};
@@ -20,25 +20,28 @@ use crate::openapi::refusals::{
     BODY, LIST, LOCK_HELD, ONCE, READ, Refused, STALE_TOKEN, UNKNOWN_ELECTION, UNKNOWN_LOCK,
     UNKNOWN_SESSION, WRITE,
 };
-use crate::openapi::schemas::Tag;
 use crate::reads::lists::{ListId, Paging};
-use crate::state::{Api, ApiRouter};
+use crate::route::{Routes, routes};
+use crate::state::Api;
 
 /// Number of holders and waiters up to which a lock is rendered on the request's own thread.
 const INLINE_REQUESTS_MAX: usize = 64;
 
-pub(super) fn router() -> ApiRouter {
-    ApiRouter::new()
-        .routes(routes!(list_locks))
-        .routes(routes!(read_lock, break_lock))
-        .routes(routes!(acquire))
-        .routes(routes!(release))
-        .routes(routes!(check_lock))
-        .routes(routes!(list_elections))
-        .routes(routes!(read_election, step_down))
-        .routes(routes!(campaign))
-        .routes(routes!(resign))
-        .routes(routes!(check_election))
+pub(super) fn routes() -> Routes {
+    routes! {
+        GET "/v1/locks" => list_locks;
+        GET "/v1/locks/{name}" => read_lock;
+        DELETE "/v1/locks/{name}" => break_lock;
+        POST "/v1/locks/{name}/acquire" => acquire;
+        POST "/v1/locks/{name}/release" => release [is_upkeep];
+        GET "/v1/locks/{name}/check" => check_lock;
+        GET "/v1/elections" => list_elections;
+        GET "/v1/elections/{name}" => read_election;
+        DELETE "/v1/elections/{name}" => step_down;
+        POST "/v1/elections/{name}/campaign" => campaign;
+        POST "/v1/elections/{name}/resign" => resign [is_upkeep];
+        GET "/v1/elections/{name}/check" => check_election;
+    }
 }
 
 /// Defines the handlers that locks and elections share: list, read, release, check and break. For

@@ -3,16 +3,18 @@
 use axum::response::{IntoResponse, Response};
 use http::HeaderMap;
 use http::header::{ACCEPT, CONTENT_TYPE};
-use utoipa_axum::routes;
 
 use crate::error::ApiError;
 use crate::http::query::Query;
 use crate::openapi::refusals::{ANY, NOT_READY, Refused, TIMEOUT};
 use crate::registry::Exposition;
-use crate::state::{Api, ApiRouter};
+use crate::route::{Routes, routes};
+use crate::state::Api;
 
-pub(super) fn router() -> ApiRouter {
-    ApiRouter::new().routes(routes!(metrics))
+pub(super) fn routes() -> Routes {
+    routes! {
+        GET "/metrics" => metrics [is_upkeep];
+    }
 }
 
 /// Returns all metrics of this node for Prometheus. Works without a leader and while the node is

@@ -6,7 +6,6 @@ use roster_registry::names::NodeId;
 use roster_wire::cluster::{NodeChanged, VotersBody, VotersChanged};
 use roster_wire::query::{DrainParams, ShrinkParams};
 use roster_wire::scalar::Integer;
-use utoipa_axum::routes;
 
 use crate::error::{ApiError, Invalid};
 use crate::http::answer::{Answer, HandlerResult};
@@ -16,15 +15,17 @@ use crate::openapi::refusals::{
     BODY, CANNOT_LEAD, NEEDS_UPGRADE, QUORUM_AT_RISK, Refused, UNKNOWN_NODE, WRITE,
 };
 use crate::registry::{NodeChange, NodeRefusal};
-use crate::state::{Api, ApiRouter};
+use crate::route::{Routes, routes};
+use crate::state::Api;
 
-pub(super) fn router() -> ApiRouter {
-    ApiRouter::new()
-        .routes(routes!(set_voters))
-        .routes(routes!(remove))
-        .routes(routes!(lead))
-        .routes(routes!(drain))
-        .routes(routes!(resume))
+pub(super) fn routes() -> Routes {
+    routes! {
+        PUT "/v1/cluster/voters" => set_voters;
+        DELETE "/v1/cluster/nodes/{node}" => remove;
+        POST "/v1/cluster/nodes/{node}/lead" => lead;
+        POST "/v1/cluster/nodes/{node}/drain" => drain;
+        POST "/v1/cluster/nodes/{node}/resume" => resume;
+    }
 }
 
 /// Sets how many nodes vote. The others are standbys: they have all data and serve requests. The

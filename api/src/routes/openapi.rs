@@ -6,22 +6,19 @@ use axum::response::Response;
 use bytes::Bytes;
 use http::HeaderMap;
 use twox_hash::XxHash64;
-use utoipa_axum::routes;
 
 use crate::http::answer::cacheable;
 use crate::openapi::parameters::Cached;
 use crate::openapi::refusals::{OVERLOADED, Refused};
-use crate::state::ApiRouter;
+use crate::route::{Routes, routes};
 
-/// The encoded document and its ETag, built on first use.
-static DOCUMENT: LazyLock<(Bytes, String)> = LazyLock::new(|| {
-    let json = crate::openapi::encode(super::router().into_openapi());
-    let tag = format!("\"{:016x}\"", XxHash64::oneshot(0, &json));
-    (json.into(), tag)
-});
+/// The document, which `crate::openapi` generates and a test keeps current.
+const DOCUMENT: &[u8] = include_bytes!("../../openapi.json");
 
-pub(super) fn router() -> ApiRouter {
-    ApiRouter::new().routes(routes!(document))
+pub(super) fn routes() -> Routes {
+    routes! {
+        GET "/openapi.json" => document;
+    }
 }
 
 /// Returns this OpenAPI document.
@@ -38,6 +35,7 @@ pub(super) fn router() -> ApiRouter {
     ),
 )]
 async fn document(headers: HeaderMap) -> Response {
-    let (json, tag) = &*DOCUMENT;
-    cacheable(&headers, tag, "application/json", json.clone())
+    static TAG: LazyLock<String> =
+        LazyLock::new(|| format!("\"{:016x}\"", XxHash64::oneshot(0, DOCUMENT)));
+    cacheable(&headers, &TAG, "application/json", Bytes::from_static(DOCUMENT))
 }

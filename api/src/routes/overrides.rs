@@ -3,7 +3,7 @@
 use roster_registry::command::{ClearOverride, Command, Refusal, Reply};
 use roster_wire::instance::{OverrideBody, OverrideChanged, OverrideView};
 use roster_wire::query::{ClearOverrideParams, DrainWaitParams, ReadParams};
-use utoipa_axum::routes;
+use roster_wire::schemas::Tag;
 
 use crate::convert::instance::put_override;
 use crate::convert::scalar::reason;
@@ -12,12 +12,16 @@ use crate::http::answer::{Answer, HandlerResult};
 use crate::http::extract::{Content, Key, Unconditional};
 use crate::http::query::Query;
 use crate::openapi::refusals::{BODY, READ, Refused, UNKNOWN_APP, UNKNOWN_OVERRIDE, WRITE};
-use crate::openapi::schemas::Tag;
 use crate::reads::drain::Drain;
-use crate::state::{Api, ApiRouter};
+use crate::route::{Routes, routes};
+use crate::state::Api;
 
-pub(super) fn router() -> ApiRouter {
-    ApiRouter::new().routes(routes!(read, put, clear))
+pub(super) fn routes() -> Routes {
+    routes! {
+        GET "/v1/apps/{app}/instances/{id}/override" => read [is_frequent];
+        PUT "/v1/apps/{app}/instances/{id}/override" => put [is_frequent];
+        DELETE "/v1/apps/{app}/instances/{id}/override" => clear [is_frequent];
+    }
 }
 
 /// Reads the override of an instance's state.

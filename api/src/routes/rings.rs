@@ -15,7 +15,7 @@ use roster_wire::ring::{
     SimulateBody, SimulatedView,
 };
 use roster_wire::scalar::Integer;
-use utoipa_axum::routes;
+use roster_wire::schemas::Tag;
 
 use crate::convert::ring::{
     Side, key_within_limit, keys_within_limits, put_ring, replicas, ring_after, simulated_view,
@@ -27,12 +27,12 @@ use crate::http::query::Query;
 use crate::openapi::refusals::{
     BODY, NO_RING, PRECONDITION_FAILED, READ, RING_EXISTS, Refused, STALE_EPOCH, UNKNOWN_APP, WRITE,
 };
-use crate::openapi::schemas::Tag;
 use crate::reads::background::{INLINE_ITEMS_MAX, YieldTimer};
 use crate::reads::long_poll::{Poll, in_app};
 use crate::reads::shared_answers::{Compression, Question};
 use crate::registry::Encoding;
-use crate::state::{Api, ApiRouter};
+use crate::route::{Routes, routes};
+use crate::state::Api;
 
 /// Number of keys that `POST …/ring/simulate` generates if the request has no keys.
 const PROBES: usize = 10_000;
@@ -48,12 +48,16 @@ const OWNERS_BYTES_MAX: usize = 8 << 20;
 /// time.
 const LOOKUPS_PER_CHECK: usize = 16;
 
-pub(super) fn router() -> ApiRouter {
-    ApiRouter::new()
-        .routes(routes!(read, put, delete))
-        .routes(routes!(compact))
-        .routes(routes!(owners, owners_of_many))
-        .routes(routes!(simulate))
+pub(super) fn routes() -> Routes {
+    routes! {
+        GET "/v1/apps/{app}/ring" => read [is_frequent];
+        PUT "/v1/apps/{app}/ring" => put [is_frequent];
+        DELETE "/v1/apps/{app}/ring" => delete [is_frequent];
+        POST "/v1/apps/{app}/ring/compact" => compact [is_frequent];
+        GET "/v1/apps/{app}/ring/owners" => owners [is_frequent];
+        POST "/v1/apps/{app}/ring/owners" => owners_of_many [only_reads, is_frequent];
+        POST "/v1/apps/{app}/ring/simulate" => simulate [only_reads, is_frequent];
+    }
 }
 
 /// Creates the ring of an app, or changes its settings.

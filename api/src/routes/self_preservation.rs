@@ -6,7 +6,6 @@ use roster_wire::query::{ReadParams, ScopeParams};
 use roster_wire::self_preservation::{
     EvictionOverrideBody, EvictionOverrideChanged, SelfPreservationStatus,
 };
-use utoipa_axum::routes;
 
 use crate::convert::self_preservation::{put_eviction_override, scope_named, status};
 use crate::error::ApiError;
@@ -15,10 +14,15 @@ use crate::http::answer::{Answer, HandlerResult};
 use crate::http::extract::{Content, Unconditional};
 use crate::http::query::Query;
 use crate::openapi::refusals::{BODY, READ, Refused, UNKNOWN_APP, WRITE};
-use crate::state::{Api, ApiRouter};
+use crate::route::{Routes, routes};
+use crate::state::Api;
 
-pub(super) fn router() -> ApiRouter {
-    ApiRouter::new().routes(routes!(read, put, clear))
+pub(super) fn routes() -> Routes {
+    routes! {
+        GET "/v1/cluster/evictions" => read;
+        PUT "/v1/cluster/evictions" => put;
+        DELETE "/v1/cluster/evictions" => clear;
+    }
 }
 
 /// Reads the state of self-preservation, which slows evictions when many instances expire at once.

@@ -10,8 +10,8 @@ use roster_registry::version::Version;
 use roster_wire::list::SessionList;
 use roster_wire::query::{PageParams, PollParams, ReadParams};
 use roster_wire::scalar::Text;
+use roster_wire::schemas::Tag;
 use roster_wire::session::{SessionBody, SessionClosed, SessionOpened, SessionView, instances};
-use utoipa_axum::routes;
 
 use crate::convert::session::open_session;
 use crate::error::{ApiError, Invalid};
@@ -20,14 +20,19 @@ use crate::http::extract::{Content, Session};
 use crate::http::query::Query;
 use crate::openapi::parameters::Idempotent;
 use crate::openapi::refusals::{BODY, LIST, ONCE, READ, Refused, UNKNOWN_SESSION, WRITE};
-use crate::openapi::schemas::Tag;
 use crate::reads::background::{INLINE_ITEMS_MAX, YieldTimer};
 use crate::reads::lists::{ListId, Page, Paging};
 use crate::reads::long_poll::{Poll, of_session};
-use crate::state::{Api, ApiRouter};
+use crate::route::{Routes, routes};
+use crate::state::Api;
 
-pub(super) fn router() -> ApiRouter {
-    ApiRouter::new().routes(routes!(list, open)).routes(routes!(read, close))
+pub(super) fn routes() -> Routes {
+    routes! {
+        GET "/v1/sessions" => list;
+        POST "/v1/sessions" => open;
+        GET "/v1/sessions/{session}" => read;
+        DELETE "/v1/sessions/{session}" => close [is_upkeep];
+    }
 }
 
 /// Opens a session, to which instances, locks and candidacies can belong.

@@ -9,10 +9,10 @@ use roster_registry::shards::scaling;
 use roster_registry::version::Version;
 use roster_wire::list::ShardSetList;
 use roster_wire::query::{PageParams, ReadParams};
+use roster_wire::schemas::Tag;
 use roster_wire::shard_set::{
     PlanBody, PlanView, ScalingView, ShardSetBody, ShardSetChanged, ShardSetView,
 };
-use utoipa_axum::routes;
 
 use crate::convert::shard_set::{put_shard_set, scaling_view, simulate};
 use crate::error::ApiError;
@@ -23,16 +23,19 @@ use crate::openapi::refusals::{
     BODY, LIST, NO_SCALING, PRECONDITION_FAILED, READ, Refused, SHARD_SET_EXISTS, UNKNOWN_APP,
     UNKNOWN_SHARD_SET, WRITE,
 };
-use crate::openapi::schemas::Tag;
 use crate::reads::lists::{ListId, Paging};
-use crate::state::{Api, ApiRouter};
+use crate::route::{Routes, routes};
+use crate::state::Api;
 
-pub(super) fn router() -> ApiRouter {
-    ApiRouter::new()
-        .routes(routes!(list))
-        .routes(routes!(read, put, delete))
-        .routes(routes!(scaling))
-        .routes(routes!(plan))
+pub(super) fn routes() -> Routes {
+    routes! {
+        GET "/v1/shard-sets" => list;
+        GET "/v1/shard-sets/{set}" => read;
+        PUT "/v1/shard-sets/{set}" => put;
+        DELETE "/v1/shard-sets/{set}" => delete;
+        GET "/v1/shard-sets/{set}/scaling" => scaling;
+        POST "/v1/shard-sets/{set}/plan" => plan [only_reads];
+    }
 }
 
 /// Lists shard sets in the order of their names.

@@ -7,7 +7,6 @@ use roster_wire::query::LIMIT_MAX;
 use roster_wire::subscriber::{
     AckBody, Dependency, DependencyList, SubscriberChanged, SubscriberList,
 };
-use utoipa_axum::routes;
 
 use crate::http::access::Subject;
 use crate::http::answer::{Answer, HandlerResult};
@@ -15,14 +14,17 @@ use crate::http::extract::{App, Content, Id, Unconditional};
 use crate::http::query::Query;
 use crate::openapi::refusals::{BODY, READ, Refused};
 use crate::reads::drain::{Round, unanswered};
-use crate::state::{Api, ApiRouter};
+use crate::route::{Routes, routes};
+use crate::state::Api;
 use crate::subscribers::{DEPENDENCIES_MAX, LEFT, Name, Question};
 
-pub(super) fn router() -> ApiRouter {
-    ApiRouter::new()
-        .routes(routes!(list))
-        .routes(routes!(dependencies))
-        .routes(routes!(acknowledge, leave))
+pub(super) fn routes() -> Routes {
+    routes! {
+        GET "/v1/apps/{app}/subscribers" => list [is_frequent];
+        GET "/v1/dependencies" => dependencies;
+        PUT "/v1/subscribers/{id}" => acknowledge;
+        DELETE "/v1/subscribers/{id}" => leave;
+    }
 }
 
 /// Lists the clients that follow the instances of an app, on all nodes. Works without a leader.

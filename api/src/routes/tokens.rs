@@ -7,8 +7,8 @@ use roster_registry::catalog::Catalog;
 use roster_registry::command::{Command, DeleteToken, Refusal, Reply};
 use roster_registry::names::TokenName;
 use roster_wire::query::ReadParams;
+use roster_wire::schemas::Tag;
 use roster_wire::token::{TokenBody, TokenChanged, TokenList, TokenView, WhoamiView};
-use utoipa_axum::routes;
 
 use crate::convert::token::{put_token, usage};
 use crate::error::ApiError;
@@ -20,14 +20,17 @@ use crate::openapi::refusals::{
     ANY, BODY, NEEDS_UPGRADE, PRECONDITION_FAILED, READ, Refused, TOKEN_EXISTS, UNKNOWN_TOKEN,
     WRITE,
 };
-use crate::openapi::schemas::Tag;
-use crate::state::{Api, ApiRouter};
+use crate::route::{Routes, routes};
+use crate::state::Api;
 
-pub(super) fn router() -> ApiRouter {
-    ApiRouter::new()
-        .routes(routes!(list))
-        .routes(routes!(read, put, delete))
-        .routes(routes!(whoami))
+pub(super) fn routes() -> Routes {
+    routes! {
+        GET "/v1/tokens" => list;
+        GET "/v1/tokens/{name}" => read;
+        PUT "/v1/tokens/{name}" => put;
+        DELETE "/v1/tokens/{name}" => delete;
+        GET "/v1/whoami" => whoami [is_upkeep];
+    }
 }
 
 /// Lists all tokens in the order of their names.

@@ -9,13 +9,12 @@ use http::header::{
 };
 use http::{HeaderMap, StatusCode};
 use twox_hash::XxHash64;
-use utoipa_axum::routes;
 
 use crate::error::ApiError;
 use crate::http::answer::cacheable;
 use crate::openapi::parameters::{Cached, DashboardFile};
 use crate::openapi::refusals::{INVALID, OVERLOADED, Refused, UNKNOWN_ROUTE};
-use crate::state::ApiRouter;
+use crate::route::{Routes, routes};
 
 /// The content security policy. Instance names are arbitrary text from clients. If a bug renders a
 /// name as HTML, this policy keeps it from running scripts or contacting other sites.
@@ -82,12 +81,13 @@ const FILES: &[File] = files![
     SCRIPT "pages/subscribers.js",
 ];
 
-pub(super) fn router() -> ApiRouter {
-    ApiRouter::new()
-        .routes(routes!(root))
-        .routes(routes!(redirect))
-        .routes(routes!(index))
-        .routes(routes!(file))
+pub(super) fn routes() -> Routes {
+    routes! {
+        GET "/" => root;
+        GET "/ui" => redirect;
+        GET "/ui/" => index;
+        GET "/ui/{*file}" => file;
+    }
 }
 
 /// Redirects browsers to the dashboard; other clients get 404.

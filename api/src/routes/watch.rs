@@ -9,7 +9,6 @@ use http::header::ACCEPT;
 use roster_registry::events::{Kind, Kinds};
 use roster_registry::names::Revision;
 use roster_wire::query::{EventFilterParams, ReadParams, Restart, SubscriberParams, WatchParams};
-use utoipa_axum::routes;
 
 use crate::convert::event::Format;
 use crate::convert::scalar;
@@ -22,7 +21,8 @@ use crate::openapi::shapes::WatchLine;
 use crate::reads::event_filter::event_filter;
 use crate::reads::filter::Wanted;
 use crate::reads::watch_stream::{WatchOptions, WatchStream};
-use crate::state::{Api, ApiRouter};
+use crate::route::{Routes, routes};
+use crate::state::Api;
 
 /// Default time to wait for this node to catch up if a watch starts at a revision that the node has
 /// not applied yet.
@@ -31,8 +31,10 @@ const DEFAULT_WAIT: Duration = Duration::from_secs(5);
 /// The header in which an `EventSource` sends the last `id` when it reconnects.
 const LAST_EVENT_ID: &str = "last-event-id";
 
-pub(super) fn router() -> ApiRouter {
-    ApiRouter::new().routes(routes!(watch))
+pub(super) fn routes() -> Routes {
+    routes! {
+        GET "/v1/watch" => watch;
+    }
 }
 
 /// Streams changes. Each change arrives exactly once, and all are in order.
@@ -70,7 +72,7 @@ async fn watch(
         let next_chunk = watching.next_chunk().await?;
         Some((Ok::<_, std::convert::Infallible>(next_chunk), watching))
     });
-    Ok(Answer::stream(format, Body::from_stream(pieces)).at(revision))
+    Ok(Answer::stream(format.content_type(), Body::from_stream(pieces)).at(revision))
 }
 
 async fn options(

@@ -27,6 +27,17 @@ pub fn secured() -> Server {
     Server::with(ApiOptions { authentication: Authentication::Required, ..ApiOptions::default() })
 }
 
+fn secured_with_eureka() -> Server {
+    let authentication = Authentication::Required;
+    Server::with_eureka(ApiOptions { authentication, ..ApiOptions::default() })
+}
+
+/// Returns the registration of a client of Eureka with these VIP addresses.
+fn with_vips(id: &str, vips: &str) -> String {
+    json!({"instance": {"hostName": id, "ipAddr": "10.0.0.1", "port": 1, "vipAddress": vips}})
+        .to_string()
+}
+
 pub fn text_of(name: &str, secret: &str) -> String {
     format!("rst_{name}_{secret}")
 }
@@ -88,7 +99,7 @@ async fn every_operation_refuses_callers_without_a_valid_token() {
         ("x-forwarded-user", "admin"),
         ("user-agent", "Nacos-Server"),
     ];
-    for operation in Document::of(&server).await.operations() {
+    for operation in Document::get().operations() {
         if PUBLIC.contains(&operation.id()) {
             continue;
         }
@@ -112,7 +123,7 @@ async fn every_operation_refuses_callers_without_a_valid_token() {
 #[tokio::test(start_paused = true)]
 async fn no_other_method_or_spelling_of_a_path_gets_around_the_token() {
     let server = secured();
-    for operation in Document::of(&server).await.operations() {
+    for operation in Document::get().operations() {
         if PUBLIC.contains(&operation.id()) {
             continue;
         }
@@ -157,8 +168,7 @@ async fn a_client_of_consul_with_a_token_learns_that_a_path_is_not_served() {
 /// Clients of Consul, Eureka and Sentinel cannot send a bearer token in the usual header.
 #[tokio::test(start_paused = true)]
 async fn clients_of_other_registries_send_their_token_in_their_own_way() {
-    let options = ApiOptions { authentication: Authentication::Required, ..ApiOptions::default() };
-    let server = Server::with(ApiOptions { eureka: true, ..options });
+    let server = secured_with_eureka();
     let token = server.token("ci", "1", &["read pay"]).await;
     let consul = ("x-consul-token", token.clone());
     let basic = |token: &str| format!("Basic {}", STANDARD.encode(format!("any:{token}")));
@@ -179,8 +189,7 @@ async fn clients_of_other_registries_send_their_token_in_their_own_way() {
 
 #[tokio::test(start_paused = true)]
 async fn a_client_of_eureka_sets_its_own_status_and_finds_by_vip_only_what_it_may_read() {
-    let options = ApiOptions { authentication: Authentication::Required, ..ApiOptions::default() };
-    let server = Server::with(ApiOptions { eureka: true, ..options });
+    let server = secured_with_eureka();
     let service = server.token("service", "1", &["join PAY", "join CART"]).await;
     let reader = server.token("reader", "2", &["read PAY"]).await;
     let body = json!({"instance": {"hostName": "a", "ipAddr": "10.0.0.1", "port": 1, "vipAddress": "pay"}});
@@ -205,8 +214,7 @@ async fn a_client_of_eureka_sets_its_own_status_and_finds_by_vip_only_what_it_ma
 
 #[tokio::test(start_paused = true)]
 async fn every_name_by_which_eurekas_clients_find_an_instance_needs_its_grant() {
-    let options = ApiOptions { authentication: Authentication::Required, ..ApiOptions::default() };
-    let server = Server::with(ApiOptions { eureka: true, ..options });
+    let server = secured_with_eureka();
     let cart = server.token("cart", "1", &["join CART*", "join cart"]).await;
     let spring = server.token("spring", "1", &["join CART"]).await;
     let record = |field: &str, names: &str| {
@@ -223,28 +231,25 @@ async fn every_name_by_which_eurekas_clients_find_an_instance_needs_its_grant() 
         }
     }
 
-    let payload = STANDARD.encode(r#"{"vipAddress":"pay"}"#);
-    let native = json!({"payload": payload}).to_string();
-    for (line, body, status) in [
-        ("PUT /v1/apps/CART/instances/b", native.as_str(), 403),
-        ("PATCH /v1/apps/CART/instances/a", native.as_str(), 403),
-        ("PUT /v1/apps/CART/instances/b/heartbeat", native.as_str(), 403),
-        // An instance without a VIP address has the name of its app as one.
-        ("PUT /v1/apps/CART,PAY/instances/b", "{}", 403),
-        ("PUT /v1/apps/CART/instances/b", "{}", 201),
-        // Eureka's clients do not see this app.
-        ("PUT /v1/apps/cart/instances/b", native.as_str(), 201),
+    // Roster's own API gives no aliases, so neither a payload nor an app's name makes a VIP address.
+    let payload = STANDARD.encode(r#"{"vipAddress":"pay","secureVipAddress":"pay"}"#);
+    let native = json!({"ip": "10.0.0.2", "port": 1, "payload": payload});
+    for (line, body) in [
+        ("PUT /v1/apps/CART/instances/b", native),
+        ("PATCH /v1/apps/CART/instances/a", json!({"payload": payload})),
+        ("PUT /v1/apps/CART,PAY/instances/c", json!({"ip": "10.0.0.3", "port": 1})),
     ] {
-        let reply = server.call_as(&cart, line, body).await;
-        assert_eq!(reply.status, status, "{line}: {}", reply.text());
+        let reply = server.call_as(&cart, line, &body.to_string()).await;
+        assert!(reply.status.is_success(), "{line}: {}", reply.text());
     }
-    let batch = json!({"items": [
-        {"op": "register", "app": "CART", "id": "c"},
-        {"op": "register", "app": "CART", "id": "d", "payload": payload},
-    ]});
-    let reply = server.call_as(&cart, "POST /v1/instances:batch", &batch.to_string()).await.json();
-    assert_eq!(reply["results"][0]["id"], "c", "{reply}");
-    assert_eq!(reply["results"][1]["code"], "forbidden", "{reply}");
+    let reader = server.token("reader", "1", &["read *"]).await;
+    let all = server.call_as(&reader, "GET /eureka/apps", "").await.text();
+    assert_eq!(all.matches("<instance>").count(), 3, "{all}");
+    assert!(!all.contains("pay"), "{all}");
+    for line in ["GET /eureka/vips/pay", "GET /eureka/svips/pay"] {
+        let found = server.call_as(&reader, line, "").await.text();
+        assert!(found.starts_with("<applications>") && !found.contains("CART"), "{found}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -558,16 +563,16 @@ async fn a_page_whose_name_resolves_to_the_node_does_not_get_the_grants_of_anony
 
 #[tokio::test(start_paused = true)]
 async fn a_token_that_loses_a_grant_loses_what_it_had_by_that_grant_and_nothing_else() {
-    let server = secured();
+    let server = secured_with_eureka();
     server.registry.sign_session_ids();
     let cart = server.token("cart", "1", &["join CART", "join PAY"]).await;
     let other = server.token("other", "1", &["join PAY"]).await;
     let session = server.call_as(&cart, "POST /v1/sessions", "{}").await.json()["session"].take();
     let on_session = json!({"session": session}).to_string();
-    let as_pay = json!({"payload": STANDARD.encode(r#"{"vipAddress":"cart,pay"}"#)}).to_string();
+    let as_pay = with_vips("vip", "cart,pay");
     for (token, line, body) in [
         (&cart, "PUT /v1/apps/CART/instances/stays", on_session.as_str()),
-        (&cart, "PUT /v1/apps/CART/instances/vip", &as_pay),
+        (&cart, "POST /eureka/apps/CART", &as_pay),
         (&cart, "PUT /v1/apps/PAY/instances/own", &on_session),
         (&other, "PUT /v1/apps/PAY/instances/of-other", "{}"),
         (&cart, "POST /v1/locks/CART/acquire", &on_session),
@@ -585,7 +590,7 @@ async fn a_token_that_loses_a_grant_loses_what_it_had_by_that_grant_and_nothing_
 
 #[tokio::test(start_paused = true)]
 async fn nothing_outlives_its_token_on_the_session_of_another() {
-    let server = secured();
+    let server = secured_with_eureka();
     server.registry.sign_session_ids();
     let side = server.token("side", "1", &["join pay"]).await;
     let leaked = server.token("leaked", "1", &["join pay"]).await;
@@ -598,9 +603,10 @@ async fn nothing_outlives_its_token_on_the_session_of_another() {
 
     let cart = server.token("cart", "1", &["join CART"]).await;
     let both = server.token("both", "1", &["join CART", "join PAY"]).await;
-    server.call_as(&cart, "PUT /v1/apps/CART/instances/a", "{}").await;
-    let as_pay = json!({"payload": STANDARD.encode(r#"{"vipAddress":"pay"}"#)}).to_string();
-    let reply = server.call_as(&both, "PATCH /v1/apps/CART/instances/a", &as_pay).await;
+    let session = server.call_as(&cart, "POST /v1/sessions", "{}").await.json()["session"].take();
+    let on_session = json!({"session": session}).to_string();
+    server.call_as(&cart, "PUT /v1/apps/CART/instances/a", &on_session).await;
+    let reply = server.call_as(&both, "POST /eureka/apps/CART", &with_vips("a", "pay")).await;
     assert_eq!(reply.problem(), (403, "forbidden".into()));
 
     // An instance with a session of its own belongs to the token that registered it last.
@@ -875,7 +881,7 @@ async fn a_token_for_some_names_shows_and_changes_nothing_of_others() {
     let before = state(&server);
     let mut answered = 0;
     let token = server.token("a", "secret", &["operate a-*"]).await;
-    for operation in Document::of(&server).await.operations() {
+    for operation in Document::get().operations() {
         let method = operation.method.to_uppercase();
         let takes_body = operation.described["requestBody"].is_object();
         let bodies = if takes_body { bodies() } else { vec![Value::Null] };

@@ -190,7 +190,7 @@ fn document() -> impl Strategy<Value = Vec<u8>> {
 
 /// Returns a server that has objects of all kinds.
 async fn filled_server() -> Server {
-    let server = Server::with(ApiOptions { eureka: true, ..ApiOptions::default() });
+    let server = Server::with_eureka(ApiOptions::default());
     server.call("PUT /v1/apps/a/instances/a", "{}").await;
     server.call("PUT /v1/apps/a/documents/a", "{}").await;
     server.call("PUT /v1/apps/a/ring", "").await;

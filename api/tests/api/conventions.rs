@@ -204,7 +204,7 @@ async fn no_instance_gets_the_address_that_stands_for_all_interfaces() {
 
 #[tokio::test(start_paused = true)]
 async fn a_client_of_eureka_that_names_all_interfaces_is_reached_by_its_host_name() {
-    let server = Server::with(ApiOptions { eureka: true, ..ApiOptions::default() });
+    let server = Server::with_eureka(ApiOptions::default());
     let body = r#"{"instance":{"instanceId":"a","app":"PAY","hostName":"host-1","ipAddr":"0.0.0.0",
         "port":{"$":8080,"@enabled":"true"},"dataCenterInfo":{"name":"MyOwn"}}}"#;
     assert_eq!(server.call("POST /eureka/apps/PAY", body).await.status, 204);

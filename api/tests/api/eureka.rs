@@ -14,7 +14,7 @@ use roster_api::registry::Unavailable;
 const APPS: &str = "/eureka/apps";
 
 fn server() -> Server {
-    Server::with(ApiOptions { eureka: true, ..ApiOptions::default() })
+    Server::with_eureka(ApiOptions::default())
 }
 
 /// A registration as Netflix's client sends it.

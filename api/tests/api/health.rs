@@ -87,9 +87,8 @@ async fn a_persistent_instance_has_no_ttl() {
 
 #[tokio::test(start_paused = true)]
 async fn lists_and_watches_show_what_the_token_may_read() {
-    let server = Server::with(roster_api::ApiOptions {
+    let server = Server::with_eureka(roster_api::ApiOptions {
         authentication: roster_api::Authentication::Required,
-        eureka: true,
         ..Default::default()
     });
     let root = server.token("root", "x", &["admin *"]).await;

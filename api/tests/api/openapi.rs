@@ -14,25 +14,40 @@ use serde_json::{Value, json};
 
 const HTTP_API: &str = include_str!("../../../docs/http-api.md");
 
-/// Lists all operations in an `insta` snapshot, so that reviews show changes of the API.
-#[tokio::test(start_paused = true)]
-async fn the_document_has_these_operations() {
-    let document = Document::of(&Server::new()).await;
-    let lines: Vec<_> = document
-        .operations()
-        .map(|operation| {
-            let Operation { method, path, .. } = operation;
-            let statuses: Vec<_> = operation.statuses().collect();
-            let method = method.to_uppercase();
-            format!("{method} {path} {}: {}", operation.id(), statuses.join(" "))
-        })
-        .collect();
-    insta::assert_snapshot!("operations", lines.join("\n"));
+#[test]
+fn the_checked_in_document_is_current() {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("openapi.json");
+    let current = format!("{:#}\n", roster_compat::openapi_document());
+    if fs::read_to_string(&path).is_ok_and(|known| known == current) {
+        return;
+    }
+    assert!(
+        std::env::var_os("UPDATE_OPENAPI").is_some(),
+        "api/openapi.json is outdated; renew it with `cargo xtask openapi`, or run this test with \
+         UPDATE_OPENAPI=1"
+    );
+    fs::write(path, current).expect("the file is written");
 }
 
-#[tokio::test(start_paused = true)]
-async fn operations_have_unique_ids_and_descriptions() {
-    let document = Document::of(&Server::new()).await;
+#[test]
+fn the_document_has_exactly_the_routes_that_are_served() {
+    let document = Document::get();
+    let described: BTreeSet<_> =
+        document.operations().map(|it| (it.method.to_uppercase(), it.path.to_owned())).collect();
+    let mut served = BTreeSet::new();
+    for (method, path) in roster_compat::routes().operations() {
+        // Of a route for all methods, the document describes those that clients use.
+        for method in method.map_or(vec!["GET", "POST"], |method| vec![method.as_str()]) {
+            served.insert((method.to_owned(), path.replace("{*", "{")));
+        }
+    }
+    let differing = Vec::from_iter(served.symmetric_difference(&described));
+    assert!(differing.is_empty(), "only served or only described: {differing:?}");
+}
+
+#[test]
+fn operations_have_unique_ids_and_descriptions() {
+    let document = Document::get();
     let mut ids = BTreeSet::new();
     for operation in document.operations() {
         let (id, described) = (operation.id(), operation.described);
@@ -46,9 +61,9 @@ async fn operations_have_unique_ids_and_descriptions() {
     }
 }
 
-#[tokio::test(start_paused = true)]
-async fn the_document_names_the_api_and_its_version() {
-    let document = Document::of(&Server::new()).await;
+#[test]
+fn the_document_names_the_api_and_its_version() {
+    let document = Document::get();
     let info = &document.0["info"];
     assert_eq!(document.0["openapi"], "3.1.0");
     assert_eq!(info["title"], "Roster");
@@ -61,39 +76,18 @@ async fn a_cached_document_is_answered_with_304() {
     let server = Server::new();
     let served = server.get("/openapi.json").await;
     assert_eq!(served.header("content-type"), "application/json");
+    assert_eq!(served.body, include_bytes!("../../openapi.json")[..]);
     let tag = served.header("etag");
     let again = server.call_with("GET /openapi.json", &[("if-none-match", tag)], "").await;
     assert_eq!((again.status.as_u16(), again.body.len()), (304, 0));
-}
-
-/// Routes must be added only with `routes!`, which also adds them to the OpenAPI document.
-#[test]
-fn every_route_has_a_description() {
-    let mut paths = vec![Path::new(env!("CARGO_MANIFEST_DIR")).join("src")];
-    let mut described = 0;
-    while let Some(path) = paths.pop() {
-        if let Ok(entries) = fs::read_dir(&path) {
-            paths.extend(entries.map(|entry| entry.expect("an entry").path()));
-            continue;
-        }
-        let code = fs::read_to_string(&path).expect("a source file").replace(".route()", "");
-        described += code.matches(".routes(routes!(").count();
-        for other in [".route(", ".fallback_service(", ".route_service(", ".nest_service("] {
-            assert!(
-                !code.contains(other),
-                "{path:?}: {other}…) adds a route without a description"
-            );
-        }
-    }
-    assert!(described > 50, "only {described} routes were found");
 }
 
 /// Calls each operation with every query parameter of the whole API. The operation must answer
 /// `unknown-field` for exactly those parameters that its description does not list.
 #[tokio::test(start_paused = true)]
 async fn operations_accept_exactly_the_described_query_parameters() {
-    let server = Server::with(ApiOptions { eureka: true, ..ApiOptions::default() });
-    let document = Document::of(&server).await;
+    let server = Server::with_eureka(ApiOptions::default());
+    let document = Document::get();
     let all: BTreeSet<_> = document.operations().flat_map(names).collect();
     for operation in document.operations() {
         // Skip the operations that ignore unknown parameters: the APIs that imitate Sentinel
@@ -123,7 +117,7 @@ async fn operations_accept_exactly_the_described_query_parameters() {
 #[tokio::test(start_paused = true)]
 async fn every_answer_to_a_read_has_the_revision_that_was_read() {
     let server = Server::new();
-    let document = Document::of(&server).await;
+    let document = Document::get();
     server.registry.busy_writer.store(true, Ordering::Relaxed);
     let mut statuses = BTreeSet::new();
     for objects in [&[][..], &NAMED_7] {
@@ -200,7 +194,7 @@ const NAMED_7: [(&str, &str); 12] = [
 #[tokio::test(start_paused = true)]
 async fn every_body_may_have_null_for_optional_fields_and_a_decimal_point_in_integers() {
     let server = Server::new();
-    let document = Document::of(&server).await;
+    let document = Document::get();
     let mut fields = 0;
     for operation in document.operations() {
         let body = document.resolved(&operation.described["requestBody"]);
@@ -307,9 +301,9 @@ fn example<'a>(document: &'a Document, shape: &str) -> &'a Value {
     example
 }
 
-#[tokio::test(start_paused = true)]
-async fn examples_match_their_schemas() {
-    let document = Document::of(&Server::new()).await;
+#[test]
+fn examples_match_their_schemas() {
+    let document = Document::get();
     let shapes = document.0["components"]["schemas"].as_object().expect("schemas");
     for (name, schema) in shapes {
         for example in schema["examples"].as_array().into_iter().flatten() {
@@ -325,7 +319,7 @@ async fn examples_match_their_schemas() {
 #[tokio::test(start_paused = true)]
 async fn example_requests_are_accepted() {
     let server = Server::new();
-    let document = Document::of(&server).await;
+    let document = Document::get();
     for (line, shape, status) in BODIES_WITH_EXAMPLES {
         let reply = server.call(line, &example(document, shape).to_string()).await;
         assert_eq!(reply.status.as_u16(), status, "{line}: {}", reply.text());
@@ -333,9 +327,9 @@ async fn example_requests_are_accepted() {
 }
 
 /// The table of error codes in `docs/http-api.md` equals the list in the OpenAPI document.
-#[tokio::test(start_paused = true)]
-async fn the_manual_and_the_document_list_the_same_error_codes() {
-    let document = Document::of(&Server::new()).await;
+#[test]
+fn the_manual_and_the_document_list_the_same_error_codes() {
+    let document = Document::get();
     let errors = HTTP_API.split("## Errors").nth(1).expect("a chapter");
     let table =
         errors.lines().filter(|line| line.starts_with("| ") && line[2..5].parse::<u16>().is_ok());
@@ -355,9 +349,9 @@ async fn the_manual_and_the_document_list_the_same_error_codes() {
 }
 
 /// `docs/http-api.md` contains every path, complete or shortened with an ellipsis.
-#[tokio::test(start_paused = true)]
-async fn the_manual_covers_every_path() {
-    let document = Document::of(&Server::new()).await;
+#[test]
+fn the_manual_covers_every_path() {
+    let document = Document::get();
     let paths: BTreeSet<_> = document.operations().map(|operation| operation.path).collect();
     let missing: Vec<_> = paths.iter().filter(|path| !is_documented(path)).collect();
     assert!(missing.is_empty(), "docs/http-api.md lacks {missing:?}");
@@ -370,9 +364,9 @@ fn is_documented(path: &str) -> bool {
 }
 
 /// Every operation named in `docs/http-api.md` exists.
-#[tokio::test(start_paused = true)]
-async fn the_manual_names_no_unknown_operation() {
-    let document = Document::of(&Server::new()).await;
+#[test]
+fn the_manual_names_no_unknown_operation() {
+    let document = Document::get();
     let known: BTreeSet<_> =
         document.operations().map(|o| format!("{} {}", o.method.to_uppercase(), o.path)).collect();
     for method in ["GET", "PUT", "POST", "PATCH", "DELETE"] {

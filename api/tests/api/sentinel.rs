@@ -4,8 +4,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use crate::support::{Reply, Server};
+use roster_api::ApiOptions;
 use roster_api::registry::Unavailable;
-use roster_api::{ApiOptions, SentinelSettings};
+use roster_compat::{Counters, SentinelSettings, Settings};
 use tokio::time::{sleep, timeout};
 
 const FORM: &str = "application/x-www-form-urlencoded; charset=UTF-8";
@@ -75,14 +76,15 @@ async fn transports_may_send_the_context_path_of_their_former_dashboard() {
 
 #[tokio::test(start_paused = true)]
 async fn refused_heartbeats_are_counted_by_reason() {
-    let traffic = roster_api::traffic::Traffic::default();
-    let server = Server::with(ApiOptions { traffic: traffic.clone(), ..ApiOptions::default() });
+    let counters = Counters::default();
+    let server =
+        Server::with_protocols(ApiOptions::default(), Settings::default(), counters.clone());
     machine(&server, "a", 1).await;
     for form in ["app=a&ip=host&port=1", "app=a&ip=fe80::1%251&port=1", "app=a&ip=1.1.1.1&port=x"] {
         heartbeat(&server, form).await;
     }
-    let refused = traffic.refused_machines().filter(|(_, count)| *count > 0);
-    let refused: Vec<_> = refused.map(|(why, count)| (why.as_str(), count)).collect();
+    let refused = counters.read().into_iter().flat_map(|counter| counter.counts);
+    let refused: Vec<_> = refused.filter(|(_, count)| *count > 0).collect();
     assert_eq!(refused, [("invalid-ip", 2), ("not-a-number", 1)]);
 }
 
@@ -365,7 +367,8 @@ async fn a_machine_is_removed_by_form_and_by_query() {
 #[tokio::test(start_paused = true)]
 async fn health_follows_the_settings() {
     let sentinel = SentinelSettings::new(30_000, 300_000, 60_000, 120_000);
-    let server = Server::with(ApiOptions { sentinel, ..ApiOptions::default() });
+    let settings = Settings { sentinel, ..Settings::default() };
+    let server = Server::with_protocols(ApiOptions::default(), settings, Counters::default());
     machine(&server, "a", 1).await;
     let mut seen = Vec::new();
     for ago_ms in [0, 29_999, 30_000, 60_000, 120_000, 300_001] {

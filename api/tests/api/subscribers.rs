@@ -12,7 +12,7 @@ use crate::support::Server;
 
 /// Returns a server that is no longer new, with the instances `a` in zone 1 and `b` in zone 2.
 async fn with_instances(app: &str) -> Server {
-    let server = Server::with(ApiOptions { eureka: true, ..ApiOptions::default() });
+    let server = Server::with_eureka(ApiOptions::default());
     for (id, zone) in [("a", "1"), ("b", "2")] {
         let body = json!({"ip": "10.0.0.1", "port": 80, "zone": zone}).to_string();
         server.call(&format!("PUT /v1/apps/{app}/instances/{id}"), &body).await;

@@ -71,7 +71,7 @@ impl Token {
 /// Returns true if the user gave a token by mistake where a path was expected. Such a "path" is a
 /// secret and must not be printed.
 fn is_token(path: &Path) -> bool {
-    path.to_string_lossy().trim_start().starts_with("rst_") && !path.exists()
+    path.to_string_lossy().trim_start().starts_with(roster_wire::token::PREFIX) && !path.exists()
 }
 
 /// The `Authorization` header in use. If the token comes from a file, the file is read again when a

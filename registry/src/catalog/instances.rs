@@ -65,7 +65,7 @@ impl Catalog {
         }
         let shared = c.session.or(stays.map(|live| live.session));
         if let Some(id) = shared.filter(|id| self.session(*id).is_some_and(|it| !it.is_private())) {
-            self.check_names_on(id, &c.key.app, c.profile.payload())?;
+            self.check_names_on(id, &c.key.app, c.profile.aliases())?;
         }
 
         // Do all checks above this line. The code below changes the state, and a refused command
@@ -172,9 +172,6 @@ impl Catalog {
             app: c.key.app.clone(),
             id: c.key.id.clone(),
         })?;
-        if let Some(payload) = &c.payload {
-            self.check_names_on(live.session, &c.key.app, payload)?;
-        }
         let before = live.clone();
         let mut instance = Instance::clone(live);
         let mut profile = instance.profile.unpacked();
@@ -363,7 +360,7 @@ impl Catalog {
         &self,
         session: SessionId,
         app: &AppName,
-        payload: &[u8],
+        aliases: &[SmolStr],
     ) -> Result<(), Refusal> {
         let author = self.touched.author.as_ref();
         let token = self.session(session).and_then(|known| known.token.as_ref());
@@ -372,7 +369,7 @@ impl Catalog {
         };
         let Some(known) = self.access.tokens.get(token) else { return Ok(()) };
         let refusal = |_| Refusal::SessionOfOtherToken { session, token: token.clone() };
-        known.grants.require_for_instance(app, payload).map_err(refusal)
+        known.grants.require_for_instance(app, aliases).map_err(refusal)
     }
 
     /// Checks that `session` exists, is not another token's, and has room for one more instance or

@@ -78,8 +78,8 @@ impl Catalog {
         let reason = Reason::operator(&format_smolstr!("token {name} has lost its grant"));
         for session in self.sessions_of_token(name) {
             let instances = self.instances_of_session(session).filter(|key| {
-                let payload = self.instance(key).map(|live| live.profile.payload());
-                grants.require_for_instance(&key.app, payload.unwrap_or_default()).is_err()
+                let aliases = self.instance(key).map(|live| live.profile.aliases());
+                grants.require_for_instance(&key.app, aliases.unwrap_or_default()).is_err()
             });
             for key in Vec::from_iter(instances) {
                 self.end_instance(at, &key, &reason, events);

@@ -1,7 +1,7 @@
 //! Serialization of a [`PackedProfile`], the compact form of an instance's address, metadata and
 //! other data. The encoding is a tuple of the profile's two packed strings and its payload, exactly
-//! as in memory, and its health unless that is the default. Decoding validates the strings, and
-//! ignores extra tuple elements that a newer version of Roster may add.
+//! as in memory, then its health and its aliases unless they are the default. Decoding validates the
+//! strings, and ignores extra tuple elements that a newer version of Roster may add.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -23,11 +23,11 @@ impl Serialize for PackedProfile {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let [shape, own] = self.texts();
         let payload = Bytes::new(self.payload());
-        match self.reported_health() {
-            Some(Health { status, detail }) => {
-                (shape, own, payload, (status, detail)).serialize(serializer)
-            }
-            None => (shape, own, payload).serialize(serializer),
+        let Health { status, detail } = self.health();
+        match (self.reported_health(), self.aliases()) {
+            (None, []) => (shape, own, payload).serialize(serializer),
+            (Some(_), []) => (shape, own, payload, (status, detail)).serialize(serializer),
+            (_, aliases) => (shape, own, payload, (status, detail), aliases).serialize(serializer),
         }
     }
 }
@@ -53,9 +53,14 @@ impl<'de> Visitor<'de> for Parts {
         let own: Box<str> = parts.next_element()?.ok_or_else(|| missing(1))?;
         let payload: ByteBuf = parts.next_element()?.ok_or_else(|| missing(2))?;
         let health = parts.next_element()?.unwrap_or_default();
+        let aliases = parts.next_element()?.unwrap_or_default();
         while parts.next_element::<IgnoredAny>()?.is_some() {}
         check(&shape.0, &own).ok_or_else(|| A::Error::custom("not a packed profile"))?;
-        Ok(PackedProfile::of(shape, own, Rare { payload: payload.into_vec().into(), health }))
+        Ok(PackedProfile::of(
+            shape,
+            own,
+            Rare { payload: payload.into_vec().into(), health, aliases },
+        ))
     }
 }
 
@@ -147,11 +152,12 @@ mod tests {
 
     #[test]
     fn elements_that_a_later_version_appends_are_ignored() {
-        let read = read((SHAPE, OWN, Bytes::new(b"p"), ("starting", ""), "more", [1, 2]))
+        let read = read((SHAPE, OWN, Bytes::new(b"p"), ("starting", ""), ["A"], "more", [1, 2]))
             .expect("decodes");
         assert_eq!((read.port(), read.weight(), read.ip(), read.version()), (80, 1, "i", "2"));
         assert_eq!(read.metadata().collect::<Vec<_>>(), [("a", "3"), ("b", "4")]);
         assert_eq!(read.payload(), b"p");
+        assert_eq!(read.aliases(), ["A"]);
     }
 
     #[test]

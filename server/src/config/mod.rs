@@ -14,7 +14,7 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
-use roster_api::SentinelSettings;
+use roster_compat::SentinelSettings;
 use roster_registry::duration::Span;
 use roster_registry::events::WatchCacheLimits;
 use roster_registry::names::NodeId;
@@ -85,8 +85,8 @@ pub struct Config {
     pub request_timeout: Duration,
     pub in_flight_bytes_max: u64,
     pub state_bytes_max: u64,
-    pub sentinel: SentinelSettings,
-    pub eureka: bool,
+    /// The settings of other systems' protocols.
+    pub protocols: roster_compat::Settings,
     /// All settings, named as in the TOML file, for `roster diagnose`.
     pub settings: Map<String, Value>,
 }
@@ -269,8 +269,10 @@ impl Settings {
             request_timeout: self.request_timeout()?.0,
             in_flight_bytes_max: self.max_in_flight_mib()? << 20,
             state_bytes_max: self.max_state_mib()? << 20,
-            sentinel: self.sentinel()?,
-            eureka: self.eureka()?,
+            protocols: roster_compat::Settings {
+                sentinel: self.sentinel()?,
+                eureka: self.eureka()?,
+            },
             // Must be the last field: the calls above store their defaults in `self`, and this map
             // must include those defaults.
             settings: self.given().into_iter().collect(),
@@ -553,7 +555,7 @@ mod tests {
         };
         assert!(with(TTL_MS_MIN) && with(TTL_MS_MAX));
         assert!(!with(TTL_MS_MIN - 1) && !with(TTL_MS_MAX + 1));
-        let default = given().resolve().expect("complete").sentinel;
+        let default = given().resolve().expect("complete").protocols.sentinel;
         assert_eq!(default, SentinelSettings::default());
     }
 }

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use roster_api::registry::{Heartbeat, Renewal, Unavailable};
+use roster_api::registry::{Heartbeat, Renewal, Sender, Unavailable};
 use tokio::runtime::Handle;
 
 use super::batcher::{BatchLimits, Batcher};
@@ -32,7 +32,10 @@ const HEARTBEATS: BatchLimits = BatchLimits {
 /// in bytes.
 const HEARTBEAT_BYTES: usize = 96;
 
-/// Upper limit of the timeout for heartbeats. Sentinel's transports give up after 3 s, and should
+/// Bytes that an encoded heartbeat needs for its sender, not counting the texts.
+const SENDER_BYTES: usize = 16;
+
+/// Upper limit of the timeout for heartbeats. Some clients give up after 3 s, and should
 /// get an answer before then, even if it is an error.
 const HEARTBEAT_TIMEOUT_MAX: Duration = Duration::from_millis(2_500);
 
@@ -88,8 +91,10 @@ impl HeartbeatQueue {
 fn weight(heartbeat: &Heartbeat) -> usize {
     let instance = heartbeat.target.instance();
     let names = instance.map_or(0, |key| key.app.as_str().len() + key.id.as_str().len());
-    let sender = heartbeat.sender.as_ref();
-    let sender = sender.map_or(0, |sender| sender.process.len() + sender.address.len());
+    let sender = heartbeat.sender.as_deref();
+    let sender = sender.map_or(0, |Sender { process, address, registered }| {
+        SENDER_BYTES + process.len() + address.len() + registered.as_ref().map_or(0, |it| it.len())
+    });
     HEARTBEAT_BYTES + names + sender
 }
 
@@ -105,7 +110,7 @@ fn split(answer: Result<Renewals, Unavailable>, count: usize) -> Vec<Answer> {
 
 #[cfg(test)]
 mod tests {
-    use roster_api::registry::{HeartbeatTarget, Sender};
+    use roster_api::registry::HeartbeatTarget;
     use roster_registry::names::InstanceKey;
 
     use super::*;
@@ -117,7 +122,8 @@ mod tests {
             let name = "n".repeat(length);
             let key = InstanceKey::new(name.parse().expect("a name"), name.parse().expect("an id"));
             let target = HeartbeatTarget::Instance { key, incarnation: None };
-            let sender = Sender { process: name.clone().into(), address: name.into() };
+            let registered = Some(name.clone().into());
+            let sender = Sender { process: name.clone().into(), address: name.into(), registered };
             let (heartbeat_version, sender) = (Some(i64::MAX), Some(Box::new(sender)));
             Heartbeat { heartbeat_version, sender, ..Heartbeat::of(target) }
         };

@@ -6,7 +6,6 @@
 
 use std::sync::Arc;
 
-use roster_api::machine_process;
 use roster_api::registry::{Heartbeat, HeartbeatError, HeartbeatTarget, Renewed};
 use roster_registry::names::{Incarnation, InstanceKey, NodeId, SessionId};
 use roster_registry::version::Version;
@@ -110,10 +109,7 @@ impl Renewer<'_> {
         else {
             return false;
         };
-        self.version.catalog.instance(key).is_some_and(|live| {
-            let recorded = machine_process(&live.profile);
-            self.leases.shared_ids.heard(key, sender, &recorded, ttl_ms, self.now, wall_ms)
-        })
+        self.leases.shared_ids.heard(key, sender, ttl_ms, self.now, wall_ms)
     }
 }
 

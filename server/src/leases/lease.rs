@@ -116,8 +116,7 @@ pub struct Lease<A = AtomicU64, L = Mutex<Revision>> {
     /// also held while the deadline is checked and while an eviction mark is removed, so that
     /// neither races with a registration.
     touched: L,
-    /// The last number that the client sent with a heartbeat (Sentinel's `heartbeatVersion`), or
-    /// [`NO_HEARTBEAT_VERSION`].
+    /// The last number that the client sent with a heartbeat, or [`NO_HEARTBEAT_VERSION`].
     heartbeat_version: AtomicI64,
     /// Slot of the timer wheel in which the deadline is checked next, or [`UNSCHEDULED`].
     scheduled: AtomicU64,
@@ -307,8 +306,8 @@ impl<A: Atomic, L: Lock<Revision>> Lease<A, L> {
             .then(|| self.deadline_of(marked.unmarked))
     }
 
-    /// Returns the time of the last heartbeat, and the last `heartbeatVersion` that a Sentinel
-    /// client sent with a heartbeat, if any.
+    /// Returns the time of the last heartbeat, and the last number that the client sent with a
+    /// heartbeat, if any.
     pub fn last_heard(&self) -> (u64, Option<i64>) {
         let heartbeat_version = self.heartbeat_version.load(Ordering::Relaxed);
         (

@@ -52,25 +52,22 @@ impl SharedIds {
     /// Processes share an id if their heartbeats interleave (A, B, A). A process that merely
     /// succeeds another, as after a restart, does not count.
     ///
-    /// `recorded` is the process that the instance is registered with. `wall_ms` returns the
-    /// wall-clock time.
+    /// `wall_ms` returns the wall-clock time.
     pub fn heard(
         &self,
         key: &InstanceKey,
         sender: &Sender,
-        recorded: &str,
         ttl_ms: u64,
         now: u64,
         wall_ms: impl FnOnce() -> u64,
     ) -> bool {
         let mut ids = self.0.lock();
-        let is_recorded = recorded == sender.process;
         let Some(users) = ids.get_mut(key) else {
-            if !is_recorded {
+            if let Some(process) = sender.registered.clone() {
                 make_room(&mut ids);
                 // The registered process may still be running. Track it too, so that its next
                 // heartbeat reveals that the id is shared.
-                let earlier = Sender { process: recorded.into(), address: "".into() };
+                let earlier = Sender { process, address: "".into(), registered: None };
                 let earlier = Process { sender: earlier, first: 0, last: now };
                 let processes = vec![earlier, Process::new(sender, now)];
                 ids.insert(key.clone(), Users { processes, ttl_ms, shared_since: None });
@@ -78,7 +75,7 @@ impl SharedIds {
             return false;
         };
         users.heard(sender, ttl_ms, now, wall_ms);
-        if is_recorded && users.processes.len() == 1 {
+        if sender.registered.is_none() && users.processes.len() == 1 {
             ids.remove(key);
             return false;
         }
@@ -175,8 +172,7 @@ impl Users {
         let processes: Vec<_> = self.processes.iter().map(named).collect();
         format!(
             "{} processes send heartbeats as instance {:?} of app {:?}: {}. Only one of them is \
-             registered. Give each an address of its own, which Sentinel's transports take from \
-             csp.sentinel.heartbeat.client.ip",
+             registered. Give each an address of its own",
             processes.len(),
             key.id.as_str(),
             key.app.as_str(),
@@ -198,8 +194,10 @@ mod tests {
 
     /// Sends a heartbeat, and returns whether the id counts as shared.
     fn heartbeat(ids: &SharedIds, host: &str, recorded: &str, now: u64) -> bool {
-        let sender = Sender { process: host.into(), address: format!("10.0.0.{host}").into() };
-        ids.heard(&key(), &sender, recorded, TTL_MS, now, || 5_000_000 + now)
+        let registered = (recorded != host).then(|| recorded.into());
+        let sender =
+            Sender { process: host.into(), address: format!("10.0.0.{host}").into(), registered };
+        ids.heard(&key(), &sender, TTL_MS, now, || 5_000_000 + now)
     }
 
     #[test]
@@ -239,12 +237,13 @@ mod tests {
     #[test]
     fn a_flood_of_ids_pushes_out_only_those_that_are_silent() {
         let ids = SharedIds::default();
-        let stranger = Sender { process: "other".into(), address: "".into() };
+        let stranger =
+            Sender { process: "other".into(), address: "".into(), registered: Some("1".into()) };
         for now in 0..2 * IDS_MAX as u64 {
             let is_shared = heartbeat(&ids, ["1", "2"][now as usize % 2], "1", now);
             assert_eq!(is_shared, now >= 2, "at {now}");
             let key = InstanceKey { id: now.to_string().parse().expect("an id"), ..key() };
-            ids.heard(&key, &stranger, "1", TTL_MS, now, || 0);
+            ids.heard(&key, &stranger, TTL_MS, now, || 0);
         }
         assert_eq!(ids.0.lock().len(), IDS_MAX);
     }

@@ -335,10 +335,7 @@ fn heartbeats(running: Option<&RaftNode>, to: &mut Families<'_>) -> Result<(), E
         running.map(|r| r.leases.heartbeats_total() as f64),
     )?;
     to.gauge(
-        family(
-            "shared_ids",
-            "On the leader: ids for which several Sentinel transports send heartbeats.",
-        ),
+        family("shared_ids", "On the leader: ids for which several processes send heartbeats."),
         running.map(|r| r.leases.shared_ids.count(r.leases.clock.now()) as f64),
     )?;
     to.gauge(

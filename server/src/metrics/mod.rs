@@ -37,6 +37,8 @@ pub struct MetricsSource {
     pub keeps_history: bool,
     pub checks: Vec<Check>,
     pub traffic: Traffic,
+    /// The counters of other systems' protocols.
+    pub protocols: roster_compat::Counters,
     pub background: BackgroundLoad,
     /// Open client connections.
     pub connections: usize,

@@ -5,6 +5,7 @@ use std::fmt::Error;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
 use roster_api::token_expiry::expiring;
+use roster_compat::Counter;
 use roster_world::wall_ms;
 
 use super::encoder::{Families, NANOSECONDS, family};
@@ -102,17 +103,10 @@ fn http(source: &MetricsSource, to: &mut Families<'_>) -> Result<(), Error> {
         NANOSECONDS,
         times,
     )?;
-    to.counters(
-        family(
-            "sentinel_heartbeats_refused",
-            "Heartbeats of Sentinel's transports with invalid values, by reason. The log names the \
-             machines.",
-        ),
-        source
-            .traffic
-            .refused_machines()
-            .map(|(why, n)| (vec![("reason", why.as_str())], n as f64)),
-    )?;
+    for Counter { name, help, label, counts } in source.protocols.read() {
+        let counts = counts.into_iter().map(|(value, n)| (vec![(label, value)], n as f64));
+        to.counters(family(name, help), counts)?;
+    }
     let issues = |is_served| {
         let issues =
             source.traffic.access_issues().filter(move |(it, _)| it.is_served() == is_served);

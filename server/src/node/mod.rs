@@ -91,6 +91,8 @@ pub struct Node {
     pub connections: TaskTracker,
     /// Counters of client requests.
     pub traffic: Traffic,
+    /// The counters of other systems' protocols.
+    pub protocols: roster_compat::Counters,
     /// The clients that follow apps at this node.
     pub subscribers: Subscribers,
     pub(crate) counts: Arc<Counts>,
@@ -133,6 +135,7 @@ impl Node {
             lookups: Arc::default(),
             connections: TaskTracker::new(),
             traffic: Traffic::default(),
+            protocols: roster_compat::Counters::default(),
             subscribers: Subscribers::default(),
             counts: Arc::default(),
         }

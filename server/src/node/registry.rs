@@ -353,6 +353,7 @@ impl Monitoring for Node {
             keeps_history: self.config.history.is_some(),
             checks: self.checks(),
             traffic: self.traffic.clone(),
+            protocols: self.protocols.clone(),
             background: self.background.load(),
             connections: self.connections.len(),
             connections_max: self.config.connections_max,

@@ -135,7 +135,12 @@ pub async fn run(
     runtimes.clients.spawn(node.timing.clone().pulse());
     let tasks = TaskTracker::new();
     let peers_stop = CancellationToken::new();
-    let answers = roster_api::service(node.clone(), api_options(&node));
+    let answers = roster_compat::service(
+        node.clone(),
+        api_options(&node),
+        node.config.protocols,
+        node.protocols.clone(),
+    );
     let connections = node.connections.clone();
     if let Some(admin) = admin {
         tasks.spawn_on(admin.serve(answers.clone(), connections, stop.clone()), &runtimes.clients);
@@ -242,8 +247,6 @@ fn api_options(node: &Node) -> roster_api::ApiOptions {
             state_bytes: config.state_bytes_max,
             background_tasks: (config.threads.background * TASKS_PER_THREAD) as u64,
         },
-        sentinel: config.sentinel,
-        eureka: config.eureka,
         version: crate::VERSION.into(),
         authentication,
         host_names: config.host_names.clone(),

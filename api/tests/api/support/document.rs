@@ -5,7 +5,6 @@ use std::sync::OnceLock;
 use http::{HeaderMap, StatusCode};
 use serde_json::Value;
 
-use super::Server;
 use super::schema::Schemas;
 
 /// The OpenAPI document of this build.
@@ -21,13 +20,9 @@ pub struct Operation<'a> {
 }
 
 impl Document {
-    pub async fn of(server: &Server) -> &'static Self {
+    pub fn get() -> &'static Self {
         static DOCUMENT: OnceLock<Document> = OnceLock::new();
-        if let Some(known) = DOCUMENT.get() {
-            return known;
-        }
-        let served = server.plain("GET /openapi.json").await;
-        DOCUMENT.get_or_init(|| Document(served.json()))
+        DOCUMENT.get_or_init(|| Document(roster_compat::openapi_document()))
     }
 
     pub fn operations(&self) -> impl Iterator<Item = Operation<'_>> {

@@ -21,7 +21,8 @@ use http_body_util::BodyExt;
 use parking_lot::Mutex;
 use roster_api::registry::*;
 use roster_api::subscribers::{Question, Report, Subscribers};
-use roster_api::{ApiOptions, ApiService, ClientConnection, InUse, service};
+use roster_api::{ApiOptions, ClientConnection, InUse};
+use roster_compat::{ApiService, Counters, Settings, service};
 use roster_registry::access::{Access, Author, SessionKey};
 use roster_registry::catalog::{At, Catalog, CatalogBuilder, Record};
 use roster_registry::command::{
@@ -520,16 +521,25 @@ impl Server {
     }
 
     pub fn with(options: ApiOptions) -> Self {
+        Self::with_protocols(options, Settings::default(), Counters::default())
+    }
+
+    pub fn with_eureka(options: ApiOptions) -> Self {
+        let settings = Settings { eureka: true, ..Settings::default() };
+        Self::with_protocols(options, settings, Counters::default())
+    }
+
+    pub fn with_protocols(options: ApiOptions, settings: Settings, counters: Counters) -> Self {
         let registry = Arc::new(SingleNode::default());
         let options = ApiOptions { subscribers: registry.subscribers.clone(), ..options };
-        Self { service: service(registry.clone(), options), registry }
+        Self { service: service(registry.clone(), options, settings, counters), registry }
     }
 
     /// Sends a request and checks the answer against the OpenAPI document.
     pub async fn send(&self, request: Request<Body>) -> Reply {
         let (method, path) = (request.method().to_string(), request.uri().to_string());
         let reply = self.send_unchecked(request).await;
-        let document = Document::of(self).await;
+        let document = Document::get();
         document.describes((&method, &path), reply.status, &reply.headers, &reply.body);
         reply
     }

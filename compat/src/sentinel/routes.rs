@@ -17,8 +17,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::response::{IntoResponse, Response};
-use axum::routing::any;
 use http::{StatusCode, Uri};
+use roster_api::convert::scalar::is_wildcard;
+use roster_api::error::{ApiError, ProblemDocument, decided};
+use roster_api::http::access::Subject;
+use roster_api::http::answer::Answer;
+use roster_api::http::extract::{App, Content, LINEARIZABLE_READ, Origin, STALE_READ};
+use roster_api::openapi::refusals::{
+    FORBIDDEN, INVALID, NO_LEADER, NOT_READY, OVERLOADED, READ_ONLY, Refused, STALE_INCARNATION,
+    TIMEOUT, TOO_LARGE, UNAUTHENTICATED, UNKNOWN_SESSION,
+};
+use roster_api::reads::long_poll::in_app;
+use roster_api::registry::{
+    Heartbeat, HeartbeatError, HeartbeatTarget, HistoryQuery, LastHeartbeat, Renewal, Sender,
+};
+use roster_api::route::{Routes, routes};
+use roster_api::state::Api;
 use roster_registry::access::Readable;
 use roster_registry::catalog::{App as AppEntry, Instance};
 use roster_registry::command::{
@@ -31,30 +45,16 @@ use roster_registry::version::Version;
 use roster_world::wall_ms;
 use smol_str::{SmolStr, format_smolstr};
 use tokio::time::Instant;
-use utoipa_axum::router::UtoipaMethodRouterExt;
-use utoipa_axum::routes;
 
-use crate::compat::sentinel::forms::{MachineForm, RemovedForm, read_form};
-use crate::compat::sentinel::machine_refusals::MachineRefusal;
-use crate::compat::sentinel::messages::{
+use crate::context::Context;
+use crate::sentinel::forms::{MachineForm, RemovedForm, read_form};
+use crate::sentinel::machine_refusals::MachineRefusal;
+use crate::sentinel::messages::{
     APP_TYPE, AppInfo, BadRequest, Envelope, MachineInfo, PROCESS_KEYS, is_machine,
     machine_process, process,
 };
-use crate::convert::scalar::is_wildcard;
-use crate::error::{ApiError, ProblemDocument, decided};
-use crate::http::access::Subject;
-use crate::http::answer::Answer;
-use crate::http::extract::{App, Content, LINEARIZABLE_READ, Origin, STALE_READ};
-use crate::openapi::refusals::{
-    FORBIDDEN, INVALID, NO_LEADER, NOT_READY, OVERLOADED, READ_ONLY, Refused, STALE_INCARNATION,
-    TIMEOUT, TOO_LARGE, UNAUTHENTICATED, UNKNOWN_SESSION,
-};
-use crate::openapi::shapes::{Machines, SentinelAnswer, SentinelVersion};
-use crate::reads::long_poll::in_app;
-use crate::registry::{
-    Heartbeat, HeartbeatError, HeartbeatTarget, HistoryQuery, LastHeartbeat, Renewal, Sender,
-};
-use crate::state::{Api, ApiRouter};
+use crate::sentinel::rare_heartbeats::RareHeartbeats;
+use crate::sentinel::shapes::{Machines, SentinelAnswer, SentinelVersion};
 
 /// Length limits of Sentinel's dashboard, in UTF-16 code units.
 const APP_UNITS_MAX: usize = 256;
@@ -64,16 +64,17 @@ const HOSTNAME_UNITS_MAX: usize = 256;
 /// Maximum time that a heartbeat request spends searching the event history in [`was_displaced`].
 const HISTORY_TIME_MAX: Duration = Duration::from_millis(500);
 
-pub(crate) fn router() -> ApiRouter {
+pub(crate) fn routes() -> Routes {
     // Accept every method on the first two paths, as Sentinel's dashboard does. The OpenAPI
     // document only describes the methods that clients use.
-    ApiRouter::new()
-        .routes(routes!(heartbeat).map(|methods| methods.merge(any(heartbeat))))
-        .routes(routes!(remove).map(|methods| methods.merge(any(remove))))
-        .routes(routes!(names))
-        .routes(routes!(briefs))
-        .routes(routes!(machines))
-        .routes(routes!(version))
+    routes! {
+        ANY "/registry/machine" => heartbeat [is_upkeep, writes_on_get, is_frequent, takes_any_host];
+        ANY "/app/{app}/machine/remove.json" => remove [writes_on_get];
+        GET "/app/names.json" => names;
+        GET "/app/briefinfos.json" => briefs;
+        GET "/app/{app}/machines.json" => machines;
+        GET "/version" => version;
+    }
 }
 
 /// The failure of a request to the Sentinel API. The variant selects the format of the response:
@@ -234,7 +235,7 @@ async fn heartbeat(api: Api, uri: Uri, origin: Origin, content: Content) -> Resp
     };
     if let Some((why, detail)) = why {
         let machine = sender_of(&fields, &origin);
-        api.options.traffic.machine_refusals().record(why, machine, detail);
+        Context::of(&api).counters.machine_refusals.record(why, machine, detail);
     }
     answer(&uri, result)
 }
@@ -261,7 +262,8 @@ async fn take_heartbeat(
     let known = api.registry.read(&machine.key, STALE_READ).await;
     let live = known.as_ref().ok().and_then(|version| version.catalog.instance(&machine.key));
     let has_restarted = live.is_some_and(|live| !machine.continues(live));
-    let Renewal { revision: answered_at, result } = send(api, &machine).await?;
+    let Renewal { revision: answered_at, result } =
+        send(api, &machine, live.map(Arc::as_ref)).await?;
     let revision = match result {
         // Several processes send heartbeats with this address. Do not update the instance's record,
         // or they would keep overwriting each other's data.
@@ -293,9 +295,16 @@ async fn take_heartbeat(
     Ok(success().at(revision))
 }
 
-async fn send(api: &Api, machine: &MachineHeartbeat) -> Result<Renewal, ApiError> {
+/// Sends the heartbeat to the leader. `live` is the registered instance, as this node knows it.
+async fn send(
+    api: &Api,
+    machine: &MachineHeartbeat,
+    live: Option<&Instance>,
+) -> Result<Renewal, ApiError> {
     let target = HeartbeatTarget::Instance { key: machine.key.clone(), incarnation: None };
-    let sender = Sender { process: machine.process(), address: machine.origin.clone() };
+    let process = machine.process();
+    let registered = live.map(|live| machine_process(&live.profile)).filter(|it| *it != process);
+    let sender = Sender { process, address: machine.origin.clone(), registered };
     let sender = Some(Box::new(sender));
     let heartbeat = Heartbeat {
         heartbeat_version: Some(machine.heartbeat_version),
@@ -322,7 +331,7 @@ async fn begin(
     let revision = propose(api, command).await?;
     // The registration already renewed the session. This heartbeat only makes the leader store
     // `machine.heartbeat_version`, which the dashboard shows as `heartbeatVersion`.
-    let _ = send(api, machine).await;
+    let _ = send(api, machine, None).await;
     Ok(revision)
 }
 
@@ -369,7 +378,7 @@ async fn displaced_by(api: &Api, machine: &MachineHeartbeat) -> Vec<BatchItem> {
 /// app took its address. Returns false if this node's event history cannot answer that.
 async fn was_displaced(api: &Api, version: &Version, key: &InstanceKey) -> bool {
     let now_ms = version.catalog.clock().wall_ms;
-    let since_ms = now_ms.saturating_sub(api.options.sentinel.ttl_ms());
+    let since_ms = now_ms.saturating_sub(Context::of(api).settings.sentinel.ttl_ms());
     let upto = version.revision();
     let after = api.registry.start_revision_for_time(Kind::Instance.into(), since_ms).await;
     let interest = in_app(&key.app, [Kind::Instance], Some(key.id.as_str()));
@@ -415,7 +424,7 @@ impl MachineHeartbeat {
 
     /// Returns the registration of a new machine, or of one that was evicted.
     fn registration(&self, api: &Api) -> Register {
-        let ttl_ms = api.options.sentinel.ttl_ms();
+        let ttl_ms = Context::of(api).settings.sentinel.ttl_ms();
         let longer_ms = self.longer_ttl_ms(api, ttl_ms);
         Register {
             key: self.key.clone(),
@@ -435,7 +444,7 @@ impl MachineHeartbeat {
     /// apart, so that it is not evicted between them. Returns `None` for other machines, or if the
     /// app's policy forbids the longer TTL.
     fn longer_ttl_ms(&self, api: &Api, ttl_ms: u64) -> Option<u64> {
-        let rare = api.rare_heartbeats.registered(&self.key, Instant::now());
+        let rare = api.cache::<RareHeartbeats>().registered(&self.key, Instant::now());
         let rare = rare.filter(|rare| rare.interval >= Duration::from_millis(ttl_ms))?;
         let version = api.registry.newest();
         let longer_ms = rare.ttl.map(|ttl| ttl.as_millis() as u64);
@@ -583,7 +592,7 @@ fn render_briefs(
     readable: &Readable,
     heard: Vec<Option<LastHeartbeat>>,
 ) -> Answer {
-    let settings = &api.options.sentinel;
+    let settings = &Context::of(api).settings.sentinel;
     let mut heard = heard.into_iter();
     let mut infos = Vec::new();
     for (name, app) in apps(version, readable) {
@@ -635,7 +644,7 @@ async fn machines(api: Api, App(name): App) -> Result<Answer, ApiError> {
     let heard = fetch_last_heartbeats(&api, sessions).await?;
     let here = api.clone();
     let render = async move {
-        let settings = &here.options.sentinel;
+        let settings = &Context::of(&here).settings.sentinel;
         let machines = instances.iter().zip(heard);
         let machines: Vec<_> = machines
             .map(|(instance, heard)| MachineInfo::new(name.as_str(), instance, heard, settings))

@@ -1,12 +1,13 @@
 //! The query parameters that Eureka's clients send.
 
-use roster_wire::schemas::Number;
+use roster_api::openapi::parameters::path;
+use roster_wire::schemas::{Name, Number};
 use serde::Deserialize;
 use utoipa::openapi::schema::{ObjectBuilder, Type};
 use utoipa::openapi::{RefOr, Schema};
 use utoipa::{IntoParams, ToSchema};
 
-use crate::compat::eureka::messages::STATUSES;
+use crate::eureka::messages::STATUSES;
 
 /// The other regions whose instances a client asks for.
 #[derive(Default, Deserialize, IntoParams)]
@@ -72,3 +73,10 @@ impl utoipa::PartialSchema for Status {
 }
 
 impl ToSchema for Status {}
+
+roster_api::parameters! {
+    /// The name by which Eureka's clients look for instances.
+    EurekaVip [
+        path::<Name>("vip", "The VIP address."),
+    ]
+}

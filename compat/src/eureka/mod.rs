@@ -3,3 +3,4 @@
 pub(crate) mod messages;
 mod query;
 pub(crate) mod routes;
+mod vips;

@@ -12,9 +12,24 @@ use axum::body::Body;
 use axum::extract::FromRequestParts;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
-use http::header::HeaderName;
+use http::header::{AUTHORIZATION, HeaderName};
 use http::request::Parts;
-use http::{HeaderValue, StatusCode, Uri};
+use http::{HeaderMap, HeaderValue, StatusCode, Uri};
+use roster_api::error::{ApiError, Invalid};
+use roster_api::http::access::Subject;
+use roster_api::http::answer::{Answer, HandlerResult};
+use roster_api::http::extract::{App, LINEARIZABLE_READ, STALE_READ};
+use roster_api::http::query::{counted_query, form_pairs};
+use roster_api::openapi::refusals::{
+    FORBIDDEN, INVALID, NOT_READY, OVERLOADED, READ, Refused, UNAUTHENTICATED,
+};
+use roster_api::reads::background::YieldTimer;
+use roster_api::reads::lists::ListCache;
+use roster_api::reads::long_poll::Poll;
+use roster_api::reads::shared_answers::{Compression, Question};
+use roster_api::route::{Routes, routes};
+use roster_api::state::Api;
+use roster_api::subscribers::Protocol;
 use roster_registry::access::{Grants, Level};
 use roster_registry::catalog::{App as AppEntry, Catalog};
 use roster_registry::events::{Event, EventFilter, Kind};
@@ -24,36 +39,47 @@ use roster_wire::scalar::{Millis, parse_millis};
 use roster_world::wall_ms;
 use serde::Serialize;
 use tokio::time::{Instant, sleep_until};
-use utoipa_axum::routes;
 
-use crate::compat::consul::messages::{
+use crate::consul::messages::{
     AgentSelf, CatalogEntry, CheckEntry, DATACENTER, Indexes, NodeEntry, Service, ServiceEntry,
     status, tag,
 };
-use crate::compat::discovery::{
+use crate::consul::parameters::{CheckStatus, ConsulPoll, Passing, WhichServices};
+use crate::discovery::{
     Apps, Endpoint, Member, array, cached_lists, instance_count, object, push_item,
 };
-use crate::compat::foreign_paths::is_consul_path;
-use crate::compat::sentinel::messages::is_machine;
-use crate::error::{ApiError, Invalid};
-use crate::http::access::Subject;
-use crate::http::answer::{Answer, HandlerResult};
-use crate::http::extract::{App, LINEARIZABLE_READ, STALE_READ};
-use crate::http::query::{counted_query, form_pairs};
-use crate::openapi::parameters::{CheckStatus, ConsulPoll, Passing, WhichServices};
-use crate::openapi::refusals::{
-    FORBIDDEN, INVALID, NOT_READY, OVERLOADED, READ, Refused, UNAUTHENTICATED,
-};
-use crate::reads::background::YieldTimer;
-use crate::reads::lists::ListCache;
-use crate::reads::long_poll::Poll;
-use crate::reads::shared_answers::{Compression, Question};
-use crate::state::{Api, ApiRouter};
-use crate::subscribers::Protocol;
+use crate::sentinel::messages::is_machine;
 
 const INDEX: HeaderName = HeaderName::from_static("x-consul-index");
 const KNOWN_LEADER: HeaderName = HeaderName::from_static("x-consul-knownleader");
 const LAST_CONTACT: HeaderName = HeaderName::from_static("x-consul-lastcontact");
+
+/// The header in which Consul's clients send a token.
+const TOKEN: HeaderName = HeaderName::from_static("x-consul-token");
+
+/// The first path segments after `/v1/` in Consul's API. None of Roster's own paths starts with one
+/// of them.
+const CONSUL_ONLY: [&str; 17] = [
+    "acl",
+    "agent",
+    "catalog",
+    "config",
+    "connect",
+    "coordinate",
+    "discovery-chain",
+    "event",
+    "health",
+    "internal",
+    "kv",
+    "operator",
+    "query",
+    "session",
+    "snapshot",
+    "status",
+    "txn",
+];
+
+const PROTOCOL: Protocol = Protocol::waiting("consul");
 
 /// Default and maximum wait of a blocking query.
 const WAIT: Millis = Millis(5 * 60 * 1000);
@@ -72,18 +98,20 @@ const SPELLED_BYTES_MAX: usize = 128;
 /// Maximum number of tags in a query. Each is compared with all metadata of each instance.
 const TAGS_MAX: usize = 16;
 
-pub(crate) fn router() -> ApiRouter {
-    ApiRouter::new()
-        .routes(routes!(health_service))
-        .routes(routes!(checks))
-        .routes(routes!(checks_of_service))
-        .routes(routes!(services))
-        .routes(routes!(catalog_service))
-        .routes(routes!(nodes))
-        .routes(routes!(datacenters))
-        .routes(routes!(agent))
-        .routes(routes!(leader))
-        .routes(routes!(peers))
+pub(crate) fn routes() -> Routes {
+    let routes = routes! {
+        GET "/v1/health/service/{app}" => health_service;
+        GET "/v1/health/state/{state}" => checks;
+        GET "/v1/health/checks/{app}" => checks_of_service;
+        GET "/v1/catalog/services" => services;
+        GET "/v1/catalog/service/{app}" => catalog_service;
+        GET "/v1/catalog/nodes" => nodes;
+        GET "/v1/catalog/datacenters" => datacenters;
+        GET "/v1/agent/self" => agent;
+        GET "/v1/status/leader" => leader;
+        GET "/v1/status/peers" => peers;
+    };
+    routes.or_else(is_consul_path, refusal).reading_tokens(token)
 }
 
 /// Caches of each app's encoded JSON, one for each kind of Consul list.
@@ -362,7 +390,7 @@ async fn of_service(api: Api, name: AppName, query: ConsulQuery, form: Form) -> 
         };
         let kinds = [Kind::App, Kind::Instance].into_iter().collect();
         let interest = EventFilter { apps: Some(names.clone()), kinds, ..EventFilter::default() };
-        subscription = poll.subscribe(&api, Protocol::Consul, &interest, None);
+        subscription = poll.subscribe(&api, PROTOCOL, &interest, None);
         api.await_change(poll, interest, changes_instances, known).await?;
     }
     let version = query.read(&api, Subject::from(&readable)).await?;
@@ -497,7 +525,7 @@ async fn of_all(
         let interest = EventFilter { kinds, readable, ..EventFilter::default() };
         // The other lists do not say which instances may be called.
         if matches!(whole, Whole::AllChecks | Whole::Checks(_)) {
-            subscription = poll.subscribe(&api, Protocol::Consul, &interest, None);
+            subscription = poll.subscribe(&api, PROTOCOL, &interest, None);
         }
         api.await_change(poll, interest, changes, |_, _| None).await?;
         sleep_until(earliest).await;
@@ -672,15 +700,25 @@ async fn peers(api: Api, _: ConsulQuery) -> Answer {
     Answer::json(&voters.map(|node| &node.peer).collect::<Vec<_>>())
 }
 
-/// Returns the error response for a Consul path that Roster does not serve, or `None` for any other
-/// path. The status is 500 because Consul clients log the response body only for that status, and
-/// some of them retry a 404 in a tight loop.
-pub(crate) fn refusal(path: &str) -> Option<Response> {
-    is_consul_path(path).then(|| {
-        let text = format!(
-            "This is Roster, not Consul, and has no {path}. It answers reads of Consul's catalogue and \
-             health checks, and `roster agent` takes registrations: see docs/from-consul.md.\n"
-        );
-        (StatusCode::INTERNAL_SERVER_ERROR, Answer::text(text)).into_response()
-    })
+/// Returns the token that a client sends in Consul's own header, unless it has the usual one, too.
+fn token(headers: &HeaderMap) -> Option<String> {
+    let header = headers.get(TOKEN).filter(|_| !headers.contains_key(AUTHORIZATION))?;
+    Some(header.to_str().unwrap_or_default().to_owned())
+}
+
+/// Returns whether a path is one of Consul's.
+fn is_consul_path(path: &str) -> bool {
+    let first = path.strip_prefix("/v1/").and_then(|rest| rest.split('/').next());
+    first.is_some_and(|first| CONSUL_ONLY.contains(&first))
+}
+
+/// Refuses a Consul path that Roster does not serve. The status is 500 because Consul clients log
+/// the response body only for that status, and some of them retry a 404 in a tight loop.
+async fn refusal(_: Api, uri: Uri) -> Response {
+    let text = format!(
+        "This is Roster, not Consul, and has no {}. It answers reads of Consul's catalogue and \
+         health checks, and `roster agent` takes registrations: see docs/from-consul.md.\n",
+        uri.path()
+    );
+    (StatusCode::INTERNAL_SERVER_ERROR, Answer::text(text)).into_response()
 }

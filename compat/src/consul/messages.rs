@@ -6,12 +6,12 @@ use roster_registry::catalog::{Catalog, State};
 use roster_registry::instance_profile::Metadata;
 use roster_registry::names::Revision;
 use roster_wire::instance::service_id;
+use roster_wire::schemas::MetadataText;
 use serde::{Serialize, Serializer};
 use smol_str::{SmolStr, format_smolstr};
 use utoipa::ToSchema;
 
-use crate::compat::discovery::Member;
-use crate::openapi::schemas::MetadataText;
+use crate::discovery::Member;
 
 /// The name of the only Consul datacentre that Roster reports.
 pub(crate) const DATACENTER: &str = "dc1";

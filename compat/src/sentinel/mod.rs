@@ -3,5 +3,8 @@
 mod forms;
 pub(crate) mod machine_refusals;
 pub(crate) mod messages;
-pub(crate) mod rare_heartbeats;
+pub(crate) mod paths;
+mod rare_heartbeats;
 pub(crate) mod routes;
+pub(crate) mod settings;
+mod shapes;

@@ -5,9 +5,8 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use roster_api::log_limiter::{LogLimiter, LogLimits};
 use smol_str::SmolStr;
-
-use crate::log_limiter::{LogLimiter, LogLimits};
 
 /// A refused heartbeat is logged once an hour for the same Sentinel client and reason.
 const LOG_LIMITS: LogLimits =
@@ -15,7 +14,7 @@ const LOG_LIMITS: LogLimits =
 
 /// The reason why the heartbeat of a Sentinel client (a "machine") was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum MachineRefusal {
+pub(crate) enum MachineRefusal {
     InvalidApp,
     /// The Sentinel client sent a host name, or some other text that is not an IP address.
     InvalidIp,

@@ -11,22 +11,15 @@ use std::time::Duration;
 
 use axum::body::Body;
 use bytes::Bytes;
+use roster_api::error::ApiError;
+use roster_api::http::access::Subject;
+use roster_api::http::frames::Frames;
+use roster_api::reads::background::YieldTimer;
+use roster_api::reads::lists::ListCache;
+use roster_api::state::Api;
 use roster_registry::access::Readable;
 use roster_registry::catalog::{App, Catalog, Instance, State};
 use roster_registry::names::{AppName, InstanceId, InstanceKey};
-use roster_registry::version::Version;
-use tokio::time::timeout;
-
-use crate::error::ApiError;
-use crate::http::access::Subject;
-use crate::http::extract::{LINEARIZABLE_READ, STALE_READ};
-use crate::reads::background::YieldTimer;
-use crate::reads::lists::{Frames, ListCache};
-use crate::state::Api;
-
-/// Maximum wait for a linearizable read before falling back to a stale read. Kept short because
-/// some Consul and Eureka clients time out after a few seconds.
-const LEADER_WAIT: Duration = Duration::from_secs(1);
 
 /// An instance as listed for the clients of other registries, such as Consul and Eureka. Instances
 /// without `ip` or `port` are left out, since nobody could connect to them.
@@ -166,20 +159,4 @@ pub(crate) async fn cached_lists(cache: &ListCache, catalog: &Catalog, apps: &Ap
         lists.push(cache.encoded(catalog, name, app));
     }
     lists
-}
-
-impl Api {
-    /// Tries a linearizable read, and falls back to a stale read if that fails or takes longer than
-    /// [`LEADER_WAIT`]. Clients of other registries cannot ask for stale reads, and an old list is
-    /// more useful to them than an error. The header `Roster-Consistency` reports which kind of
-    /// read was used.
-    pub async fn read_even_without_leader(
-        &self,
-        subject: Subject<'_>,
-    ) -> Result<Arc<Version>, ApiError> {
-        match timeout(LEADER_WAIT, self.read(subject.clone(), LINEARIZABLE_READ)).await {
-            Ok(Ok(version)) => Ok(version),
-            Ok(Err(_)) | Err(_) => self.read(subject, STALE_READ).await,
-        }
-    }
 }

@@ -8,7 +8,7 @@ use serde::ser::SerializeMap;
 use serde::{Serialize, Serializer};
 use utoipa::ToSchema;
 
-use crate::compat::discovery::{Endpoint, Member};
+use crate::discovery::{Endpoint, Member};
 
 /// An instance as a target for Prometheus. Prometheus refuses the whole list if an item has any
 /// field besides these two.

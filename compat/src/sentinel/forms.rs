@@ -2,13 +2,12 @@
 //! the handlers validate them in the order and with the messages of Sentinel's dashboard.
 
 use http::Uri;
+use roster_api::http::extract::Content;
+use roster_api::http::query::form_pairs;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Map;
 use utoipa::{IntoParams, ToSchema};
-
-use crate::http::extract::Content;
-use crate::http::query::form_pairs;
 
 /// Number of a request's parameters that are read. A servlet container ignores further ones, too.
 const FIELDS_MAX: usize = 64;

@@ -2,6 +2,7 @@
 
 use std::fmt::Display;
 
+use roster_api::registry::LastHeartbeat;
 use roster_registry::catalog::{App, Instance};
 use roster_registry::instance_profile::PackedProfile;
 use roster_wire::scalar::Moment;
@@ -10,8 +11,7 @@ use serde::Serialize;
 use smol_str::{SmolStr, format_smolstr};
 use utoipa::ToSchema;
 
-use crate::options::SentinelSettings;
-use crate::registry::LastHeartbeat;
+use crate::sentinel::settings::SentinelSettings;
 
 /// The metadata key that stores the `app_type` parameter of a Sentinel client's heartbeats.
 pub(crate) const APP_TYPE: &str = "app_type";
@@ -29,7 +29,7 @@ pub(crate) const PROCESS_KEYS: [&str; 2] = ["pid", "start_time"];
 /// Describes the process that a machine's record belongs to, using every field by which Sentinel's
 /// heartbeats identify their sender. Comparing this text with the one for a new heartbeat shows
 /// whether the sender has changed.
-pub fn machine_process(profile: &PackedProfile) -> SmolStr {
+pub(crate) fn machine_process(profile: &PackedProfile) -> SmolStr {
     let metadata = profile.metadata();
     let app_type = metadata.get(APP_TYPE).unwrap_or("0");
     let of_process = PROCESS_KEYS.map(|key| metadata.get(key));

@@ -6,19 +6,19 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use roster_api::convert::scalar::{address, is_wildcard, metadata_within, short_text};
+use roster_api::error::{ApiError, Invalid};
 use roster_registry::catalog::{Instance, State};
 use roster_registry::command::{MetadataPatch, Profile};
 use roster_registry::health::{Health, HealthStatus};
 use roster_registry::limits::{HEARTBEATS_PER_TTL, PAYLOAD_BYTES_MAX, TTL_MS_MAX, TTL_MS_MIN};
 use roster_registry::names::{AppName, InstanceId, InstanceKey};
-use roster_registry::vips::{DIRTY, vips_in};
 use roxmltree::{Document, Node};
 use serde_json::{Map, Value, json};
 use smol_str::{SmolStr, ToSmolStr};
 
-use crate::compat::discovery::Member;
-use crate::convert::scalar::{address, is_wildcard, metadata_within, short_text};
-use crate::error::{ApiError, Invalid};
+use crate::discovery::Member;
+use crate::eureka::vips::{DIRTY, FIELDS, aliases, vips_in};
 
 /// Texts of a Eureka registration that Roster's instance record lacks. They are stored as JSON in
 /// the instance's payload, together with a few other fields, so that lists can return them.
@@ -138,7 +138,7 @@ pub(crate) fn payload_dirtied(instance: &Instance, at_ms: u64) -> Option<Vec<u8>
 /// Returns an instance's `vipAddress` or `secureVipAddress`: the names, separated by commas, by
 /// which clients look for it.
 pub(crate) fn vips(member: &Member<'_>, field: &str) -> Option<String> {
-    vips_in(&kept(member.instance), member.app, field)
+    vips_in(&kept(member.instance), member, field)
 }
 
 /// A registration by one of Eureka's clients.
@@ -278,7 +278,14 @@ impl Registration {
             return Err(Invalid::new("instance", why));
         }
         let health = standing.health();
-        Ok(Profile { metadata: Arc::new(metadata), payload, health, ..self.profile.clone() })
+        let aliases = aliases(&kept, &self.key.app);
+        Ok(Profile {
+            metadata: Arc::new(metadata),
+            payload,
+            health,
+            aliases,
+            ..self.profile.clone()
+        })
     }
 }
 
@@ -331,13 +338,15 @@ pub(crate) fn instance(member: &Member<'_>, ttl_ms: u64, action: &str) -> Value 
         DIRTY: dirty_ms.unwrap_or(at_ms).to_string(),
         "actionType": action,
     });
-    for name in KEPT {
+    for name in KEPT.into_iter().filter(|name| !FIELDS.contains(name)) {
         if let Some(text) = kept.get(name).filter(|value| value.is_string()) {
             info[name] = text.clone();
         }
     }
-    if let Some(vips) = vips_in(&kept, app, "vipAddress") {
-        info["vipAddress"] = vips.into();
+    for field in FIELDS {
+        if let Some(vips) = vips_in(&kept, member, field) {
+            info[field] = vips.into();
+        }
     }
     info
 }

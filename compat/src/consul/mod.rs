@@ -1,4 +1,5 @@
 //! The part of Consul's HTTP API that finds services.
 
 pub(crate) mod messages;
+mod parameters;
 pub(crate) mod routes;

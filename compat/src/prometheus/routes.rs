@@ -3,27 +3,29 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use roster_api::error::ApiError;
+use roster_api::http::answer::{Answer, HandlerResult};
+use roster_api::http::query::Query;
+use roster_api::openapi::refusals::{READ, Refused};
+use roster_api::reads::background::{TimeLimitExceeded, YieldTimer};
+use roster_api::reads::filter::Wanted;
+use roster_api::reads::lists::ListCache;
+use roster_api::reads::shared_answers::{Compression, Question};
+use roster_api::route::{Routes, routes};
+use roster_api::state::Api;
 use roster_registry::catalog::{App, Catalog};
 use roster_registry::names::AppName;
 use roster_registry::version::Version;
 use roster_wire::schemas::Name;
 use serde::Deserialize;
-use utoipa_axum::routes;
 
-use crate::compat::discovery::{Apps, Member, array, cached_lists, instance_count, push_item};
-use crate::compat::prometheus::messages::TargetGroup;
-use crate::error::ApiError;
-use crate::http::answer::{Answer, HandlerResult};
-use crate::http::query::Query;
-use crate::openapi::refusals::{READ, Refused};
-use crate::reads::background::{TimeLimitExceeded, YieldTimer};
-use crate::reads::filter::Wanted;
-use crate::reads::lists::ListCache;
-use crate::reads::shared_answers::{Compression, Question};
-use crate::state::{Api, ApiRouter};
+use crate::discovery::{Apps, Member, array, cached_lists, instance_count, push_item};
+use crate::prometheus::messages::TargetGroup;
 
-pub(crate) fn router() -> ApiRouter {
-    ApiRouter::new().routes(routes!(targets))
+pub(crate) fn routes() -> Routes {
+    routes! {
+        GET "/v1/prometheus/targets" => targets;
+    }
 }
 
 /// Selects the targets.

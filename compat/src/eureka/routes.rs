@@ -9,10 +9,30 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::FromRequestParts;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use http::header::{ACCEPT, CONTENT_TYPE};
+use http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE};
 use http::request::Parts;
 use http::{HeaderMap, Uri};
+use roster_api::error::{ApiError, Code, Invalid, decided};
+use roster_api::http::access::Subject;
+use roster_api::http::answer::Answer;
+use roster_api::http::extract::{App, Content, Id, Key, LINEARIZABLE_READ};
+use roster_api::http::query::{Query, form_pairs};
+use roster_api::openapi::refusals::{
+    BODY, READ, Refused, STALE_INCARNATION, UNKNOWN_APP, UNKNOWN_INSTANCE, UNKNOWN_ROUTE,
+    UNKNOWN_SESSION, WRITE,
+};
+use roster_api::reads::background;
+use roster_api::reads::lists::ListCache;
+use roster_api::reads::shared_answers::{Compression, Question};
+use roster_api::registry::{
+    Consistency, Heartbeat, HeartbeatTarget, HistoryQuery, IfBusy, Renewal,
+};
+use roster_api::route::{Routes, routes};
+use roster_api::state::{Api, ApiState};
+use roster_api::subscribers::Protocol;
 use roster_registry::access::{Level, Readable};
 use roster_registry::catalog::{App as AppEntry, Catalog, Instance};
 use roster_registry::command::{
@@ -21,7 +41,6 @@ use roster_registry::command::{
 use roster_registry::events::{Event, EventFilter, InstanceState, Kind};
 use roster_registry::names::{AppName, InstanceId, InstanceKey, Revision};
 use roster_registry::version::Version;
-use roster_registry::vips::{FIELDS, is_shown};
 use roster_wire::query::ReadParams;
 use roster_world::wall_ms;
 use serde::Serialize;
@@ -30,33 +49,18 @@ use serde_json::{Value, json};
 use smol_str::SmolStr;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
-use utoipa_axum::routes;
 
-use crate::compat::discovery::{Apps, Member, cached_lists, instance_count, joined, push_item};
-use crate::compat::eureka::messages::{
+use crate::context::Context;
+use crate::discovery::{Apps, Member, cached_lists, instance_count, joined, push_item};
+use crate::eureka::messages::{
     Registration, STATUSES, Standing, dirty_ms, instance, is_plain_key, payload_dirtied, read_xml,
     status, status_named, vips, write_xml,
 };
-use crate::compat::eureka::query::{
-    DirtyParams, EndOverrideParams, IgnoredParams, OverrideParams, RegionsParams,
+use crate::eureka::query::{
+    DirtyParams, EndOverrideParams, EurekaVip, IgnoredParams, OverrideParams, RegionsParams,
 };
-use crate::compat::sentinel::messages::is_machine;
-use crate::error::{ApiError, Invalid, decided};
-use crate::http::access::Subject;
-use crate::http::answer::Answer;
-use crate::http::extract::{App, Content, Id, Key, LINEARIZABLE_READ};
-use crate::http::query::{Query, form_pairs};
-use crate::openapi::parameters::EurekaVip;
-use crate::openapi::refusals::{
-    BODY, READ, Refused, STALE_INCARNATION, UNKNOWN_APP, UNKNOWN_INSTANCE, UNKNOWN_ROUTE,
-    UNKNOWN_SESSION, WRITE,
-};
-use crate::reads::background;
-use crate::reads::lists::ListCache;
-use crate::reads::shared_answers::{Compression, Question};
-use crate::registry::{Consistency, Heartbeat, HeartbeatTarget, HistoryQuery, IfBusy, Renewal};
-use crate::state::{Api, ApiRouter, ApiState};
-use crate::subscribers::Protocol;
+use crate::eureka::vips::{FIELDS, is_shown};
+use crate::sentinel::messages::is_machine;
 
 /// The time span that a delta covers. A delta is Eureka's list of recently changed instances, which
 /// clients fetch every 30 s to update their copy of the registry.
@@ -90,17 +94,52 @@ const HISTORY_BYTES_MAX: u64 = 64 << 20;
 /// node's history lacks some of the recent changes.
 const NO_HASH: &str = "INCOMPLETE";
 
-pub(crate) fn router() -> ApiRouter {
-    ApiRouter::new()
-        .routes(routes!(list))
-        .routes(routes!(delta))
-        .routes(routes!(vip))
-        .routes(routes!(secure_vip))
-        .routes(routes!(app, register))
-        .routes(routes!(read, heartbeat, deregister))
-        .routes(routes!(override_status, clear_override))
-        .routes(routes!(put_metadata))
-        .routes(routes!(find))
+/// Eureka's clients ask every 30 s, and use an answer at once.
+const PROTOCOL: Protocol = Protocol {
+    name: "eureka",
+    expected_back_within: Duration::from_secs(45),
+    answer_counts_after: Duration::ZERO,
+    shows: is_shown,
+};
+
+/// The common prefix of all paths of Eureka's API.
+const PATHS: &str = "/eureka/";
+
+pub(crate) fn routes() -> Routes {
+    let routes = routes! {
+        GET "/eureka/apps" => list;
+        GET "/eureka/apps/delta" => delta;
+        GET "/eureka/vips/{vip}" => vip;
+        GET "/eureka/svips/{vip}" => secure_vip;
+        GET "/eureka/apps/{app}" => app;
+        POST "/eureka/apps/{app}" => register;
+        GET "/eureka/apps/{app}/{id}" => read;
+        PUT "/eureka/apps/{app}/{id}" => heartbeat [is_upkeep];
+        DELETE "/eureka/apps/{app}/{id}" => deregister [is_upkeep];
+        PUT "/eureka/apps/{app}/{id}/status" => override_status;
+        DELETE "/eureka/apps/{app}/{id}/status" => clear_override;
+        PUT "/eureka/apps/{app}/{id}/metadata" => put_metadata;
+        GET "/eureka/instances/{id}" => find;
+    };
+    routes.reading_tokens(token)
+}
+
+/// Strips the `v2/` and the trailing slash that some Eureka clients add to their paths. Returns
+/// `None` if the path is not one of Eureka's or has neither.
+pub(crate) fn routed_path(path: &str) -> Option<String> {
+    let given = path.strip_prefix(PATHS)?;
+    let plain = given.strip_prefix("v2/").unwrap_or(given);
+    let plain = plain.strip_suffix('/').unwrap_or(plain);
+    (plain != given).then(|| format!("{PATHS}{plain}"))
+}
+
+/// Eureka's clients cannot send bearer tokens. They only support basic authentication, with a name
+/// and password from their URL, so the password carries the token.
+fn token(headers: &HeaderMap) -> Option<String> {
+    let (scheme, credentials) = headers.get(AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
+    let credentials = scheme.eq_ignore_ascii_case("basic").then_some(credentials.trim())?;
+    let decoded = String::from_utf8(STANDARD.decode(credentials).ok()?).ok()?;
+    decoded.split_once(':').map(|(_, password)| password.to_owned())
 }
 
 /// An extractor like [`Api`] that rejects the request if this node's Eureka interface is off.
@@ -114,7 +153,11 @@ impl FromRequestParts<Arc<ApiState>> for Eureka {
         state: &Arc<ApiState>,
     ) -> Result<Self, ApiError> {
         let api = Api::from_request_parts(parts, state).await?;
-        if api.options.eureka { Ok(Self(api)) } else { Err(ApiError::eureka_is_off()) }
+        if !Context::of(&api).settings.eureka {
+            let why = "this node does not serve clients of Eureka; start it with --eureka";
+            return Err(ApiError::new(Code::UnknownRoute, why));
+        }
+        Ok(Self(api))
     }
 }
 
@@ -357,7 +400,7 @@ fn polled(api: &Api, apps: &Apps, revision: Revision) {
     };
     let kinds = Kind::Instance.into();
     let interest = EventFilter { apps, kinds, readable, ..EventFilter::default() };
-    if let Some(subscription) = api.subscribe(Protocol::Eureka, &interest, None, None) {
+    if let Some(subscription) = api.subscribe(PROTOCOL, &interest, None, None) {
         subscription.answered(revision);
     }
 }
@@ -712,7 +755,9 @@ async fn find(
     let found = apps
         .of(catalog)
         .find_map(|(name, app)| member(catalog, name, &id, app.instances.get(&id)?));
-    let found = found.ok_or_else(|| ApiError::in_no_app(&id))?;
+    let found = found.ok_or_else(|| {
+        ApiError::new(Code::UnknownInstance, format!("no app has a live instance \"{id}\""))
+    })?;
     Ok(format.element("instance", described(catalog, &found)))
 }
 
@@ -821,7 +866,9 @@ async fn heartbeat(
     let caught_up = ReadParams { consistency: Consistency::Stale, min_revision: Some(revision) };
     if is_outdated(api.registry.newest()) && is_outdated(api.registry.read(&key, caught_up).await?)
     {
-        return Err(ApiError::outdated_record(&key).at(revision));
+        let InstanceKey { app, id } = &key;
+        let why = format!("instance \"{id}\" of app \"{app}\" is outdated; register it again");
+        return Err(ApiError::new(Code::UnknownInstance, why).at(revision));
     }
     Ok(Answer::empty().at(revision))
 }

@@ -1,0 +1,74 @@
+//! The log lines about failed and refused requests.
+
+use std::time::Duration;
+
+use crate::error::ApiError;
+use crate::log_limiter::{LogLimiter, LogLimits};
+use crate::registry::ResponseHeader;
+
+/// The target of audit log lines: requests refused for a missing token or grant, and actions of
+/// operators that the event history does not record.
+pub const AUDIT: &str = "roster::audit";
+
+/// Maximum number of log lines per second about failed requests. Without a limit, a cluster that
+/// has no leader would log thousands of refused heartbeats per second.
+const LINES_PER_SECOND_MAX: u64 = 10;
+
+/// Logs failed or refused requests, at most [`LINES_PER_SECOND_MAX`] lines per second. The next
+/// line says how many were omitted.
+pub(crate) struct FailureLog(LogLimiter<()>);
+
+impl Default for FailureLog {
+    fn default() -> Self {
+        let (lines_max, period) = (LINES_PER_SECOND_MAX, Duration::from_secs(1));
+        Self(LogLimiter::new(LogLimits { lines_max, period, keys_max: 1 }))
+    }
+}
+
+impl FailureLog {
+    pub fn log(&self, error: &ApiError, request_id: &str, route: &str, header: &ResponseHeader) {
+        if !error.status().is_server_error() {
+            return;
+        }
+        let Some(suppressed_lines) = self.0.admit(()) else { return };
+        let suppressed_lines = Some(suppressed_lines).filter(|count| *count > 0);
+        let status = error.status().as_u16();
+        let (code, detail, outcome) = (error.code(), error.detail(), error.outcome().as_str());
+        let (term, revision) = (header.term, header.applied.0);
+        tracing::warn!(
+            request_id,
+            route,
+            status,
+            code,
+            outcome,
+            term,
+            revision,
+            suppressed_lines,
+            "request failed: {detail}"
+        );
+    }
+
+    /// Logs a request that was refused for a missing token or grant.
+    pub fn log_denial(
+        &self,
+        error: &ApiError,
+        request_id: Option<&str>,
+        (method, route): (&str, &str),
+    ) {
+        let Some(suppressed_lines) = self.0.admit(()) else { return };
+        let suppressed_lines = Some(suppressed_lines).filter(|count| *count > 0);
+        let client = error.client().map(tracing::field::display);
+        let code = error.code();
+        tracing::warn!(
+            target: AUDIT,
+            request_id,
+            client,
+            method,
+            route,
+            code,
+            suppressed_lines,
+            "request refused: {}",
+            error.detail()
+        );
+    }
+}

@@ -1,0 +1,40 @@
+//! Types that only describe answers in the OpenAPI document.
+#![expect(dead_code, reason = "these types exist only for their schemas")]
+
+use utoipa::ToSchema;
+
+use crate::sentinel::messages::MachineInfo;
+
+/// A response that only reports success or failure, in the format of Sentinel's dashboard.
+#[derive(ToSchema)]
+pub(crate) struct SentinelAnswer {
+    success: bool,
+    /// 0 on success, else an error code.
+    code: i32,
+    msg: String,
+    /// Always null.
+    #[schema(required)]
+    data: Option<bool>,
+}
+
+/// Roster's version, in the format of Sentinel's dashboard.
+#[derive(ToSchema)]
+pub(crate) struct SentinelVersion {
+    success: bool,
+    code: i32,
+    msg: String,
+    /// Roster's version; null if it is unknown.
+    #[schema(required)]
+    data: Option<String>,
+}
+
+/// The machines of an app, in the format of Sentinel's dashboard.
+#[derive(ToSchema)]
+pub(crate) struct Machines<'a> {
+    success: bool,
+    code: i32,
+    msg: String,
+    /// Null if the app does not exist.
+    #[schema(required)]
+    data: Option<Vec<MachineInfo<'a>>>,
+}
