@@ -15,9 +15,11 @@ use roster_cli::output::{FAILED, USAGE, exit, fail};
 use roster_cli::shutdown;
 use roster_server::config::variables::{own_names, unknown_variables};
 use roster_server::config::{Config, ConfigError, Settings};
-use roster_server::node::runtimes::{RuntimeHandles, Threads};
+use roster_server::disk::owner;
+use roster_server::node::start;
 use roster_server::node::start::Ended;
-use roster_server::node::{owner, process, start};
+use roster_server::runtime::process;
+use roster_server::runtime::{RuntimeHandles, Threads};
 use roster_storage::volume::FileSystem;
 
 /// The global allocator. A node allocates and frees many small records, which takes half as much

@@ -12,7 +12,7 @@ use cluster_tests::cluster::{Cluster, Plan, READY_WITHIN, TOKEN};
 use cluster_tests::watch::{Form, Line, Stream};
 use cluster_tests::{locks, ports};
 use reqwest::Method;
-use roster_server::node::process::raise_file_limit;
+use roster_server::runtime::process::raise_file_limit;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

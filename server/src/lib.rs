@@ -1,24 +1,34 @@
 //! The server process: what `roster serve` runs.
 //!
-//! - [`node`]: one node from its start to its end: identity, threads, disk space, the HTTP port.
-//! - `raft`: the connections between nodes, elections, and how a cluster forms.
+//! Each module uses only those that follow it:
+//!
+//! - [`node`]: one node from its start to its stop, and its answers to the API and to its peers.
+//! - `metrics`: what `/metrics` shows.
+//! - `replica`: the node as a running member: its status, the membership, periodic maintenance.
 //! - `leader`: how a request reaches the leader, and what the leader does: it answers requests,
 //!   evicts expired sessions, and rebalances shards.
 //! - `leases`: the last heartbeat of each session, and which expired sessions may be evicted when.
-//! - `tls`: the certificates of a node, and encrypted connections.
 //! - `watch`: the fan-out of changes to watchers, and the event history.
-//! - [`config`], `metrics`, [`logging`].
+//! - `raft`: the connections between nodes, elections, and how a cluster forms.
+//! - `listen`: the ports and the admin socket.
+//! - `tls`: the certificates of a node, and encrypted connections.
+//! - [`disk`]: the data folder: its identity and its free space.
+//! - [`config`], [`logging`], and [`runtime`]: the threads and the process.
 //!
 //! The replicated state is in `roster-registry`, the HTTP API in `roster-api` and
 //! `roster-compat`.
 
 pub mod config;
+pub mod disk;
 mod leader;
 mod leases;
+mod listen;
 pub mod logging;
 mod metrics;
 pub mod node;
 mod raft;
+mod replica;
+pub mod runtime;
 mod tls;
 mod watch;
 

@@ -85,7 +85,7 @@ async fn sessions() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn batches_and_heartbeats_of_many() {
+async fn batches() {
     let server = Server::new();
     let body = r#"{"items":[
         {"op":"register","app":"pay","id":"a","ip":"10.0.0.1","ttl":"30s"},

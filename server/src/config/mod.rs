@@ -26,7 +26,7 @@ use self::settings::wrong;
 pub use self::settings::{ConfigError, Settings, flag, variable};
 use crate::leases::eviction_policy::SelfPreservationSettings;
 use crate::logging;
-use crate::node::runtimes::ThreadCounts;
+use crate::runtime::ThreadCounts;
 use crate::watch::WatchLimits;
 
 /// Maximum number and size of the changes queued for one watcher. A watcher that falls further

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::logging::LogFormat;
-use crate::node::process::file_limit;
+use crate::runtime::process::file_limit;
 
 /// Prefix of all environment variables of Roster.
 pub(super) const PREFIX: &str = "ROSTER_";

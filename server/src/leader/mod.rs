@@ -42,9 +42,9 @@ use tokio::task::yield_now;
 use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
 
+use crate::disk::space::DiskGuard;
 use crate::leader::batcher::{BatchLimits, Batcher};
 use crate::leases::Leases;
-use crate::node::disk_space::DiskGuard;
 use crate::raft::Raft;
 use crate::raft::network::ReportedCommit;
 use crate::raft::peer_timing::PeerTiming;

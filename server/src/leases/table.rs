@@ -535,7 +535,6 @@ impl LeaseTable {
 mod tests {
     use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
     use std::sync::mpsc;
-    use std::time::Duration;
 
     use proptest::prelude::*;
 

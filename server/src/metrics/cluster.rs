@@ -11,10 +11,10 @@ use roster_registry::version::Version;
 
 use super::encoder::{Families, NANOSECONDS, family};
 use super::{MetricsSource, flag};
-use crate::node::disk_space::DiskGuard;
-use crate::node::raft_node::{RaftNode, Storage};
-use crate::node::replica::Replica;
+use crate::disk::space::DiskGuard;
 use crate::raft::peers::Purpose;
+use crate::replica::Replica;
+use crate::replica::raft_node::{RaftNode, Storage};
 
 /// Milliseconds per second.
 const MILLISECONDS: f64 = 1e3;

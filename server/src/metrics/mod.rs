@@ -24,8 +24,8 @@ use prometheus_client::registry::Registry;
 use roster_api::registry::{Check, Exposition};
 use roster_api::traffic::Traffic;
 
-use crate::node::background::BackgroundLoad;
-use crate::node::raft_node::RaftNode;
+use crate::replica::raft_node::RaftNode;
+use crate::runtime::background::BackgroundLoad;
 use encoder::Families;
 
 /// Data from which the metrics are written, collected on request.

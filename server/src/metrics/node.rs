@@ -11,7 +11,7 @@ use roster_world::wall_ms;
 use super::encoder::{Families, NANOSECONDS, family};
 use super::{MetricsSource, flag};
 use crate::VERSION;
-use crate::node::process;
+use crate::runtime::process;
 
 /// Writes the metrics that are available even while the node is still starting.
 pub fn write(source: &MetricsSource, to: &mut Families<'_>) -> Result<(), Error> {

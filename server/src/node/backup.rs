@@ -14,10 +14,10 @@ use roster_registry::version::Version;
 use roster_storage::disk::{self, Backup, BackupError};
 
 use crate::config::{Config, ConfigError};
-use crate::node::identity::{DataDir, Identity};
-use crate::node::owner::as_owner;
-use crate::node::process::make_files_private;
+use crate::disk::identity::{DataDir, Identity};
+use crate::disk::owner::as_owner;
 use crate::node::start_error::StartError;
+use crate::runtime::process::make_files_private;
 
 /// Opens and verifies the backup from which this node will create a cluster. Returns `None` if this
 /// node will not create a cluster from a backup. Writes nothing.
@@ -122,7 +122,7 @@ mod tests {
 
     use super::*;
     use crate::config::Settings;
-    use crate::node::identity::ClusterIdentity;
+    use crate::disk::identity::ClusterIdentity;
 
     /// Returns the folder of a node that was creating a cluster when it stopped.
     fn interrupted(restore: Option<&str>) -> TempDir {

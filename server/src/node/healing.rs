@@ -21,15 +21,15 @@ use roster_storage::raft_types::{PeerNode, Vote};
 use tokio::time::{Instant, sleep};
 
 use super::Node;
-use super::identity::FormerCluster;
-use super::replica::Replica;
 use super::start_error::StartError;
 use crate::config::ClusterList;
+use crate::disk::identity::FormerCluster;
 use crate::leader::named;
 use crate::raft::bootstrap::{RESTORE_ADVICE, probe_member};
 use crate::raft::candidacy::Candidacy;
 use crate::raft::removal::Dismissal;
 use crate::raft::rpc::{LogEnd, ProbeAnswer};
+use crate::replica::Replica;
 
 /// Interval at which a node without a leader probes the other members. It must be well below
 /// [`crate::raft::bootstrap::LISTENS_FOR`].

@@ -2,30 +2,13 @@
 //! the API can report progress while the node joins or loads; `RaftNode` exists once Raft runs.
 //! `registry` serves the API's requests.
 
-mod admin_socket;
-pub(crate) mod background;
 pub mod backup;
-pub(crate) mod disk_space;
 mod healing;
-mod http1;
-pub(crate) mod http_server;
-pub(crate) mod identity;
-pub(crate) mod maintenance;
-mod members;
-pub mod owner;
-pub mod process;
-pub(crate) mod raft_node;
+mod peer_routes;
 mod registry;
-pub(crate) mod replica;
-mod round_trips;
-pub mod runtimes;
-mod samples;
-mod slow_disk;
 pub mod start;
 pub mod start_error;
 pub(crate) mod startup_progress;
-mod status;
-mod stored_access;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -45,18 +28,19 @@ use tokio::sync::watch;
 use tokio_util::task::TaskTracker;
 
 use crate::config::{ClusterList, Config};
+use crate::disk::identity::{ClusterIdentity, DataDir, Identity};
+use crate::disk::stored_access;
+use crate::listen::refusals::Refusals;
 use crate::metrics::counts::Counts;
-use crate::node::background::BackgroundPool;
-use crate::node::identity::{ClusterIdentity, DataDir, Identity};
-use crate::node::raft_node::RaftNode;
 use crate::node::startup_progress::StartupProgress;
 use crate::raft::dns::Lookups;
 use crate::raft::link::LinkContext;
 use crate::raft::peer_timing::PeerTiming;
-use crate::raft::refusals::Refusals;
 use crate::raft::removal::Removal;
 use crate::raft::rpc::{CalledBy, FormCluster, LogEnd, Probe, ProbeAnswer};
 use crate::raft::{Raft, known_leader};
+use crate::replica::raft_node::RaftNode;
+use crate::runtime::background::BackgroundPool;
 use crate::tls::Encryption;
 
 /// A Roster node. Exists for the whole life of the process, even before Raft runs.

@@ -25,13 +25,14 @@ use roster_storage::raft_types::PeerNode;
 use tokio::sync::mpsc;
 use tokio::task::yield_now;
 
-use super::raft_node::RaftNode;
-use super::round_trips::SLOW_NETWORK;
-use super::{Node, process};
+use super::Node;
 use crate::VERSION;
 use crate::metrics::MetricsSource;
 use crate::raft::known_leader;
 use crate::raft::rpc::StatusAnswer;
+use crate::replica::raft_node::RaftNode;
+use crate::replica::round_trips::SLOW_NETWORK;
+use crate::runtime::process;
 
 /// Maximum number of sessions whose last heartbeat is requested from the leader in one call. The
 /// leader handles a call of this size in less than 2 ms.

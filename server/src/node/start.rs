@@ -28,26 +28,21 @@ use tokio_util::task::AbortOnDropHandle;
 use tokio_util::task::TaskTracker;
 
 use crate::config::{ClusterList, Config, Security};
+use crate::disk::identity::{DataDir, HISTORY_DIR, Identity};
+use crate::disk::slow_writes;
+use crate::disk::space::DiskGuard;
+use crate::disk::stored_access;
 use crate::leader::forward::Forward;
 use crate::leader::heartbeat_queue::HeartbeatQueue;
 use crate::leader::{Leader, expiry_loop, rebalance};
 use crate::leases::Leases;
+use crate::listen::admin_socket::AdminSocket;
+use crate::listen::http_server::{Callers, ConnectionLimit, bind, serve};
 use crate::logging::eviction_log::EvictionLog;
-use crate::node::admin_socket::AdminSocket;
-use crate::node::background::TASKS_PER_THREAD;
-use crate::node::disk_space::DiskGuard;
-use crate::node::http_server::{Callers, ConnectionLimit, bind, serve};
-use crate::node::identity::{DataDir, HISTORY_DIR, Identity};
-use crate::node::maintenance::{Maintenance, check_leader};
-use crate::node::members::MemberChanges;
-use crate::node::raft_node::{RaftNode, Storage};
-use crate::node::replica::Replica;
-use crate::node::runtimes::RuntimeHandles;
 use crate::node::start_error::StartError;
 use crate::node::startup_progress::StartupProgress;
-use crate::node::status::Status;
-use crate::node::stored_access;
-use crate::node::{Node, backup, healing, slow_disk};
+use crate::node::{Node, backup, healing, peer_routes};
+use crate::raft::Raft;
 use crate::raft::bootstrap::{BootstrapError, NewCluster, find_cluster, form_cluster};
 use crate::raft::candidacy::Candidacy;
 use crate::raft::fast_election::watch_leader;
@@ -55,7 +50,13 @@ use crate::raft::network::{Network, ReportedCommit};
 use crate::raft::peers::Peers;
 use crate::raft::removal::Dismissal;
 use crate::raft::timing::{raft_config, send_heartbeats};
-use crate::raft::{Raft, routes};
+use crate::replica::Replica;
+use crate::replica::maintenance::{Maintenance, check_leader};
+use crate::replica::members::MemberChanges;
+use crate::replica::raft_node::{RaftNode, Storage};
+use crate::replica::status::Status;
+use crate::runtime::RuntimeHandles;
+use crate::runtime::background::TASKS_PER_THREAD;
 use crate::tls::Encryption;
 use crate::watch::{Watches, close_watchers, dispatch};
 
@@ -154,7 +155,7 @@ pub async fn run(
     }
     let api = serve(api, answers, clients, encryption.clone(), stop.clone());
     tasks.spawn_on(api, &runtimes.clients);
-    let routes = routes::router(node.clone());
+    let routes = peer_routes::router(node.clone());
     let peer_port =
         tokio::spawn(serve(peer, routes, nodes, encryption.clone(), peers_stop.clone()));
     let certificates = encryption.certificates().cloned();
@@ -349,7 +350,7 @@ fn spawn_tasks(
     tasks.spawn(check_leader(replica.clone(), forward, status.clone(), samples, election_timeout));
     tasks.spawn(healing::watch_disk(node.clone(), replica.clone(), candidacy.clone(), log.clone()));
     tasks.spawn(replica.leader_status.clone().follow());
-    tasks.spawn(slow_disk::report(log.clone(), config.data_dir.clone(), election_min));
+    tasks.spawn(slow_writes::report(log.clone(), config.data_dir.clone(), election_min));
     tasks
 }
 

@@ -2,8 +2,8 @@
 
 use roster_storage::disk::DiskError;
 
-use super::identity::IdentityError;
 use crate::config::ConfigError;
+use crate::disk::identity::IdentityError;
 use crate::raft::bootstrap::{BootstrapError, RESTORE_ADVICE};
 
 /// Reason why a node did not start or stopped by itself. The exit code is never 0.

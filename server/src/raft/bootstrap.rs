@@ -34,8 +34,8 @@ use tokio::time::sleep;
 use super::link::{Link, Protocol};
 use super::rpc::{AddMember, CalledBy, FormCluster, Probe, ProbeAnswer, path};
 use crate::config::{ClusterList, Config};
+use crate::disk::identity::random_id;
 use crate::node::Node;
-use crate::node::identity::random_id;
 
 /// Interval at which a new node probes the other nodes, asking which cluster they belong to.
 const ASK_EVERY: Duration = Duration::from_millis(100);

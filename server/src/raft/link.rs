@@ -23,10 +23,10 @@ pub use super::connection::{Body, Protocol};
 use super::connection::{CONNECT_TIMEOUT, Connection};
 use super::dns::Lookups;
 use super::peer_timing::PeerTiming;
-use super::refusals::Refusals;
 use super::removal::{Dismissal, Removal};
 use super::rpc::header;
-use crate::node::identity::Identity;
+use crate::disk::identity::Identity;
+use crate::listen::refusals::Refusals;
 use crate::tls::Encryption;
 
 /// Maximum size of a peer's response. Far above what even a batch of forwarded requests needs.
@@ -75,7 +75,7 @@ impl LinkContext {
     #[cfg(test)]
     pub fn of_new_disk(refusals: Arc<Refusals>) -> Self {
         let folder = tempfile::tempdir().expect("a folder");
-        let data = crate::node::identity::DataDir::open(folder.path()).expect("opens");
+        let data = crate::disk::identity::DataDir::open(folder.path()).expect("opens");
         let identity = data.identity(1).expect("is made");
         let identity = watch::Sender::new(identity).subscribe();
         let timing = Arc::new(PeerTiming::new(Duration::from_secs(1)));
@@ -343,7 +343,7 @@ mod tests {
     use tokio_util::sync::CancellationToken;
 
     use super::*;
-    use crate::node::http_server::{Callers, bind, serve};
+    use crate::listen::http_server::{Callers, bind, serve};
 
     const LIMIT: Duration = Duration::from_secs(5);
 

@@ -1,22 +1,19 @@
-//! Raft between nodes: outgoing calls ([`link`], [`connection`], [`network`]) and DNS ([`dns`]),
-//! incoming calls ([`routes`]) and refused ones ([`refusals`]), the creation of a cluster
-//! ([`bootstrap`]), elections ([`candidacy`], [`fast_election`], [`recent_elections`]), and the
-//! choice of voters ([`voters`]). [`peer_timing`] has what nodes tell each other about time.
+//! Raft between nodes: calls ([`rpc`], [`link`], [`connection`], [`network`]) and DNS ([`dns`]), the
+//! creation of a cluster ([`bootstrap`]), elections ([`candidacy`], [`fast_election`],
+//! [`recent_elections`]), and the choice of voters ([`voters`]). [`peer_timing`] has what nodes tell
+//! each other about time.
 
 pub mod bootstrap;
 pub mod candidacy;
 pub mod connection;
 pub mod dns;
 pub mod fast_election;
-pub mod leader_status;
 pub mod link;
 pub mod network;
 pub mod peer_timing;
 pub mod peers;
 pub mod recent_elections;
-pub mod refusals;
 pub mod removal;
-pub mod routes;
 pub mod rpc;
 pub mod timing;
 pub mod voters;

@@ -373,7 +373,7 @@ mod tests {
     use tokio_util::sync::CancellationToken;
 
     use super::*;
-    use crate::node::http_server::{Callers, bind, serve};
+    use crate::listen::http_server::{Callers, bind, serve};
     use crate::tls::Encryption;
 
     const LIMIT: Duration = Duration::from_millis(200);

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Raft;
 use crate::config::ClusterList;
-use crate::node::disk_space::Full;
+use crate::disk::space::Full;
 
 /// Paths of the peer port.
 pub mod path {

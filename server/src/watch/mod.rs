@@ -43,7 +43,7 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, Sleep, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-use crate::node::identity::{AUDIT_HISTORY_DIR, HISTORY_DIR, TOKEN_HISTORY_DIR};
+use crate::disk::identity::{AUDIT_HISTORY_DIR, HISTORY_DIR, TOKEN_HISTORY_DIR};
 use crate::watch::cursor::{Cursor, STEP, Step};
 use crate::watch::history_writer::HistoryHandle;
 use crate::watch::trail::Trail;

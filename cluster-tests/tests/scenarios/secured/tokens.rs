@@ -12,7 +12,7 @@ use cluster_tests::wait::until;
 use cluster_tests::watch::{Form, Line, Stream};
 use futures::future::join_all;
 use reqwest::Method;
-use roster_server::node::process::raise_file_limit;
+use roster_server::runtime::process::raise_file_limit;
 use roster_storage::disk::Backup;
 use serde_json::{Value, json};
 use tempfile::TempDir;

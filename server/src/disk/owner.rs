@@ -19,7 +19,7 @@ const NO_GROUP: u32 = 65_534;
 /// Calls `work` with a path of `folder`. If this process is root's and the folder is another user's,
 /// `work` and the threads that it starts run as that user. The caller stays root, so it can write
 /// the result wherever it was asked to.
-pub(super) fn as_owner<T: Send>(
+pub(crate) fn as_owner<T: Send>(
     folder: &Path,
     work: impl FnOnce(&Path) -> Result<T, String> + Send,
 ) -> Result<T, String> {

@@ -14,14 +14,14 @@ use roster_storage::raft_types::PeerNode;
 use roster_world::wall_ms;
 use tokio::time::Instant;
 
-use super::Node;
-use super::disk_space::{Full, FullDisks};
 use super::members::{followers_up, voter_limits};
-use super::replica::{CAUGHT_UP_WITHIN, Replica};
 use super::round_trips::RoundTrips;
+use super::{CAUGHT_UP_WITHIN, Replica};
 use crate::VERSION;
+use crate::disk::space::{Full, FullDisks};
 use crate::leader::heartbeat_alarm::HeartbeatAlarm;
 use crate::leases::Leases;
+use crate::node::Node;
 use crate::raft::candidacy::Candidacy;
 use crate::raft::known_leader;
 use crate::raft::peers::{Peers, Purpose};

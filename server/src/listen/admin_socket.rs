@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::config::ConfigError;
-use crate::node::http_server::{ACCEPT_PAUSE, Caller, HttpService, serve_http};
+use crate::listen::http_server::{ACCEPT_PAUSE, Caller, HttpService, serve_http};
 
 /// Maximum length in bytes of a socket path that is bound directly; Linux allows 107. [`listen`]
 /// reaches longer paths through `/proc/self/fd`.

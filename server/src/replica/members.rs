@@ -16,10 +16,10 @@ use roster_registry::names::NodeId;
 use roster_storage::raft_types::{LogId, PeerNode, TypeConfig};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::identity::Identity;
-use super::replica::Replica;
+use super::Replica;
 use super::status::Status;
 use crate::config::Config;
+use crate::disk::identity::Identity;
 use crate::leader::named;
 use crate::metrics::counts::Counts;
 use crate::raft::candidacy::{Candidacy, SILENT_TIMEOUTS};

@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use roster_storage::disk::{ApplyMeasures, LogStore, SnapshotStore};
 
-use super::identity::Identity;
+use super::Replica;
 use super::members::MemberChanges;
-use super::replica::Replica;
 use super::samples::Samples;
 use super::status::Status;
+use crate::disk::identity::Identity;
 use crate::leader::forward::Forward;
 use crate::leader::heartbeat_queue::HeartbeatQueue;
 use crate::leases::Leases;

@@ -17,10 +17,10 @@ use roster_registry::names::{NodeId, Revision};
 use roster_world::wall_ms;
 use tokio::time::Instant;
 
-use super::bootstrap::RESTORE_ADVICE;
-use super::recent_elections::RecentElections;
-use super::{Raft, known_leader};
 use crate::leader::Leader;
+use crate::raft::bootstrap::RESTORE_ADVICE;
+use crate::raft::recent_elections::RecentElections;
+use crate::raft::{Raft, known_leader};
 
 /// Time after the start of a node during which a missing leader is not logged, since the first
 /// election takes a moment.

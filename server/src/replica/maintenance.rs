@@ -11,12 +11,12 @@ use roster_storage::raft_types::{LogId, TypeConfig};
 use roster_world::wall_ms;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
-use super::disk_space::CHECK_EVERY;
+use super::Replica;
 use super::members::MemberChanges;
 use super::raft_node::Storage;
-use super::replica::Replica;
 use super::samples::Samples;
 use super::status::Status;
+use crate::disk::space::CHECK_EVERY;
 use crate::leader::forward::Forward;
 use crate::raft::Raft;
 use crate::raft::candidacy::Candidacy;

@@ -26,13 +26,13 @@ use serde::de::DeserializeOwned;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use super::Raft;
-use super::removal::Dismissal;
-use super::rpc::{Append, CalledBy, LogEnd, SnapshotHead, header, path};
+use super::Node;
 use crate::config::Config;
-use crate::node::Node;
-use crate::node::maintenance::VOTES_BYTES;
-use crate::node::raft_node::RaftNode;
+use crate::raft::Raft;
+use crate::raft::removal::Dismissal;
+use crate::raft::rpc::{Append, CalledBy, LastHeard, LogEnd, Propose, SnapshotHead, header, path};
+use crate::replica::maintenance::VOTES_BYTES;
+use crate::replica::raft_node::RaftNode;
 
 /// Maximum size of the body of a peer's call. Snapshots are streamed, and may be larger.
 const BODY_BYTES_MAX: usize = 64 << 20;
@@ -457,7 +457,7 @@ async fn subscribers(State(peer): State<Peer>, body: Bytes) -> Answer {
 
 async fn propose(State(peer): State<Peer>, headers: HeaderMap, body: Bytes) -> Answer {
     peer.ensure_in_time(&headers, &body)?;
-    let question: super::rpc::Propose = parse(&body)?;
+    let question: Propose = parse(&body)?;
     let proposed = peer.running()?.replica.leader.propose_forwarded(question.commands).await;
     render(&proposed.map_err(|why| Refused(StatusCode::BAD_REQUEST, why))?)
 }
@@ -484,6 +484,6 @@ async fn drain(State(peer): State<Peer>, headers: HeaderMap, body: Bytes) -> Ans
 }
 
 async fn last_heard(State(peer): State<Peer>, body: Bytes) -> Answer {
-    let question: super::rpc::LastHeard = parse(&body)?;
+    let question: LastHeard = parse(&body)?;
     render(&peer.running()?.replica.leader.last_heard(&question.sessions))
 }

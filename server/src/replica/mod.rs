@@ -1,4 +1,14 @@
-//! This node's place in the Raft group: the members that it knows, and how far it has got.
+//! This node as a running member of its cluster. [`Replica`] has the members that it knows, and how
+//! far it has got. On top of that are what the members tell each other ([`status`]), changes of the
+//! membership ([`members`]) and periodic work ([`maintenance`]). [`raft_node`] holds all parts.
+
+pub mod leader_status;
+pub mod maintenance;
+pub mod members;
+pub mod raft_node;
+pub mod round_trips;
+pub mod samples;
+pub mod status;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,10 +22,10 @@ use roster_storage::version::Published;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use super::disk_space::{DiskGuard, FullDisks};
+use crate::disk::space::{DiskGuard, FullDisks};
 use crate::leader::Leader;
 use crate::raft::Raft;
-use crate::raft::leader_status::LeaderStatus;
+use crate::replica::leader_status::LeaderStatus;
 
 /// Maximum number of committed but unapplied entries at which a node still counts as caught up.
 /// Only such a node is ready or may take over the leadership. The limit is not zero, because a node

@@ -35,9 +35,9 @@ use tokio_util::task::TaskTracker;
 use tower::Service;
 
 use super::http1::Http1;
+use super::refusals::Refusals;
 use crate::config::ConfigError;
 use crate::raft::connection::{KEEP_ALIVE_EVERY, KEEP_ALIVE_TIMEOUT};
-use crate::raft::refusals::Refusals;
 use crate::raft::rpc::header::FROM;
 use crate::tls::{self, Certificates, Encryption};
 

@@ -8,6 +8,9 @@
 //! - The **background threads** do the slow work: searches, long lists, the initial state of
 //!   watches, and reads of the history. They run at low priority.
 
+pub(crate) mod background;
+pub mod process;
+
 use std::time::Duration;
 
 use tokio::runtime::{Builder, Handle, Runtime};
