@@ -11,7 +11,7 @@ use std::time::{Duration, SystemTime};
 use roster_wire::cluster::NodeView;
 use roster_wire::instance::{InstanceView, RegisteredView};
 use roster_wire::scalar::Hex;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use tokio::time::Instant;
 
 use crate::client::{CallError, Client, instance};
@@ -19,8 +19,7 @@ use crate::cluster::{Cluster, READY_WITHIN};
 use crate::wait::until;
 
 /// Identifies one registration of an instance; registering again after a removal creates another.
-/// Serializes as an item of a heartbeat batch.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Incarnation {
     pub app: String,
     pub id: String,

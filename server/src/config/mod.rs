@@ -14,6 +14,7 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
+use roster_api::registry::SelfPreservationSettings;
 use roster_compat::SentinelSettings;
 use roster_registry::duration::Span;
 use roster_registry::events::WatchCacheLimits;
@@ -24,10 +25,8 @@ use serde_json::{Map, Value};
 
 use self::settings::wrong;
 pub use self::settings::{ConfigError, Settings, flag, variable};
-use crate::leases::eviction_policy::SelfPreservationSettings;
 use crate::logging;
 use crate::runtime::ThreadCounts;
-use crate::watch::WatchLimits;
 
 /// Maximum number and size of the changes queued for one watcher. A watcher that falls further
 /// behind catches up from the watch cache or the history.
@@ -89,6 +88,18 @@ pub struct Config {
     pub protocols: roster_compat::Settings,
     /// All settings, named as in the TOML file, for `roster diagnose`.
     pub settings: Map<String, Value>,
+}
+
+/// Limits for the number of watchers and their queues.
+#[derive(Clone, Copy, Debug)]
+pub struct WatchLimits {
+    pub watchers_max: usize,
+    /// Maximum number of changes in one watcher's queue, and their maximum total size in bytes. A
+    /// single change may exceed the size limit. When the queue overflows, it is emptied and the
+    /// watcher catches up from the watch cache.
+    pub queue_changes_max: usize,
+    pub queue_bytes_max: u64,
+    pub cache: WatchCacheLimits,
 }
 
 /// TLS and token requirements of a node's ports. Each node has its own setting, so a cluster can be

@@ -50,7 +50,7 @@ pub struct Identity {
     /// The longest leader lease that this node may have granted lately, in milliseconds. After a
     /// start, the node does not vote for that long.
     pub lease_ms: u64,
-    /// The reason why this disk must not be used any more, see [`super::healing`].
+    /// The reason why this disk must not be used any more, see invariant S18.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unfit: Option<String>,
     /// Set if this disk replaces an unfit one, whose files the node has set aside.

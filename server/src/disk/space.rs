@@ -21,6 +21,9 @@ use tokio::sync::watch;
 /// free-space reserve of 256 MiB, so the node notices before the disk is really full.
 pub const CHECK_EVERY: Duration = Duration::from_millis(250);
 
+/// Disk space that a snapshot must leave free, so that the node can still store its Raft votes.
+pub const VOTES_BYTES: u64 = 16 << 20;
+
 /// Upper limit for the recovery margin: the bytes that must be free on top of the reserve before a
 /// node with a full disk accepts writes again.
 const RECOVERY_MARGIN_MAX: u64 = 32 << 20;

@@ -14,7 +14,6 @@ pub mod rebalance;
 mod renew;
 
 use std::collections::BTreeSet;
-use std::fmt;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -30,7 +29,7 @@ use openraft::raft::linearizable_read::{Linearizer, LinearizerOption};
 use openraft::raft::{ReadPolicy, VoteRequest};
 use parking_lot::Mutex;
 use renew::Renewer;
-use roster_api::registry::{Heartbeat, LastHeartbeat, Unavailable};
+use roster_api::registry::{Heartbeat, LastHeartbeat};
 use roster_registry::command::{Command, EncodedCommand, Proposal, Stamp};
 use roster_registry::names::{NodeId, Revision, SessionId};
 use roster_registry::version::Version;
@@ -63,6 +62,9 @@ const READS: BatchLimits = BatchLimits {
 
 /// Number of heartbeats that are renewed before other tasks of the thread get a turn.
 const HEARTBEATS_AT_ONCE: usize = 1_024;
+
+/// Number of Raft heartbeats that the leader sends to each node per election timeout.
+const HEARTBEATS_PER_ELECTION_TIMEOUT: u32 = 3;
 
 /// Receiver for the outcome of a command that the leader proposed itself with [`Leader::submit`].
 pub type Submitted =
@@ -105,7 +107,7 @@ pub struct Leader {
     leases: Arc<Leases>,
     disk: Arc<DiskGuard>,
     cluster_clock: ClusterClock,
-    read_batches: Batcher<(), Result<LogId, String>>,
+    read_batches: Batcher<(), Result<LogId, NotLeader>>,
     timing: Arc<PeerTiming>,
     /// False with `--lease-reads false`.
     lease_reads: bool,
@@ -210,6 +212,20 @@ impl Leader {
                 return;
             }
         }
+    }
+
+    /// Sends heartbeats to the other nodes whenever this one leads, often enough for the node with
+    /// the shortest election timeout.
+    pub async fn send_raft_heartbeats(self: Arc<Self>) {
+        let (leader, Self { raft, timing, .. }) = (&*self, &*self);
+        let lead = move |term| async move {
+            timing.begin_term();
+            // An error means that Raft has stopped.
+            while leader.term() == Some(term) && raft.trigger().heartbeat().await.is_ok() {
+                tokio::time::sleep(timing.shortest_lease() / HEARTBEATS_PER_ELECTION_TIMEOUT).await;
+            }
+        };
+        self.in_each_term(lead).await;
     }
 
     /// Subscribes to applied entries and to changes of the leadership, so that the leader's
@@ -332,7 +348,7 @@ impl Leader {
         // retries.
         let deadline = Instant::now() + self.lease * 2;
         let read = self.read_batches.ask((), 0, deadline).await;
-        read.map_err(|why| Unavailable::from(why).to_string()).flatten()
+        read.unwrap_or(Err(NotLeader::Busy))
     }
 
     /// Returns the time for which an acknowledgement by a majority proves that this node still
@@ -344,7 +360,7 @@ impl Leader {
 
     /// Confirms that this node leads *now*, and in which term. Requests received before this call
     /// may be acknowledged once it returns.
-    pub async fn confirm(&self) -> Result<Confirmed, String> {
+    pub async fn confirm(&self) -> Result<Confirmed, NotLeader> {
         let option =
             LinearizerOption::new(Some(self.confirm_within()), true).with_wait_timeout(self.lease);
         let linearizer = self.raft.get_read_linearizer(option).await;
@@ -355,7 +371,7 @@ impl Leader {
 
     /// Returns the first read index of a new leadership. This node must apply the log up to that
     /// index before it builds its table of session leases, so that the table misses no session.
-    pub async fn first_read_index(&self) -> Result<Linearizer<TypeConfig>, String> {
+    pub async fn first_read_index(&self) -> Result<Linearizer<TypeConfig>, NotLeader> {
         let transfers = self.transfers.load(Ordering::Acquire);
         let linearizer = self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await;
         let linearizer = linearizer.map_err(|e| not_confirmed(&self.raft, e, self.lease))?;
@@ -395,7 +411,7 @@ impl Leader {
     ) -> Result<Renewals, NotLeader> {
         let confirmed = self.confirm_for_heartbeats().await?;
         let table = self.leases.table().filter(|table| table.term() == confirmed.term);
-        let table = table.ok_or("the new leader is not ready yet")?;
+        let table = table.ok_or(NotLeader::NotReady)?;
         let version = self.published.load();
         // Heartbeats are checked against `version`, which may be newer than the confirmed revision.
         // The answer's revision must cover any change that causes a refusal.
@@ -462,7 +478,7 @@ impl Leader {
         &self,
         sessions: &[SessionId],
     ) -> Result<Vec<Option<LastHeartbeat>>, NotLeader> {
-        let table = self.leases.table().ok_or("this node is not the leader")?;
+        let table = self.leases.table().ok_or(NotLeader::NotReady)?;
         let (now, wall_ms) = (self.leases.clock.now(), wall_ms());
         let heard = |session: &SessionId| {
             let heard = table.last_heard(*session, now)?;
@@ -545,8 +561,6 @@ fn not_written(own: NodeId, error: ClientWriteError<TypeConfig>) -> Proposed {
 /// Recent acknowledgements of a leader by the voters.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct QuorumStatus {
-    /// Id of the leader.
-    node: NodeId,
     /// The leader itself and the voters that acknowledged it less than one leader lease ago.
     acked_by: BTreeSet<NodeId>,
     /// One set of voters; two during a membership change.
@@ -561,7 +575,6 @@ impl QuorumStatus {
         let lately =
             acknowledged.filter(|(_, at)| at.as_ref().is_some_and(|at| at.elapsed() < lease));
         Self {
-            node: metrics.id,
             acked_by: lately.map(|(id, _)| *id).chain([metrics.id]).collect(),
             voters: metrics.membership_config.membership().get_joint_config().clone(),
         }
@@ -609,36 +622,25 @@ pub fn named(nodes: &BTreeSet<NodeId>) -> String {
     format!("{} {}", if ids.len() == 1 { "node" } else { "nodes" }, ids.join(" and "))
 }
 
-impl fmt::Display for QuorumStatus {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let voters = self.voters();
-        let heard = voters.intersection(&self.acked_by).count();
-        write!(
-            f,
-            "node {} leads, but only {heard} of {} nodes acknowledge it, itself included; a \
-             majority of the nodes must run and reach each other",
-            self.node,
-            voters.len()
-        )
-    }
-}
-
-/// Returns a human-readable reason why this node's leadership could not be confirmed.
+/// Returns the reason why this node's leadership could not be confirmed.
 fn not_confirmed(
     raft: &Raft,
     error: RaftError<TypeConfig, LinearizableReadError<TypeConfig>>,
     lease: Duration,
-) -> String {
-    let node = raft.node_id();
+) -> NotLeader {
+    let node = *raft.node_id();
     match error {
         RaftError::APIError(LinearizableReadError::QuorumNotEnough(_)) => {
-            QuorumStatus::of(raft, lease).to_string()
+            let status = QuorumStatus::of(raft, lease);
+            let voters = status.voters();
+            let acked = voters.intersection(&status.acked_by).count();
+            NotLeader::NoMajority { node, acked, voters: voters.len() }
         }
         RaftError::APIError(LinearizableReadError::ForwardToLeader(to)) => match to.leader_id {
-            Some(leader) => format!("node {node} is not the leader; node {leader} may be"),
-            None => format!("node {node} is not the leader and knows of no leader"),
+            Some(leader) => NotLeader::Follows { node, leader },
+            None => NotLeader::KnowsNone(node),
         },
-        RaftError::Fatal(fatal) => format!("Raft stopped on node {node}: {fatal}"),
+        RaftError::Fatal(fatal) => NotLeader::Stopped { node, why: fatal.to_string() },
     }
 }
 
@@ -722,7 +724,7 @@ mod tests {
     fn full_disks_block_writes_only_if_the_other_nodes_are_no_majority() {
         let blocked = |acked_by: &[NodeId], full: &[NodeId]| {
             let acked_by = acked_by.iter().copied().collect();
-            let status = QuorumStatus { node: 1, acked_by, voters: vec![[1, 2, 3].into()] };
+            let status = QuorumStatus { acked_by, voters: vec![[1, 2, 3].into()] };
             status.blocked_by(&full.iter().copied().collect())
         };
         assert_eq!(blocked(&[1, 2, 3], &[]), None);

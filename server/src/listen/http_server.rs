@@ -36,9 +36,8 @@ use tower::Service;
 
 use super::http1::Http1;
 use super::refusals::Refusals;
+use super::{FROM, KEEP_ALIVE_EVERY, KEEP_ALIVE_TIMEOUT};
 use crate::config::ConfigError;
-use crate::raft::connection::{KEEP_ALIVE_EVERY, KEEP_ALIVE_TIMEOUT};
-use crate::raft::rpc::header::FROM;
 use crate::tls::{self, Certificates, Encryption};
 
 /// Time limit for a client to send the head of a request.

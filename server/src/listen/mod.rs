@@ -5,3 +5,16 @@ pub mod admin_socket;
 mod http1;
 pub mod http_server;
 pub mod refusals;
+
+use std::time::Duration;
+
+use http::HeaderName;
+
+/// Interval of keep-alive probes between nodes. HTTP/2 has probes of its own; HTTP/1.1 uses those of TCP.
+pub const KEEP_ALIVE_EVERY: Duration = Duration::from_secs(5);
+/// Time without an answer to keep-alive probes after which a connection is closed. This detects a
+/// peer that lost power or network, and so could not close the connection itself.
+pub const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The header in which a node sends its id with every call to a peer.
+pub const FROM: HeaderName = HeaderName::from_static("roster-from");

@@ -5,12 +5,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use roster_api::registry::Unavailable;
 use roster_registry::command::Outcome;
 
-/// Numbers of client writes by result, and of admitted nodes. Both count from the start of the
-/// process.
+/// Numbers of client writes by result, since the start of the process.
 #[derive(Debug, Default)]
 pub struct Counts {
     proposals: [AtomicU64; PROPOSAL_RESULTS.len()],
-    admissions: AtomicU64,
 }
 
 /// Values of the `result` label, in the order of [`result_index`].
@@ -53,15 +51,6 @@ impl Counts {
     pub fn proposals(&self) -> impl Iterator<Item = (&'static str, u64)> + '_ {
         let counts = self.proposals.iter().map(|count| count.load(Ordering::Relaxed));
         PROPOSAL_RESULTS.into_iter().zip(counts)
-    }
-
-    /// Counts that this node, as the leader, begins to add a node to the cluster.
-    pub fn count_admission(&self) {
-        self.admissions.fetch_add(1, Ordering::Relaxed);
-    }
-
-    pub fn admissions(&self) -> u64 {
-        self.admissions.load(Ordering::Relaxed)
     }
 }
 

@@ -186,7 +186,7 @@ fn writes(source: &MetricsSource, to: &mut Families<'_>) -> Result<(), Error> {
             "nodes_admitted",
             "Times that this node, as the leader, began to add a new node or one with a replaced disk.",
         ),
-        Some(source.counts.admissions() as f64),
+        Some(source.running.as_ref().map_or(0, |it| it.member_changes.admissions()) as f64),
     )
 }
 

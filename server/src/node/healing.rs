@@ -20,13 +20,13 @@ use roster_storage::disk::LogStore;
 use roster_storage::raft_types::{PeerNode, Vote};
 use tokio::time::{Instant, sleep};
 
-use super::Node;
 use super::start_error::StartError;
 use crate::config::ClusterList;
 use crate::disk::identity::FormerCluster;
 use crate::leader::named;
 use crate::raft::bootstrap::{RESTORE_ADVICE, probe_member};
 use crate::raft::candidacy::Candidacy;
+use crate::raft::local_node::LocalNode;
 use crate::raft::removal::Dismissal;
 use crate::raft::rpc::{LogEnd, ProbeAnswer};
 use crate::replica::Replica;
@@ -58,14 +58,16 @@ impl Answers {
 }
 
 /// Sets the files of an unfit disk aside, so that the node's next start is that of a new disk which
-/// replaces the old one. `problem` says what is wrong with the disk. Raft must not run.
+/// replaces the old one. `loaded` has the members of its state, if it could load that. `problem`
+/// says what is wrong with the disk. Raft must not run.
 ///
 /// # Errors
 /// [`StartError::Unfit`] if no leader has a majority without this node, and
 /// [`StartError::Removed`] if the node is no member any more. The files are then left where they are.
-pub async fn heal(node: &Arc<Node>, problem: String) -> Result<(), StartError> {
+pub async fn heal(node: &LocalNode, loaded: Members, problem: String) -> Result<(), StartError> {
     let config = &node.config;
     let mut members = listed_members(node);
+    members.extend(loaded);
     let silent_since = Instant::now();
     let deadline = silent_since + WAITS_FOR_LEADER + config.election_timeout * ELECTION_TIMEOUTS;
     while members.keys().any(|id| *id != config.node_id) && Instant::now() < deadline {
@@ -94,16 +96,15 @@ pub async fn heal(node: &Arc<Node>, problem: String) -> Result<(), StartError> {
     Err(StartError::Unfit(problem))
 }
 
-/// Returns the nodes that this node knows, whether or not it could load its state.
-fn listed_members(node: &Node) -> Members {
+/// Returns the nodes that this node knows without its state.
+fn listed_members(node: &LocalNode) -> Members {
     let at_first = node.identity().cluster.into_iter().flat_map(|cluster| cluster.made_from.0);
     let listed = at_first.chain(node.cluster_list().0);
-    let listed = listed.map(|(id, peer)| (id, PeerNode { peer, ..PeerNode::default() }));
-    listed.chain(node.running().into_iter().flat_map(|it| it.replica.members())).collect()
+    listed.map(|(id, peer)| (id, PeerNode { peer, ..PeerNode::default() })).collect()
 }
 
 /// Probes the other members, and returns the answers of those that belong to this node's cluster.
-async fn probe_all(node: &Arc<Node>, members: &Members) -> Answers {
+async fn probe_all(node: &LocalNode, members: &Members) -> Answers {
     let (identity, asked) = (node.identity(), Instant::now());
     let others = members.iter().filter(|(id, _)| **id != identity.node_id);
     let answers = join_all(others.map(|(id, member)| probe_member(node, *id, member))).await;
@@ -114,7 +115,7 @@ async fn probe_all(node: &Arc<Node>, members: &Members) -> Answers {
 }
 
 /// Returns whether the leader has this node as a member, and at its present address.
-fn knows_address(leader: &ProbeAnswer, node: &Node) -> bool {
+fn knows_address(leader: &ProbeAnswer, node: &LocalNode) -> bool {
     let known = leader.members.get(&node.config.node_id);
     known.is_some_and(|known| known.peer == node.config.advertise_peer)
 }
@@ -122,11 +123,10 @@ fn knows_address(leader: &ProbeAnswer, node: &Node) -> bool {
 /// Waits until a node whose log is in doubt knows what it may have lost, and restricts its votes
 /// accordingly. Until this returns, the node must answer no call of Raft.
 pub async fn resolve_doubt(
-    node: &Arc<Node>,
+    node: &LocalNode,
     replica: &Replica,
     candidacy: &Candidacy,
 ) -> Result<(), StartError> {
-    node.loading.end();
     let own = node.config.node_id;
     let membership = replica.membership();
     let own_index = membership.log_id().map_or(0, |id| id.index);
@@ -172,7 +172,7 @@ pub async fn resolve_doubt(
 /// meanwhile, and keeps members with emptied disks from creating a new cluster. Runs until the node
 /// stops.
 pub async fn watch_disk(
-    node: Arc<Node>,
+    node: Arc<LocalNode>,
     replica: Arc<Replica>,
     candidacy: Arc<Candidacy>,
     log: LogStore,
@@ -206,14 +206,14 @@ pub async fn watch_disk(
 }
 
 /// Returns whether a membership without this node was committed after it joined.
-fn is_removed(node: &Node, answers: &Answers) -> bool {
+fn is_removed(node: &LocalNode, answers: &Answers) -> bool {
     let joined_at = node.identity().cluster.map_or(u64::MAX, |cluster| cluster.joined_at);
     let mut committed = answers.all.values().filter(|answer| answer.are_members_committed);
     committed.any(|it| it.members_at > joined_at && !it.members.contains_key(&node.config.node_id))
 }
 
 /// Returns a description if the leader knows a later disk at this node's address.
-fn replacement(node: &Node, answers: &Answers) -> Option<String> {
+fn replacement(node: &LocalNode, answers: &Answers) -> Option<String> {
     let leader = answers.leader(node.timing.started()).filter(|it| knows_address(it, node))?;
     let identity = node.identity();
     let known = &leader.members.get(&identity.node_id)?.disk_id;

@@ -1,85 +1,63 @@
-//! A node as the API and its peers see it. [`Node`] exists from the start of the process, so that
-//! the API can report progress while the node joins or loads; `RaftNode` exists once Raft runs.
-//! `registry` serves the API's requests.
+//! One node from its start to its stop. `Node` exists from the start of the process, so that the
+//! API can report progress while the node joins or loads; its `Phase` says how far it has got.
+//! [`start`], `load` and `stop` take it through the phases. `registry` serves the API's requests,
+//! and `peer_routes` the calls of other nodes.
 
 pub mod backup;
 mod healing;
+mod load;
 mod peer_routes;
 mod registry;
 pub mod start;
 pub mod start_error;
-pub(crate) mod startup_progress;
+mod startup_progress;
+mod stop;
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::sync::Arc;
 
-use parking_lot::Mutex;
+use arc_swap::ArcSwap;
 use roster_api::subscribers::Subscribers;
 use roster_api::traffic::Traffic;
 use roster_registry::access::Access;
-use roster_registry::command::LEVEL;
-use roster_registry::names::NodeId;
-use roster_storage::raft_types::PeerNode;
-use roster_storage::volume::Volume;
-use roster_world::wall_ms;
 use tokio::runtime::Handle;
-use tokio::sync::watch;
 use tokio_util::task::TaskTracker;
 
-use crate::config::{ClusterList, Config};
-use crate::disk::identity::{ClusterIdentity, DataDir, Identity};
+use self::startup_progress::StartupProgress;
 use crate::disk::stored_access;
-use crate::listen::refusals::Refusals;
 use crate::metrics::counts::Counts;
-use crate::node::startup_progress::StartupProgress;
-use crate::raft::dns::Lookups;
-use crate::raft::link::LinkContext;
-use crate::raft::peer_timing::PeerTiming;
-use crate::raft::removal::Removal;
-use crate::raft::rpc::{CalledBy, FormCluster, LogEnd, Probe, ProbeAnswer};
+use crate::raft::local_node::LocalNode;
+use crate::raft::rpc::{LogEnd, Probe, ProbeAnswer};
 use crate::raft::{Raft, known_leader};
 use crate::replica::raft_node::RaftNode;
 use crate::runtime::background::BackgroundPool;
-use crate::tls::Encryption;
+
+/// How far a node has got since its start. It goes through the phases in this order. Before the
+/// last one it is down for clients and for Raft, and answers only health checks, metrics and probes.
+enum Phase {
+    /// The node looks for its cluster, or creates it.
+    Joining,
+    /// The node reads its snapshot, and applies the log after it.
+    Loading(Arc<StartupProgress>),
+    /// The log is open, but may have lost its end, so Raft takes no part yet (invariant S18). Most
+    /// starts skip this phase.
+    InDoubt(Raft),
+    Running(Arc<RaftNode>),
+}
 
 /// A Roster node. Exists for the whole life of the process, even before Raft runs.
-pub struct Node {
-    pub config: Config,
-    pub data: Arc<DataDir>,
-    volume: Arc<dyn Volume>,
-    identity: watch::Sender<Identity>,
-    /// Held while the identity is read, changed and written to disk.
-    changing_identity: Mutex<()>,
-    /// Set once the Raft log is open. Raft may take part in the cluster only once `running` is set.
-    opened: OnceLock<Raft>,
-    running: OnceLock<Arc<RaftNode>>,
-    /// Reason why Raft does not run yet, or why there are no members yet.
-    waiting: Mutex<String>,
-    /// Progress of loading the state at startup.
-    pub loading: Arc<StartupProgress>,
-    /// A probe from another new node whose `--cluster` list differs from this node's. The bootstrap
-    /// loop checks this field and stops the node with an error that shows both lists.
-    other_list: Mutex<Option<Probe>>,
-    /// The members of the cluster that this node joins, once another node has reported them.
-    learned_list: Mutex<Option<ClusterList>>,
-    /// The first member of a cluster that called this node and expected an earlier disk.
-    called_by: OnceLock<CalledBy>,
-    pub timing: Arc<PeerTiming>,
-    pub refusals: Arc<Refusals>,
-    pub removal: Arc<Removal>,
-    pub encryption: Encryption,
-    lookups: Arc<Lookups>,
+struct Node {
+    local: Arc<LocalNode>,
+    phase: ArcSwap<Phase>,
     background: BackgroundPool,
     /// Open client connections.
-    pub connections: TaskTracker,
+    connections: TaskTracker,
     /// Counters of client requests.
-    pub traffic: Traffic,
-    /// The counters of other systems' protocols.
-    pub protocols: roster_compat::Counters,
+    traffic: Traffic,
     /// The clients that follow apps at this node.
-    pub subscribers: Subscribers,
-    pub(crate) counts: Arc<Counts>,
+    subscribers: Subscribers,
+    counts: Arc<Counts>,
+    /// The counters of other systems' protocols.
+    protocols: roster_compat::Counters,
     /// Access tokens that an earlier run of this node saved to disk; `None` if there are none. They
     /// authenticate requests until the state is loaded.
     stored_access: Option<Arc<Access>>,
@@ -88,277 +66,67 @@ pub struct Node {
 impl Node {
     /// Creates a node on which Raft does not run yet. `background` is the runtime for slow
     /// requests, such as searches.
-    pub fn new(
-        config: Config,
-        encryption: Encryption,
-        data: Arc<DataDir>,
-        volume: Arc<dyn Volume>,
-        identity: Identity,
-        background: Handle,
-    ) -> Self {
-        let count = config.threads.background;
+    fn new(local: Arc<LocalNode>, background: Handle) -> Self {
+        let (count, timeout) = (local.config.threads.background, local.config.request_timeout);
         Self {
-            background: BackgroundPool::new(background, count, config.request_timeout),
-            stored_access: stored_access::load(&data),
-            timing: Arc::new(PeerTiming::new(config.election_timeout)),
-            config,
-            data,
-            volume,
-            identity: watch::Sender::new(identity),
-            changing_identity: Mutex::default(),
-            opened: OnceLock::new(),
-            running: OnceLock::new(),
-            waiting: Mutex::new("the node is starting".into()),
-            loading: Arc::default(),
-            other_list: Mutex::default(),
-            learned_list: Mutex::default(),
-            called_by: OnceLock::new(),
-            refusals: Arc::default(),
-            removal: Arc::default(),
-            encryption,
-            lookups: Arc::default(),
+            background: BackgroundPool::new(background, count, timeout),
+            stored_access: stored_access::load(&local.data),
+            local,
+            phase: ArcSwap::from_pointee(Phase::Joining),
             connections: TaskTracker::new(),
             traffic: Traffic::default(),
-            protocols: roster_compat::Counters::default(),
             subscribers: Subscribers::default(),
             counts: Arc::default(),
+            protocols: roster_compat::Counters::default(),
         }
     }
 
-    pub fn identity(&self) -> Identity {
-        self.identity.borrow().clone()
+    fn enter(&self, phase: Phase) {
+        self.phase.store(Arc::new(phase));
     }
 
-    /// Returns the state that all of this node's links to peers share.
-    pub fn link_context(&self) -> LinkContext {
-        LinkContext::new(
-            self.identity.subscribe(),
-            self.encryption.clone(),
-            self.refusals.clone(),
-            self.removal.clone(),
-            self.lookups.clone(),
-            self.timing.clone(),
-        )
-    }
-
-    /// Returns the nodes known before Raft runs: the `--cluster` list or, if this node joins an
-    /// existing cluster, the members that another node reported.
-    pub fn cluster_list(&self) -> ClusterList {
-        let joined = if self.config.join.is_empty() {
-            None
-        } else {
-            self.identity.borrow().cluster.as_ref().map(|cluster| cluster.made_from.clone())
-        };
-        let former = self.identity.borrow().returns_to.clone().map(|former| former.members);
-        let known = joined.or_else(|| self.learned_list.lock().clone()).or(former);
-        known.unwrap_or_else(|| self.config.cluster.clone())
-    }
-
-    /// Stores the members of the cluster that this node joins.
-    pub fn learn_members(&self, members: &BTreeMap<NodeId, PeerNode>) {
-        let mut list = self.config.cluster.clone();
-        list.0.extend(members.iter().map(|(id, member)| (*id, member.peer.clone())));
-        *self.learned_list.lock() = Some(list);
-    }
-
-    /// Returns this node's membership record.
-    pub fn member(&self) -> PeerNode {
-        PeerNode {
-            peer: self.config.advertise_peer.clone(),
-            api: self.config.advertise_api.clone(),
-            disk_id: self.identity.borrow().disk_id.clone(),
+    /// Returns the parts of a running node; `None` in the earlier phases.
+    fn running(&self) -> Option<Arc<RaftNode>> {
+        match &**self.phase.load() {
+            Phase::Running(running) => Some(running.clone()),
+            Phase::Joining | Phase::Loading(_) | Phase::InDoubt(_) => None,
         }
     }
 
-    /// Checks that this node was started with the addresses that the membership has for its disk.
-    /// Otherwise the disk may be a copy, whose node must not take the original's place.
-    pub fn check_addresses(&self) -> Result<(), String> {
-        let Some(ClusterIdentity { member: known, .. }) = self.identity().cluster else {
-            return Ok(());
-        };
-        let Config { node_id, advertise_peer, advertise_api, .. } = &self.config;
-        let addresses = [
-            ("--advertise-peer", advertise_peer, known.peer),
-            ("--advertise-api", advertise_api, known.api),
-        ];
-        match addresses.iter().find(|(_, given, known)| *given != known) {
-            None => Ok(()),
-            Some((setting, given, known)) => Err(format!(
-                "{setting} of node {node_id} is {given}, but the cluster knows the node as {known}, so \
-                 it calls no other node and serves nothing. Start it with {known}. To move the node, \
-                 start it with an empty data folder and --replace-disk; to make a copy of the \
-                 cluster, restore a backup"
-            )),
+    /// Describes the progress of loading; `None` in the other phases.
+    fn loading(&self) -> Option<String> {
+        match &**self.phase.load() {
+            Phase::Loading(progress) => progress.message(),
+            Phase::Joining | Phase::InDoubt(_) | Phase::Running(_) => None,
         }
     }
 
-    /// Returns whether this node is to replace an earlier disk of its own in an existing cluster.
-    pub fn replaces_disk(&self) -> bool {
-        self.config.replace_disk || self.identity.borrow().returns_to.is_some()
+    /// Says why the node does not run yet.
+    fn why_down(&self) -> String {
+        self.loading().unwrap_or_else(|| self.local.waits_for())
     }
 
-    pub fn record_called_by(&self, caller: CalledBy) {
-        self.called_by.get_or_init(|| caller);
-    }
-
-    pub fn called_by(&self) -> Option<&CalledBy> {
-        self.called_by.get()
-    }
-
-    /// Returns the Raft node, or the reason why Raft does not run yet.
-    pub fn running(&self) -> Result<&Arc<RaftNode>, String> {
-        let waits_for = || self.loading.message().unwrap_or_else(|| self.waiting.lock().clone());
-        self.running.get().ok_or_else(waits_for)
-    }
-
-    pub fn set_opened(&self, raft: &Raft) {
-        self.opened.get_or_init(|| raft.clone());
-    }
-
-    pub fn set_running(&self, running: Arc<RaftNode>) {
-        // Cannot fail, since this function is called only once, at startup.
-        drop(self.running.set(running));
-    }
-
-    /// Logs and stores the reason why this node is waiting. Each new reason is logged once.
-    pub fn report_waiting(&self, why: String) {
-        let mut waiting = self.waiting.lock();
-        if *waiting != why {
-            tracing::info!("{why}");
-            *waiting = why;
-        }
-    }
-
-    /// Logs and stores the reason why this node cannot join the cluster. Each new reason is logged
-    /// once.
-    pub fn report_refused(&self, why: String) {
-        let mut waiting = self.waiting.lock();
-        if *waiting != why {
-            tracing::error!("{why}");
-            *waiting = why;
-        }
-    }
-
-    /// Builds the record for `identity.json` of the cluster that this node is creating or joining.
-    pub fn new_cluster(&self, id: String, made_here: bool) -> ClusterIdentity {
-        let (made_from, restore) = (self.cluster_list(), self.config.restore.clone());
-        ClusterIdentity { id, member: self.member(), made_from, restore, made_here, joined_at: 0 }
-    }
-
-    /// Permanently stores the cluster that this disk belongs to. Fails if the disk belongs to
-    /// another one.
-    pub fn store_cluster(&self, cluster: ClusterIdentity) -> std::io::Result<()> {
-        self.change_identity(|identity| match &identity.cluster {
-            Some(known) if known.id == cluster.id => Ok(()),
-            Some(known) => Err(std::io::Error::other(format!(
-                "this disk already belongs to cluster {}",
-                known.id
-            ))),
-            None => {
-                identity.cluster = Some(cluster);
-                Ok(())
+    /// Answers another node's probe with all that this node knows in its phase.
+    fn answer_probe(&self, question: Probe) -> ProbeAnswer {
+        let answer = self.local.answer_probe(question);
+        match &**self.phase.load() {
+            Phase::Joining | Phase::Loading(_) => answer,
+            Phase::InDoubt(raft) => ProbeAnswer { log_end: Some(LogEnd::of(raft)), ..answer },
+            Phase::Running(running) => {
+                let (replica, membership) = (&running.replica, running.replica.membership());
+                let leader = Some(&replica.leader).filter(|leader| leader.has_newest_state());
+                ProbeAnswer {
+                    running: true,
+                    members: membership.nodes().map(|(id, member)| (*id, member.clone())).collect(),
+                    voters: membership.voter_ids().collect(),
+                    members_at: membership.log_id().map_or(0, |id| id.index),
+                    are_members_committed: replica.is_committed(&membership),
+                    leader: known_leader(&replica.raft),
+                    log_end: Some(LogEnd::of(&replica.raft)),
+                    acked_ago: leader.and_then(|leader| leader.acked_ago()),
+                    ..answer
+                }
             }
-        })
-    }
-
-    /// Records on disk that the Raft log exists, so that a missing log is an error at later starts.
-    pub fn mark_log_created(&self) -> std::io::Result<()> {
-        self.change_identity(|identity| {
-            identity.log_begun = true;
-            Ok(())
-        })
-    }
-
-    /// Records on disk the longest leader lease that this node may have granted lately.
-    pub fn record_lease(&self, lease: Duration) -> std::io::Result<()> {
-        self.change_identity(|identity| {
-            identity.lease_ms = lease.as_millis() as u64;
-            Ok(())
-        })
-    }
-
-    /// Records on disk that this disk must not be used any more, and why.
-    pub fn record_unfit(&self, problem: &str) -> std::io::Result<()> {
-        self.change_identity(|identity| {
-            identity.unfit = Some(problem.into());
-            Ok(())
-        })
-    }
-
-    fn change_identity(
-        &self,
-        change: impl FnOnce(&mut Identity) -> std::io::Result<()>,
-    ) -> std::io::Result<()> {
-        let _one_at_a_time = self.changing_identity.lock();
-        let known = self.identity();
-        let mut identity = known.clone();
-        change(&mut identity)?;
-        if identity != known {
-            self.data.save(&identity)?;
-            self.identity.send_replace(identity);
         }
-        Ok(())
-    }
-
-    /// Answers another node's probe with this node's identity. If neither node belongs to a cluster
-    /// yet and their `--cluster` lists differ, both must stop with an error: the caller sees the
-    /// difference in the answer, and this node stores the probe for its bootstrap loop.
-    pub fn answer_probe(&self, question: Probe) -> ProbeAnswer {
-        let both_are_new = self.identity.borrow().cluster.is_none()
-            && self.identity.borrow().returns_to.is_none()
-            && !question.member;
-        if both_are_new && question.list != self.config.cluster {
-            *self.other_list.lock() = Some(question);
-        }
-        let replica = self.running.get().map(|running| &running.replica);
-        let membership = replica.map(|replica| replica.membership()).unwrap_or_default();
-        let leader = replica.map(|it| &it.leader).filter(|it| it.has_newest_state());
-        ProbeAnswer {
-            node: self.config.node_id,
-            member: self.member(),
-            list: self.config.cluster.clone(),
-            cluster_id: self.identity.borrow().cluster.as_ref().map(|c| c.id.clone()),
-            running: replica.is_some(),
-            members: membership.nodes().map(|(id, member)| (*id, member.clone())).collect(),
-            voters: membership.voter_ids().collect(),
-            members_at: membership.log_id().map_or(0, |id| id.index),
-            are_members_committed: replica.is_some_and(|it| it.is_committed(&membership)),
-            leader: replica.and_then(|replica| known_leader(&replica.raft)),
-            wall_ms: wall_ms(),
-            level: LEVEL,
-            restores: self.config.restore.is_some(),
-            log_end: self.opened.get().map(LogEnd::of),
-            acked_ago: leader.and_then(|leader| leader.acked_ago()),
-            called_by: self.called_by().cloned(),
-        }
-    }
-
-    pub fn probe_with_another_list(&self) -> Option<Probe> {
-        self.other_list.lock().clone()
-    }
-
-    /// Joins a new cluster at the request of the node that creates it. Fails if the request does
-    /// not list this node's current disk id, as when the disk was replaced after it was probed.
-    pub fn join_new_cluster(&self, form: FormCluster) -> Result<(), String> {
-        let me = form.members.get(&self.config.node_id);
-        let Some(me) = me.filter(|member| member.disk_id == self.identity.borrow().disk_id) else {
-            return Err("this node's disk changed while the cluster was being created".into());
-        };
-        self.store_joined_cluster(form.cluster_id, me, 0).map_err(|e| e.to_string())
-    }
-
-    /// Records on disk that this node joined a cluster created by another node. `joined_at` is a
-    /// log index, see `ClusterIdentity::joined_at`.
-    pub fn store_joined_cluster(
-        &self,
-        id: String,
-        member: &PeerNode,
-        joined_at: u64,
-    ) -> std::io::Result<()> {
-        self.store_cluster(ClusterIdentity {
-            member: member.clone(),
-            joined_at,
-            ..self.new_cluster(id, false)
-        })
     }
 }

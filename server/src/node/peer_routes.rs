@@ -28,10 +28,11 @@ use tokio::time::timeout;
 
 use super::Node;
 use crate::config::Config;
+use crate::disk::space::VOTES_BYTES;
 use crate::raft::Raft;
+use crate::raft::local_node::LocalNode;
 use crate::raft::removal::Dismissal;
 use crate::raft::rpc::{Append, CalledBy, LastHeard, LogEnd, Propose, SnapshotHead, header, path};
-use crate::replica::maintenance::VOTES_BYTES;
 use crate::replica::raft_node::RaftNode;
 
 /// Maximum size of the body of a peer's call. Snapshots are streamed, and may be larger.
@@ -51,7 +52,7 @@ struct Peer {
     receiving: Arc<Semaphore>,
 }
 
-pub fn router(node: Arc<Node>) -> Router {
+pub(super) fn router(node: Arc<Node>) -> Router {
     let peer = Peer { node, receiving: Arc::new(Semaphore::new(1)) };
     let members = Router::new()
         .route(path::APPEND, post(append))
@@ -105,13 +106,13 @@ fn render<T: Serialize>(answer: &T) -> Answer {
 }
 
 impl Peer {
-    fn running(&self) -> Result<&Arc<RaftNode>, Refused> {
-        self.node.running().map_err(not_serving)
+    fn running(&self) -> Result<Arc<RaftNode>, Refused> {
+        self.node.running().ok_or_else(|| not_serving(self.node.why_down()))
     }
 
     /// Refuses a write that was held up between the caller and this node (invariant S19).
     fn ensure_in_time(&self, headers: &HeaderMap, body: &[u8]) -> Result<(), Refused> {
-        if self.node.timing.is_in_time(headers, body.len()) {
+        if self.node.local.timing.is_in_time(headers, body.len()) {
             return Ok(());
         }
         Err(not_serving("the call took too long to arrive, so nothing was done".into()))
@@ -121,14 +122,14 @@ impl Peer {
 /// Records that a member of a cluster expects an earlier disk of this node. A node that learns this
 /// creates no cluster (invariant S14).
 async fn notice_former_cluster(State(peer): State<Peer>, request: Request, next: Next) -> Response {
-    if peer.running().is_err()
+    if peer.node.running().is_none()
         && let caller = Caller::of(request.headers())
         && !caller.cluster.is_empty()
         && !caller.to_disk.is_empty()
-        && caller.to_disk != peer.node.identity().disk_id
+        && caller.to_disk != peer.node.local.identity().disk_id
         && let Ok(node) = caller.node()
     {
-        peer.node.record_called_by(CalledBy { node, cluster_id: caller.cluster.into() });
+        peer.node.local.record_called_by(CalledBy { node, cluster_id: caller.cluster.into() });
     }
     next.run(request).await
 }
@@ -137,7 +138,7 @@ async fn notice_former_cluster(State(peer): State<Peer>, request: Request, next:
 /// page could call the peer port of a node that runs without TLS on the user's machine.
 async fn no_browsers(State(peer): State<Peer>, request: Request, next: Next) -> Response {
     if request.headers().contains_key(ORIGIN) {
-        not_the_api(&peer.node).into_response()
+        not_the_api(&peer.node.local.config).into_response()
     } else {
         next.run(request).await
     }
@@ -147,11 +148,14 @@ async fn no_browsers(State(peer): State<Peer>, request: Request, next: Next) -> 
 async fn members_only(State(peer): State<Peer>, request: Request, next: Next) -> Response {
     let caller = Caller::of(request.headers());
     if caller.is_anonymous() || request.headers().contains_key(ORIGIN) {
-        return not_the_api(&peer.node).into_response();
+        return not_the_api(&peer.node.local.config).into_response();
     }
     let checked = peer.running().and_then(|running| {
-        let checked = caller.check(running).map_err(|why| {
-            peer.node.refusals.record(format!("this node refuses node {}: {why}", caller.from));
+        let checked = caller.check(&running).map_err(|why| {
+            peer.node
+                .local
+                .refusals
+                .record(format!("this node refuses node {}: {why}", caller.from));
             Refused(StatusCode::FORBIDDEN, why)
         })?;
         match checked {
@@ -165,7 +169,7 @@ async fn members_only(State(peer): State<Peer>, request: Request, next: Next) ->
     match checked {
         Ok(()) => {
             let mut response = next.run(request).await;
-            peer.node.timing.report(response.headers_mut());
+            peer.node.local.timing.report(response.headers_mut());
             response
         }
         Err(refused) => {
@@ -179,8 +183,8 @@ async fn members_only(State(peer): State<Peer>, request: Request, next: Next) ->
 }
 
 /// Answers clients that use the peer port instead of the API port.
-fn not_the_api(node: &Node) -> Refused {
-    let Config { node_id, advertise_api, .. } = &node.config;
+fn not_the_api(config: &Config) -> Refused {
+    let Config { node_id, advertise_api, .. } = config;
     let why = format!(
         "this port of node {node_id} is only for the other nodes of its cluster; its API is at \
          {advertise_api}\n"
@@ -284,7 +288,7 @@ async fn append(State(peer): State<Peer>, body: Bytes) -> Answer {
     let running = peer.running()?;
     let Append { request: rpc, acknowledged } = parse(&body)?;
     if let Some(problem) = lost_entries(&running.replica.raft, rpc.vote, acknowledged).await? {
-        peer.node.removal.report(Dismissal::Outdated(problem.clone()));
+        peer.node.local.removal.report(Dismissal::Outdated(problem.clone()));
         return Err(not_serving(problem));
     }
     if !rpc.entries.is_empty() {
@@ -353,7 +357,7 @@ async fn snapshot(State(peer): State<Peer>, request: Request) -> Answer {
         return Err(not_serving("another snapshot is being received".into()));
     };
     let free_bytes = running.replica.disk.free_bytes().unwrap_or(u64::MAX);
-    let (head, incoming) = receive(&peer.node, free_bytes, request.into_body()).await?;
+    let (head, incoming) = receive(&peer.node.local, free_bytes, request.into_body()).await?;
     let snapshot = roster_world::blocking(move || incoming.finish(head.bytes, head.checksum))
         .await
         .map_err(fatal)?
@@ -372,7 +376,7 @@ async fn snapshot(State(peer): State<Peer>, request: Request) -> Answer {
 }
 
 async fn receive(
-    node: &Node,
+    node: &LocalNode,
     free_bytes: u64,
     body: Body,
 ) -> Result<(SnapshotHead, Incoming), Refused> {
@@ -435,7 +439,7 @@ async fn probe(State(peer): State<Peer>, body: Bytes) -> Answer {
 }
 
 async fn form(State(peer): State<Peer>, body: Bytes) -> Answer {
-    let joined = peer.node.join_new_cluster(parse(&body)?);
+    let joined = peer.node.local.join_new_cluster(parse(&body)?);
     render(&joined.map_err(|why| Refused(StatusCode::CONFLICT, why))?)
 }
 
@@ -443,7 +447,7 @@ async fn add(State(peer): State<Peer>, body: Bytes) -> Answer {
     // The response omits the reason why Raft is not running. That reason may quote an error that
     // this node got from the caller, so two waiting nodes would keep nesting each other's messages.
     let running = peer.running().map_err(|_| not_serving("it is not running Raft yet".into()))?;
-    let added = running.member_changes.add_member(parse(&body)?, &peer.node.counts).await;
+    let added = running.member_changes.add_member(parse(&body)?).await;
     render(&added.map_err(|why| Refused(StatusCode::CONFLICT, why))?)
 }
 
@@ -452,7 +456,7 @@ async fn status(State(peer): State<Peer>) -> Answer {
 }
 
 async fn subscribers(State(peer): State<Peer>, body: Bytes) -> Answer {
-    render(&peer.node.subscribers.report(peer.node.config.node_id, &parse(&body)?))
+    render(&peer.node.subscribers.report(peer.node.local.config.node_id, &parse(&body)?))
 }
 
 async fn propose(State(peer): State<Peer>, headers: HeaderMap, body: Bytes) -> Answer {

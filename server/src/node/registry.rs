@@ -62,14 +62,14 @@ impl RaftNode {
 }
 
 impl Node {
-    fn serving(&self) -> Result<&Arc<RaftNode>, Unavailable> {
-        self.running().map_err(Unavailable::NotReady)
+    fn serving(&self) -> Result<Arc<RaftNode>, Unavailable> {
+        self.running().ok_or_else(|| Unavailable::NotReady(self.why_down()))
     }
 
     /// Like [`Self::serving`], for a write. First gives the HTTP server a turn, in which it drops
     /// the request if the client has closed the connection. A node that has stood still reads such
     /// requests long after their clients have given up (invariant S19).
-    async fn serving_write(&self) -> Result<&Arc<RaftNode>, Unavailable> {
+    async fn serving_write(&self) -> Result<Arc<RaftNode>, Unavailable> {
         yield_now().await;
         self.serving()
     }
@@ -99,23 +99,22 @@ impl Node {
 
     /// Returns the checks of `/readyz`.
     fn checks(&self) -> Vec<Check> {
-        let running = match self.running() {
-            Ok(running) => running,
-            Err(why) => return vec![Check { name: "cluster", result: Err(why) }],
+        let Some(running) = self.running() else {
+            return vec![Check { name: "cluster", result: Err(self.why_down()) }];
         };
         let leader = match known_leader(&running.replica.raft) {
             Some(_) => running.replica.leader_status.answered(),
             None => Err("no leader is known".into()),
         };
-        let cluster = match self.refusals.recent() {
-            _ if running.replica.members().is_empty() => Err(self.waiting.lock().clone()),
+        let cluster = match self.local.refusals.recent() {
+            _ if running.replica.members().is_empty() => Err(self.local.waits_for()),
             // A call from or to this node was refused recently, for example for a wrong cluster id.
             // That makes this node unready only if no leader answers it. Otherwise the cluster
             // accepts this node, and the other side is at fault.
             Some(refused) if leader.is_err() => Err(refused),
             Some(_) | None => Ok(()),
         };
-        let id = self.config.node_id;
+        let id = self.local.config.node_id;
         let in_service = if running.candidacy.is_drained() {
             Err(format!("this node is drained; `roster node resume {id}` ends that"))
         } else {
@@ -182,7 +181,7 @@ impl Store for Node {
         if version.revision() >= wanted {
             return Ok(version);
         }
-        let limit = self.config.request_timeout;
+        let limit = self.local.config.request_timeout;
         match consistency {
             Consistency::Linearizable => running.replica.wait_applied(wanted.0, limit).await?,
             Consistency::Stale => drop(running.wait_seen(wanted, limit).await?),
@@ -191,7 +190,7 @@ impl Store for Node {
     }
 
     fn newest(&self) -> Arc<Version> {
-        self.running.get().map_or_else(Arc::default, |running| running.replica.published.load())
+        self.running().map_or_else(Arc::default, |running| running.replica.published.load())
     }
 
     async fn send_backup(&self, out: mpsc::Sender<Bytes>, version: &Version) -> io::Result<()> {
@@ -202,7 +201,7 @@ impl Store for Node {
         let access = |version: &Version| {
             (version.revision() > Revision(0)).then(|| version.catalog.access().clone())
         };
-        let applied = self.running.get().and_then(|running| running.replica.published.peek(access));
+        let applied = self.running().and_then(|running| running.replica.published.peek(access));
         applied.or_else(|| self.stored_access.clone())
     }
 }
@@ -250,21 +249,21 @@ impl Events for Node {
 #[async_trait]
 impl HistoryIndex for Node {
     async fn covered_ranges(&self, kinds: Kinds) -> Vec<(Revision, Revision)> {
-        match self.running.get() {
+        match self.running() {
             Some(running) => running.watches.trail(kinds).covered_ranges().await,
             None => Vec::new(),
         }
     }
 
     async fn start_revision_for_time(&self, kinds: Kinds, wall_ms: u64) -> Revision {
-        match self.running.get() {
+        match self.running() {
             Some(running) => running.watches.trail(kinds).start_revision_for_time(wall_ms).await,
             None => Revision(0),
         }
     }
 
     async fn last_revision_before(&self, kinds: Kinds, wall_ms: u64) -> Revision {
-        match self.running.get() {
+        match self.running() {
             Some(running) => running.watches.trail(kinds).last_revision_before(wall_ms).await,
             None => Revision(0),
         }
@@ -284,14 +283,14 @@ impl Background for Node {
 
 impl Health for Node {
     fn response_header(&self) -> ResponseHeader {
-        let running = self.running.get();
+        let running = self.running();
         let (term, applied) =
             running.map_or((0, 0), |running| (running.replica.term(), running.replica.applied()));
-        ResponseHeader { node: self.config.node_id, term, applied: Revision(applied) }
+        ResponseHeader { node: self.local.config.node_id, term, applied: Revision(applied) }
     }
 
     fn leader(&self) -> Option<NodeId> {
-        self.running.get()?.replica.leader_status.leader()
+        self.running()?.replica.leader_status.leader()
     }
 
     fn is_ready(&self) -> bool {
@@ -301,8 +300,8 @@ impl Health for Node {
     fn node(&self) -> NodeStatus {
         let usage = process::usage();
         let mut status = NodeStatus {
-            id: self.config.node_id,
-            cluster_id: self.identity.borrow().cluster.as_ref().map(|c| c.id.clone()),
+            id: self.local.config.node_id,
+            cluster_id: self.local.cluster_id(),
             role: Role::Outside,
             leader: None,
             term: 0,
@@ -317,7 +316,7 @@ impl Health for Node {
             loading: None,
         };
         match self.running() {
-            Ok(running) => {
+            Some(running) => {
                 let version = running.replica.published.load();
                 status.role = running.replica.leader_status.role();
                 status.leader = running.replica.leader_status.leader();
@@ -327,7 +326,7 @@ impl Health for Node {
                 status.state_hash = version.catalog.state_hash();
                 status.state_hashes = version.catalog.hash_marks().collect();
             }
-            Err(_) => status.loading = self.loading.message(),
+            None => status.loading = self.loading(),
         }
         status
     }
@@ -350,28 +349,28 @@ impl Monitoring for Node {
 
     fn metrics(&self, form: Exposition) -> String {
         let source = MetricsSource {
-            running: self.running.get().cloned(),
-            keeps_history: self.config.history.is_some(),
+            running: self.running(),
+            keeps_history: self.local.config.history.is_some(),
             checks: self.checks(),
             traffic: self.traffic.clone(),
             protocols: self.protocols.clone(),
             background: self.background.load(),
             connections: self.connections.len(),
-            connections_max: self.config.connections_max,
-            certificate_expires_at: self.encryption.certificates().map(|of| of.expires_at()),
-            certificate_alarm_at: self.encryption.certificates().and_then(|of| of.alarm_at()),
+            connections_max: self.local.config.connections_max,
+            certificate_expires_at: self.local.encryption.certificates().map(|of| of.expires_at()),
+            certificate_alarm_at: self.local.encryption.certificates().and_then(|of| of.alarm_at()),
             counts: self.counts.clone(),
         };
         source.write(form)
     }
 
     fn self_preservation_settings(&self) -> SelfPreservationSettings {
-        self.config.self_preservation
+        self.local.config.self_preservation
     }
 
     async fn ask_all(&self, question: Question) -> Vec<(NodeId, Option<Report>)> {
-        let (own, question) = (self.config.node_id, &question);
-        let Some(running) = self.running.get() else { return vec![(own, None)] };
+        let (own, question) = (self.local.config.node_id, &question);
+        let Some(running) = &self.running() else { return vec![(own, None)] };
         let others = running.replica.members().into_keys().filter(|id| *id != own);
         let ask = |id| async move { (id, running.status.ask_subscribers(id, question).await) };
         let own_report = (own, Some(self.subscribers.report(own, question)));
@@ -381,17 +380,17 @@ impl Monitoring for Node {
     }
 
     fn samples(&self) -> Vec<Sample> {
-        self.running.get().map(|running| running.samples.all()).unwrap_or_default()
+        self.running().map(|running| running.samples.all()).unwrap_or_default()
     }
 
     fn desired_workers(&self, set: &ShardSetName) -> Vec<DesiredWorkers> {
-        let running = self.running.get();
+        let running = self.running();
         running.map(|running| running.samples.desired_workers(set)).unwrap_or_default()
     }
 
     async fn cluster(&self) -> ClusterStatus {
-        let cluster_id = self.identity.borrow().cluster.as_ref().map(|c| c.id.clone());
-        let Some(running) = self.running.get() else {
+        let cluster_id = self.local.cluster_id();
+        let Some(running) = self.running() else {
             return ClusterStatus {
                 cluster_id,
                 level: 0,

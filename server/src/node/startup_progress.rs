@@ -33,11 +33,7 @@ impl StartupProgress {
         }
     }
 
-    pub fn end(&self) {
-        *self.0.lock() = None;
-    }
-
-    /// Describes the progress; `None` before loading begins, and after its end.
+    /// Describes the progress; `None` before loading begins.
     pub fn message(&self) -> Option<String> {
         self.0.lock().map(|stage| stage.to_string())
     }

@@ -32,10 +32,10 @@ use roster_world::wall_ms;
 use tokio::time::sleep;
 
 use super::link::{Link, Protocol};
+use super::local_node::LocalNode;
 use super::rpc::{AddMember, CalledBy, FormCluster, Probe, ProbeAnswer, path};
 use crate::config::{ClusterList, Config};
 use crate::disk::identity::random_id;
-use crate::node::Node;
 
 /// Interval at which a new node probes the other nodes, asking which cluster they belong to.
 const ASK_EVERY: Duration = Duration::from_millis(100);
@@ -100,7 +100,7 @@ pub const RESTORE_ADVICE: &str = "stop all nodes, back up one that has its data 
 type Answers = BTreeMap<NodeId, ProbeAnswer>;
 
 /// Returns once this node belongs to a cluster.
-pub async fn find_cluster(node: &Arc<Node>) -> Result<(), BootstrapError> {
+pub async fn find_cluster(node: &LocalNode) -> Result<(), BootstrapError> {
     while node.identity().cluster.is_none() {
         if is_joining(node) {
             learn_members(node).await;
@@ -136,12 +136,12 @@ pub async fn find_cluster(node: &Arc<Node>) -> Result<(), BootstrapError> {
     Ok(())
 }
 
-fn is_joining(node: &Node) -> bool {
+fn is_joining(node: &LocalNode) -> bool {
     !node.config.join.is_empty()
 }
 
 /// Returns whether this node is to create a cluster from a backup.
-fn is_restoring(node: &Node) -> bool {
+fn is_restoring(node: &LocalNode) -> bool {
     let Config { restore, cluster, node_id, .. } = &node.config;
     restore.is_some()
         && !node.replaces_disk()
@@ -150,7 +150,7 @@ fn is_restoring(node: &Node) -> bool {
 }
 
 /// Asks the nodes at the addresses of `--join` for the members of their cluster.
-async fn learn_members(node: &Arc<Node>) {
+async fn learn_members(node: &LocalNode) {
     let question = &probe(node);
     let asked = node.config.join.iter().map(async |address| {
         // The id of the node at this address is not known yet, so 0 stands in for it. The link uses
@@ -164,7 +164,7 @@ async fn learn_members(node: &Arc<Node>) {
     }
 }
 
-fn probe(node: &Node) -> Probe {
+fn probe(node: &LocalNode) -> Probe {
     let identity = node.identity();
     Probe {
         node: identity.node_id,
@@ -178,7 +178,7 @@ fn probe(node: &Node) -> Probe {
 }
 
 /// Probes a member of this node's cluster; `None` if it does not answer.
-pub async fn probe_member(node: &Arc<Node>, id: NodeId, member: &PeerNode) -> Option<ProbeAnswer> {
+pub async fn probe_member(node: &LocalNode, id: NodeId, member: &PeerNode) -> Option<ProbeAnswer> {
     let link = Link::new(id, member.clone(), Arc::new(node.link_context()), Protocol::Http2);
     link.call(path::PROBE, &probe(node), PROBE_TIMEOUT).await.ok()
 }
@@ -186,7 +186,10 @@ pub async fn probe_member(node: &Arc<Node>, id: NodeId, member: &PeerNode) -> Op
 /// Returns the cluster id and the answer of a node that belongs to a cluster, if there is one.
 /// Prefers the answer with the newest membership, then one that knows it to be committed, then one
 /// that names a leader.
-fn existing_cluster<'a>(node: &Node, answers: &'a Answers) -> Option<(&'a str, &'a ProbeAnswer)> {
+fn existing_cluster<'a>(
+    node: &LocalNode,
+    answers: &'a Answers,
+) -> Option<(&'a str, &'a ProbeAnswer)> {
     let former = node.identity().returns_to;
     answers
         .values()
@@ -196,7 +199,7 @@ fn existing_cluster<'a>(node: &Node, answers: &'a Answers) -> Option<(&'a str, &
 }
 
 /// Probes all other nodes on the `--cluster` list, and returns the answers of those that respond.
-async fn ask_all(node: &Arc<Node>) -> Result<Answers, BootstrapError> {
+async fn ask_all(node: &LocalNode) -> Result<Answers, BootstrapError> {
     let question = probe(node);
     let others = question.list.0.iter().filter(|(id, _)| **id != question.node);
     let asked = others.map(async |(id, address)| {
@@ -217,7 +220,7 @@ async fn ask_all(node: &Arc<Node>) -> Result<Answers, BootstrapError> {
 /// Fails if a node with a different `--cluster` list has probed this one. That node exits when it
 /// sees this node's list in the answer, so this node's own probes might never discover the
 /// mismatch.
-fn ensure_lists_agree(node: &Arc<Node>) -> Result<(), BootstrapError> {
+fn ensure_lists_agree(node: &LocalNode) -> Result<(), BootstrapError> {
     match node.probe_with_another_list() {
         None => Ok(()),
         Some(Probe { node: other, list: theirs, .. }) => Err(BootstrapError::ListsDiffer {
@@ -229,7 +232,7 @@ fn ensure_lists_agree(node: &Arc<Node>) -> Result<(), BootstrapError> {
     }
 }
 
-fn link_to(node: &Arc<Node>, id: NodeId, address: &str) -> Link {
+fn link_to(node: &LocalNode, id: NodeId, address: &str) -> Link {
     let member = PeerNode { peer: address.into(), ..PeerNode::default() };
     Link::new(id, member, Arc::new(node.link_context()), Protocol::Http2)
 }
@@ -261,7 +264,7 @@ fn check_answer(
 }
 
 /// Creates the cluster if all nodes are new and have answered, and this one has the lowest id.
-async fn create_cluster(node: &Arc<Node>, answers: &Answers) -> Result<(), BootstrapError> {
+async fn create_cluster(node: &LocalNode, answers: &Answers) -> Result<(), BootstrapError> {
     let config = &node.config;
     let mut callers = answers.values().filter_map(|answer| answer.called_by.as_ref());
     if let Some(CalledBy { node: caller, cluster_id }) = node.called_by().or(callers.next()) {
@@ -297,7 +300,7 @@ async fn create_cluster(node: &Arc<Node>, answers: &Answers) -> Result<(), Boots
 }
 
 /// Returns whether all nodes have answered, and reports the missing ones.
-fn all_answered(node: &Arc<Node>, answers: &Answers) -> bool {
+fn all_answered(node: &LocalNode, answers: &Answers) -> bool {
     let config = &node.config;
     let others = config.cluster.0.keys().filter(|id| **id != config.node_id);
     let missing: Vec<_> =
@@ -323,7 +326,7 @@ pub struct NewCluster {
 /// Runs on the node that creates the cluster, before Raft starts. Sends the cluster id to the other
 /// nodes, and returns once all have written it to disk. `backup` describes the backup with which
 /// the cluster begins, and is empty if there is none.
-pub async fn form_cluster(node: &Arc<Node>, backup: Summary) -> Result<NewCluster, BootstrapError> {
+pub async fn form_cluster(node: &LocalNode, backup: Summary) -> Result<NewCluster, BootstrapError> {
     let (backup_level, backup_end) = (backup.level, backup.revision);
     loop {
         let answers = ask_all(node).await?;
@@ -367,7 +370,7 @@ fn began_after(clocks_ms: impl Iterator<Item = u64>, backup_end: Revision) -> Re
     }
 }
 
-async fn send_cluster_id(node: &Arc<Node>, members: &BTreeMap<NodeId, PeerNode>) -> bool {
+async fn send_cluster_id(node: &LocalNode, members: &BTreeMap<NodeId, PeerNode>) -> bool {
     let Some(cluster) = node.identity().cluster else { return false };
     let question = FormCluster { cluster_id: cluster.id, members: members.clone() };
     for (id, member) in members.iter().filter(|(id, _)| **id != node.config.node_id) {
@@ -383,7 +386,7 @@ async fn send_cluster_id(node: &Arc<Node>, members: &BTreeMap<NodeId, PeerNode>)
 /// Joins an existing cluster if one of its members has this node's id and disk id. Otherwise asks
 /// the leader to add this node, or reports why it cannot join.
 async fn join(
-    node: &Arc<Node>,
+    node: &LocalNode,
     cluster_id: &str,
     answer: &ProbeAnswer,
     answers: &Answers,
@@ -444,7 +447,7 @@ fn lost_majority(own: NodeId, answer: &ProbeAnswer, answers: &Answers) -> Vec<St
 /// Usually the cluster is being created or its nodes are starting, and waiting is enough. But this
 /// node may be the cluster's creator, and have lost its disk before it finished. Then no node will
 /// ever initialize Raft, so the operator must act.
-fn wait_for_members(node: &Arc<Node>, cluster_id: &str, answers: &Answers) {
+fn wait_for_members(node: &LocalNode, cluster_id: &str, answers: &Answers) {
     let config = &node.config;
     let all_are_new = config.cluster.0.len() == answers.len() + 1
         && answers.values().all(|a| a.members.is_empty() && (a.running || a.cluster_id.is_none()));
@@ -465,7 +468,7 @@ fn wait_for_members(node: &Arc<Node>, cluster_id: &str, answers: &Answers) {
 ///
 /// Ignores answers that name this node as the leader. They are outdated: this node may have led
 /// before it lost its disk, and the others name their old leader until they have a new one.
-async fn request_membership(node: &Arc<Node>, cluster_id: &str, answers: &Answers) {
+async fn request_membership(node: &LocalNode, cluster_id: &str, answers: &Answers) {
     let own = node.config.node_id;
     let leaders = answers.values().filter_map(|answer| {
         let id = answer.leader.filter(|id| *id != own)?;

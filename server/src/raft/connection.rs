@@ -15,15 +15,10 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 
 use super::dns::Lookups;
+use crate::listen::{KEEP_ALIVE_EVERY, KEEP_ALIVE_TIMEOUT};
 use crate::tls::{self, Encryption};
 
 pub type Body = BoxBody<Bytes, std::io::Error>;
-
-/// Interval of keep-alive probes. HTTP/2 has probes of its own; HTTP/1.1 uses those of TCP.
-pub const KEEP_ALIVE_EVERY: Duration = Duration::from_secs(5);
-/// Time without an answer to keep-alive probes after which a connection is closed. This detects a
-/// peer that lost power or network, and so could not close the connection itself.
-pub const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Time limit for opening a connection to a peer. If a call with a shorter time limit gives up, the
 /// attempt continues in the background.

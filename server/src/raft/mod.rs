@@ -1,5 +1,5 @@
 //! Raft between nodes: calls ([`rpc`], [`link`], [`connection`], [`network`]) and DNS ([`dns`]), the
-//! creation of a cluster ([`bootstrap`]), elections ([`candidacy`], [`fast_election`],
+//! creation of a cluster ([`bootstrap`], [`local_node`]), elections ([`candidacy`], [`fast_election`],
 //! [`recent_elections`]), and the choice of voters ([`voters`]). [`peer_timing`] has what nodes tell
 //! each other about time.
 
@@ -9,6 +9,7 @@ pub mod connection;
 pub mod dns;
 pub mod fast_election;
 pub mod link;
+pub mod local_node;
 pub mod network;
 pub mod peer_timing;
 pub mod peers;

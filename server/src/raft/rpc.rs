@@ -48,7 +48,7 @@ pub mod header {
     /// The caller's cluster id; missing while it has none.
     pub const CLUSTER: HeaderName = HeaderName::from_static("roster-cluster");
     /// The caller's node id. `FROM_DISK` carries its disk id: the random id of its data folder.
-    pub const FROM: HeaderName = HeaderName::from_static("roster-from");
+    pub const FROM: HeaderName = crate::listen::FROM;
     pub const FROM_DISK: HeaderName = HeaderName::from_static("roster-from-disk");
     /// The disk id that the caller's Raft membership lists for the called node.
     pub const TO_DISK: HeaderName = HeaderName::from_static("roster-to-disk");
@@ -182,7 +182,25 @@ pub enum NotAppended {
 }
 
 /// Reason why the called node does not answer as leader.
-pub type NotLeader = String;
+#[derive(Clone, Debug, thiserror::Error, Serialize, Deserialize)]
+pub enum NotLeader {
+    #[error("node {node} is not the leader; node {leader} may be")]
+    Follows { node: NodeId, leader: NodeId },
+    #[error("node {0} is not the leader and knows of no leader")]
+    KnowsNone(NodeId),
+    #[error(
+        "node {node} leads, but only {acked} of {voters} nodes acknowledge it, itself included; a \
+         majority of the nodes must run and reach each other"
+    )]
+    NoMajority { node: NodeId, acked: usize, voters: usize },
+    /// The node has no lease table for the present term.
+    #[error("the node is not the leader, or was just elected and is not ready yet")]
+    NotReady,
+    #[error("the leader is overloaded or stopping, and did not get to the request in time")]
+    Busy,
+    #[error("Raft stopped on node {node}: {why}")]
+    Stopped { node: NodeId, why: String },
+}
 
 /// The leader's answer to a batch of heartbeats.
 #[derive(Clone, Debug, Serialize, Deserialize)]

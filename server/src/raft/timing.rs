@@ -4,13 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::{Config as RaftConfig, SnapshotPolicy};
-use tokio::time::sleep;
 
-use super::Raft;
 use super::candidacy::SILENT_TIMEOUTS;
-use super::peer_timing::PeerTiming;
 use crate::config::{Config, ConfigError};
-use crate::leader::Leader;
 
 /// Time limit for sending a whole snapshot to a slow node.
 const SNAPSHOT_TRANSFER: Duration = Duration::from_secs(600);
@@ -19,9 +15,6 @@ const SNAPSHOT_TRANSFER: Duration = Duration::from_secs(600);
 /// can catch up from the log instead of receiving the whole snapshot. Up to this limit, a fifth of
 /// the entries between two snapshots is kept.
 const CATCH_UP_ENTRIES_MAX: u64 = 10_000;
-
-/// Number of Raft heartbeats that the leader sends to each node per election timeout.
-const HEARTBEATS_PER_ELECTION_TIMEOUT: u32 = 3;
 
 /// Returns openraft's settings for a cluster of `members` nodes. All timings follow the election
 /// timeout, which is also the leader's lease: no node votes against a leader that it heard from
@@ -33,7 +26,7 @@ pub fn raft_config(config: &Config, members: usize) -> Result<Arc<RaftConfig>, C
         cluster_name: "roster".into(),
         // openraft uses this value both as the interval of its heartbeats and as the time limit for
         // their answers. Roster needs a long limit but a short interval, so openraft's heartbeat
-        // timer is disabled and `send_heartbeats` triggers the heartbeats.
+        // timer is disabled and `Leader::send_raft_heartbeats` triggers the heartbeats.
         heartbeat_interval: ms(election * 3 / 4),
         enable_heartbeat: false,
         election_timeout_min: ms(election * 4 / 5),
@@ -61,20 +54,4 @@ pub fn raft_config(config: &Config, members: usize) -> Result<Arc<RaftConfig>, C
     raft.validate()
         .map(Arc::new)
         .map_err(|e| ConfigError { setting: "--election-timeout".into(), problem: e.to_string() })
-}
-
-/// Sends heartbeats to the other nodes whenever this one leads, often enough for the node with the
-/// shortest election timeout.
-pub async fn send_heartbeats(leader: Arc<Leader>, raft: Raft, timing: Arc<PeerTiming>) {
-    let lead = |term| {
-        let (leader, raft, timing) = (&leader, &raft, &timing);
-        async move {
-            timing.begin_term();
-            // An error means that Raft has stopped.
-            while leader.term() == Some(term) && raft.trigger().heartbeat().await.is_ok() {
-                sleep(timing.shortest_lease() / HEARTBEATS_PER_ELECTION_TIMEOUT).await;
-            }
-        }
-    };
-    leader.in_each_term(lead).await;
 }

@@ -16,7 +16,7 @@ use super::members::MemberChanges;
 use super::raft_node::Storage;
 use super::samples::Samples;
 use super::status::Status;
-use crate::disk::space::CHECK_EVERY;
+use crate::disk::space::{CHECK_EVERY, VOTES_BYTES};
 use crate::leader::forward::Forward;
 use crate::raft::Raft;
 use crate::raft::candidacy::Candidacy;
@@ -30,9 +30,6 @@ const LEADER_CHECK_EVERY: Duration = Duration::from_millis(500);
 /// Time limit for the leader's answer, as a multiple of the election timeout. The limit is longer
 /// than an election takes, so that a node stays ready during an election.
 const LEADER_CHECK_TIMEOUTS: u32 = 4;
-
-/// Disk space that a snapshot must leave free, so that the node can still store its Raft votes.
-pub const VOTES_BYTES: u64 = 16 << 20;
 
 /// Allowance in bytes for estimating the size of the next snapshot. Between two snapshots, the
 /// state is assumed to grow by at most a quarter of its size plus this allowance.

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
@@ -21,11 +22,10 @@ use super::status::Status;
 use crate::config::Config;
 use crate::disk::identity::Identity;
 use crate::leader::named;
-use crate::metrics::counts::Counts;
 use crate::raft::candidacy::{Candidacy, SILENT_TIMEOUTS};
 use crate::raft::link::Protocol;
 use crate::raft::peers::{Peers, Purpose};
-use crate::raft::rpc::{AddMember, ChangeNode, NotLeader, Probe, ProbeAnswer, StatusAnswer, path};
+use crate::raft::rpc::{AddMember, ChangeNode, Probe, ProbeAnswer, StatusAnswer, path};
 use crate::raft::voters::{MemberStatus, Members, VoterLimits};
 use crate::raft::{Raft, known_leader, leader_becomes};
 
@@ -142,6 +142,7 @@ pub struct MemberChanges {
     probe: Probe,
     voter_limits: VoterLimits,
     request_timeout: Duration,
+    admissions: AtomicU64,
 }
 
 impl MemberChanges {
@@ -168,7 +169,13 @@ impl MemberChanges {
             probe,
             voter_limits: voter_limits(config),
             request_timeout: config.request_timeout,
+            admissions: AtomicU64::new(0),
         }
+    }
+
+    /// Returns how often this node, as the leader, has begun to add a node to the cluster.
+    pub fn admissions(&self) -> u64 {
+        self.admissions.load(Ordering::Relaxed)
     }
 
     /// Like [`see_members`]; a member that has never answered counts as silent for ever.
@@ -204,7 +211,7 @@ impl MemberChanges {
     /// Adds a node as a standby. If the node is already a member with another
     /// disk, the new disk replaces the old one. The node becomes a voter once it has caught up, if
     /// the cluster has too few voters.
-    pub async fn add_member(&self, add: AddMember, counts: &Counts) -> Result<(), String> {
+    pub async fn add_member(&self, add: AddMember) -> Result<(), String> {
         let AddMember { cluster_id, node: id, member: new, level } = add;
         let own = &self.cluster_id;
         if cluster_id != *own {
@@ -263,7 +270,7 @@ impl MemberChanges {
             }
         }
         // Before the change, which goes on if the node closes its connection.
-        counts.count_admission();
+        self.admissions.fetch_add(1, Ordering::Relaxed);
         tracing::info!(target: AUDIT, "admitting node {id} at {} with disk {}", new.peer, new.disk_id);
         let entry = self.see_members().entry;
         self.change_members(entry, ChangeMembers::AddNodes([(id, new)].into()), true).await
@@ -308,7 +315,7 @@ impl MemberChanges {
     async fn ask_leader_to_change(
         &self,
         question: &ChangeNode,
-    ) -> Result<Result<(), NodeRefusal>, NotLeader> {
+    ) -> Result<Result<(), NodeRefusal>, String> {
         let leader = known_leader(&self.replica.raft).ok_or("no leader has been elected")?;
         if leader == self.replica.id() {
             return self.change_node_as_leader(question).await;
@@ -319,11 +326,12 @@ impl MemberChanges {
         answer.map_err(|e| e.to_string()).flatten()
     }
 
-    /// Removes a node, or hands the leadership to that node. Fails if this node is not the leader.
+    /// Removes a node, or hands the leadership to that node. An error says why this node cannot
+    /// do that now; the caller should ask the leader again.
     pub async fn change_node_as_leader(
         &self,
         &ChangeNode { node: id, change }: &ChangeNode,
-    ) -> Result<Result<(), NodeRefusal>, NotLeader> {
+    ) -> Result<Result<(), NodeRefusal>, String> {
         if self.replica.leader.term().is_none() {
             return Err(format!("node {} is no longer the leader", self.replica.id()));
         }

@@ -21,9 +21,9 @@ use crate::VERSION;
 use crate::disk::space::{Full, FullDisks};
 use crate::leader::heartbeat_alarm::HeartbeatAlarm;
 use crate::leases::Leases;
-use crate::node::Node;
 use crate::raft::candidacy::Candidacy;
 use crate::raft::known_leader;
+use crate::raft::local_node::LocalNode;
 use crate::raft::peers::{Peers, Purpose};
 use crate::raft::rpc::{StatusAnswer, path};
 use crate::raft::voters::VoterLimits;
@@ -50,7 +50,8 @@ pub struct Status {
 
 impl Status {
     pub fn new(
-        node: &Node,
+        node: &LocalNode,
+        traffic: Traffic,
         replica: Arc<Replica>,
         peers: Arc<Peers>,
         candidacy: Arc<Candidacy>,
@@ -63,7 +64,7 @@ impl Status {
             leases,
             heartbeat_alarm: HeartbeatAlarm::new(node.config.max_heartbeats_per_second),
             certificates: node.encryption.certificates().cloned(),
-            traffic: node.traffic.clone(),
+            traffic,
             round_trips: RoundTrips::new(node.config.node_id, node.config.election_timeout),
             voter_limits: voter_limits(&node.config),
             stopping: AtomicBool::new(false),

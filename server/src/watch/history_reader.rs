@@ -128,7 +128,8 @@ mod tests {
     use roster_storage::volume::{FileSystem, Volume};
 
     use super::*;
-    use crate::watch::{WatchLimits, Watches};
+    use crate::config::WatchLimits;
+    use crate::watch::Watches;
 
     fn volume() -> Arc<dyn Volume> {
         Arc::new(FileSystem)

@@ -43,6 +43,7 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, Sleep, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
+use crate::config::WatchLimits;
 use crate::disk::identity::{AUDIT_HISTORY_DIR, HISTORY_DIR, TOKEN_HISTORY_DIR};
 use crate::watch::cursor::{Cursor, STEP, Step};
 use crate::watch::history_writer::HistoryHandle;
@@ -82,18 +83,6 @@ const ADMINISTRATIVE: [(Kind, &str); 2] =
 const ADMINISTRATIVE_CACHE: WatchCacheLimits =
     WatchCacheLimits { changes_max: usize::MAX, bytes_max: 4 << 20 };
 const ADMINISTRATIVE_DISK_BYTES: u64 = 16 << 20;
-
-/// Limits for the number of watchers and their queues.
-#[derive(Clone, Copy, Debug)]
-pub struct WatchLimits {
-    pub watchers_max: usize,
-    /// Maximum number of changes in one watcher's queue, and their maximum total size in bytes. A
-    /// single change may exceed the size limit. When the queue overflows, it is emptied and the
-    /// watcher catches up from the watch cache.
-    pub queue_changes_max: usize,
-    pub queue_bytes_max: u64,
-    pub cache: WatchCacheLimits,
-}
 
 /// This node's watchers, and their two sources of past changes: the watch cache, which keeps the
 /// most recent changes in memory, and the event history on disk.

@@ -1,0 +1,71 @@
+//! Stops a node, in the order that costs its clients least.
+
+use std::time::Duration;
+
+use roster_world as world;
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use super::start_error::StartError;
+use crate::replica::raft_node::RaftNode;
+
+/// Time limit for a stopping node to write the committed index to its Raft log.
+const LAST_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The tasks that serve a node's ports.
+pub struct Ports {
+    /// Those for clients, which have been told to stop already.
+    pub clients: TaskTracker,
+    pub peers: JoinHandle<()>,
+    pub peers_stop: CancellationToken,
+}
+
+impl Ports {
+    async fn close(self) {
+        self.clients.close();
+        self.clients.wait().await;
+        self.peers_stop.cancel();
+        drop(self.peers.await);
+    }
+}
+
+/// Stops a node. `running` is `None` if it has not got that far, and `error` if it was asked to stop.
+pub async fn stop(running: Option<&RaftNode>, ports: Ports, error: Option<&StartError>) {
+    match running {
+        Some(running) => stop_running(running, ports, error).await,
+        None => ports.close().await,
+    }
+    let applied = running.map(|running| running.replica.applied());
+    tracing::info!(revision = applied, "stopped");
+}
+
+async fn stop_running(running: &RaftNode, ports: Ports, error: Option<&StartError>) {
+    let (term, applied) = (running.replica.term(), running.replica.applied());
+    match error {
+        None => tracing::info!(term, revision = applied, "stopping"),
+        Some(StartError::Unfit(problem)) => {
+            tracing::error!(term, revision = applied, "stopping: {problem}");
+        }
+        Some(why) => {
+            tracing::error!(term, revision = applied, "stopping because of an error: {why}");
+        }
+    }
+    running.member_changes.hand_over_before_stop().await;
+    // A follower closes its peer port last, since unfinished reads may need more entries from the
+    // leader. A node that still leads closes it at once, which makes the others elect a new leader.
+    if running.replica.leader.term().is_some() {
+        ports.peers_stop.cancel();
+    }
+    ports.close().await;
+    if let Err(e) = running.replica.raft.shutdown().await {
+        tracing::warn!("Raft did not stop cleanly: {e}");
+    }
+    // Errors are ignored: the next start checks the history's files, and learns the committed
+    // index from the leader.
+    let log = running.storage.log.clone();
+    let write = move || log.write_committed().and_then(|()| log.wait_until_written());
+    drop(timeout(LAST_WRITE_TIMEOUT, world::blocking(write)).await);
+    running.watches.stop().await;
+}
