@@ -75,6 +75,7 @@ func liveFleet(c *cluster, f figures) error {
 	f[liveCPU] = cpu / (float64(*instances) * measured.Seconds() / every.Seconds()) * 1000
 	// The floor keeps nothing outside the kernel.
 	if _, isFloor := c.system.(*floor); !isFloor {
+		f[liveNode] = full / (1 << 20)
 		f[liveMemory] = 3 * (full - empty) / float64(*instances) / 1024
 	}
 	return nil

@@ -19,6 +19,7 @@ type figure struct {
 var (
 	liveCPU        = &figure{"fleet: CPU s per 1,000 heartbeats", 4, false}
 	liveMemory     = &figure{"fleet: memory per instance and its connection, KiB", 1, false}
+	liveNode       = &figure{"fleet: resident memory of a whole node, MiB", 1, false}
 	rolloutCPU     = &figure{"rollout to 1,000 watchers: CPU ms per change", 2, false}
 	rolloutDelay   = &figure{"rollout: delay of an event, p99, ms", 0, false}
 	idleCPU        = &figure{"three idle nodes: CPU, cores", 4, false}
@@ -36,7 +37,7 @@ var (
 )
 
 // rows are the figures in their order in the table.
-var rows = []*figure{liveCPU, liveMemory, rolloutCPU, rolloutDelay, idleCPU, emptyMemory,
+var rows = []*figure{liveCPU, liveMemory, liveNode, rolloutCPU, rolloutDelay, idleCPU, emptyMemory,
 	instanceMemory, outage, registerCPU, registerRate, registerOne,
 	heartbeatCPU, listCPU, changeTime, changeCPU, restart}
 
@@ -44,8 +45,8 @@ const notes = `
 - To peers, to floor: how many times better the first column is than the better of etcd and
   ZooKeeper, and than a responder in C without parser, peers or disk.
 - Secured: Roster with TLS and tokens. The others have neither.
-- Fleet: each instance has its own connection and sends a heartbeat every 3 s. Its memory is the growth
-  of the resident memory of all three nodes. Rollout: 100 registrations per second.
+- Fleet: each instance has its own connection and sends a heartbeat every 3 s. Memory per instance is the
+  growth of the resident memory of all three nodes. Rollout: 100 registrations per second.
 - Lists of 100 are linearizable. A restarted follower lists its own state.
 - CPU: user and system time of all three nodes, without the load generator.
 - Memory per instance and node: growth of the resident memory; for ZooKeeper, growth of the heap

@@ -4,11 +4,13 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use cluster_tests::client::{Client, Credentials};
 use cluster_tests::cluster::{Cluster, Plan, READY_WITHIN, TOKEN};
+use cluster_tests::wait::until;
 use cluster_tests::watch::{Form, Line, Stream};
 use cluster_tests::{locks, ports};
 use reqwest::Method;
@@ -20,7 +22,12 @@ use tokio::net::TcpSocket;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-const HOSTILE_FOR: Duration = Duration::from_secs(120);
+/// The quotas that the hostile team must meet, and the time limit for that.
+const QUOTAS: [&str; 4] = ["objects", "connections", "watches", "bytes_in_flight"];
+const MET_WITHIN: Duration = Duration::from_secs(120);
+
+/// The time for which slow attackers keep a connection. It is longer than the other team's TTLs.
+const SLOWLY: Duration = Duration::from_secs(20);
 
 /// The four tokens of the hostile team, and that of the other team.
 const WRITER: &str = "rst_writer_hostile";
@@ -112,7 +119,7 @@ impl Hostile {
     }
 
     fn attack(&mut self, (plain, peer): (SocketAddr, SocketAddr)) {
-        let (slowly, again) = (Duration::from_secs(20), Duration::from_secs(2));
+        let (slowly, again) = (SLOWLY, Duration::from_secs(2));
         let watch = format!("/v1/watch?app=a-hot&filter={FILTER}");
         self.repeat((150, plain), (slowly, true), move |_| get(WRITER, &watch));
         // On a slow machine, the quota of background threads refuses most filters first. These
@@ -199,8 +206,20 @@ async fn a_team_works_undisturbed_beside_one_that_tries_to_use_up_everything() {
     for (id, plain) in cluster.ids().into_iter().zip(plain) {
         hostile.attack((plain, cluster.peer(id)));
     }
-    let end = Instant::now() + HOSTILE_FOR;
-    let nodes = || cluster.ids().into_iter().cycle().take_while(|_| Instant::now() < end);
+    // The attack ends when it has been at its strongest for one whole round.
+    let is_over = AtomicBool::new(false);
+    let attack = async {
+        until("the hostile team has met all quotas", MET_WITHIN, async || {
+            let met = hostile.refusals.lock().expect("not poisoned");
+            let all = QUOTAS.iter().all(|quota| met.contains(*quota));
+            all.then_some(()).ok_or_else(|| format!("it has met only {met:?}"))
+        })
+        .await;
+        sleep(SLOWLY).await;
+        is_over.store(true, Ordering::Relaxed);
+    };
+    let nodes =
+        || cluster.ids().into_iter().cycle().take_while(|_| !is_over.load(Ordering::Relaxed));
     let heartbeats = async {
         for at in nodes().map(|id| decent.at(id)) {
             at.heartbeat("b-pay", "a", own.incarnation).await.expect("the instance is renewed");
@@ -225,13 +244,9 @@ async fn a_team_works_undisturbed_beside_one_that_tries_to_use_up_everything() {
             sleep(Duration::from_secs(1)).await;
         }
     };
-    tokio::join!(heartbeats, lists_and_events);
+    tokio::join!(attack, heartbeats, lists_and_events);
     hostile.tasks.shutdown().await;
 
     let holds = locks::holds(&decent.at(1), "b-lock", fencing_token).await;
     assert!(holds.expect("it is checked"), "the lock was lost");
-    let refusals = hostile.refusals.lock().expect("not poisoned").clone();
-    for quota in ["objects", "connections", "watches", "bytes_in_flight"] {
-        assert!(refusals.contains(quota), "the hostile team has met only {refusals:?}");
-    }
 }
