@@ -376,9 +376,9 @@ impl ApiError {
         self.with(|p| (p.incarnation, p.detail) = (Some(current), detail))
     }
 
-    /// Creates the error for a reply whose type does not match the command, which is a bug in
-    /// Roster. The write may have taken effect.
-    pub fn unexpected(reply: &Reply) -> Self {
+    /// Creates the error for the reply to another command, which is a bug in Roster. The write may
+    /// have taken effect.
+    pub(crate) fn unexpected(reply: Reply) -> Self {
         let detail = format!("unexpected response type from the leader: {reply:?}");
         Self::new(Code::Timeout, detail).with(|p| p.unknown = true)
     }
@@ -587,7 +587,7 @@ fn described(live: &Instance) -> String {
 }
 
 /// Returns a command's reply with its revision, or the refusal as an error.
-pub fn decided(outcome: Outcome) -> Result<(Revision, Reply), ApiError> {
+pub fn decided<R>(outcome: Outcome<R>) -> Result<(Revision, R), ApiError> {
     let revision = outcome.revision;
     match outcome.result {
         Ok(reply) => Ok((revision, reply)),
@@ -598,10 +598,10 @@ pub fn decided(outcome: Outcome) -> Result<(Revision, Reply), ApiError> {
 /// Same as [`decided`], but gives a clearer error if the command named a private session: one that
 /// was created automatically for a single instance. `catalog` is this node's newest state, in which
 /// that instance is looked up.
-pub(crate) fn decided_with_session(
-    outcome: Outcome,
+pub(crate) fn decided_with_session<R>(
+    outcome: Outcome<R>,
     catalog: &Catalog,
-) -> Result<(Revision, Reply), ApiError> {
+) -> Result<(Revision, R), ApiError> {
     let revision = outcome.revision;
     outcome
         .result

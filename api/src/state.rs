@@ -9,7 +9,7 @@ use axum::extract::{FromRef, FromRequestParts};
 use http::request::Parts;
 use http::{Extensions, HeaderMap, StatusCode};
 use parking_lot::Mutex;
-use roster_registry::command::{Command, Reply};
+use roster_registry::command::Operation;
 use roster_registry::names::Revision;
 use roster_registry::version::Version;
 use roster_wire::query::ReadParams;
@@ -153,7 +153,10 @@ impl Api {
     }
 
     /// Proposes a command, and returns its reply with the revision, or the refusal as an error.
-    pub async fn propose(&self, command: Command) -> Result<(Revision, Reply), ApiError> {
+    pub async fn propose<C: Operation>(
+        &self,
+        command: C,
+    ) -> Result<(Revision, C::Reply), ApiError> {
         decided(self.registry.propose(command).await?)
     }
 

@@ -139,7 +139,7 @@ impl Timer {
 
 /// The result of one command. A refused command changes nothing and emits no events. Timers that
 /// fire in the same log entry still take effect.
-type ApplyResult = Result<Reply, Refusal>;
+type ApplyResult<R = Reply> = Result<R, Refusal>;
 
 impl Catalog {
     /// Returns the state of a new cluster, whose revisions begin after `began_after`.
@@ -197,41 +197,53 @@ impl Catalog {
     fn decide(&mut self, at: At, command: Command, events: &mut Vec<Event>) -> ApplyResult {
         self.check_quotas(&command)?;
         match command {
-            Command::PutApp(c) => self.put_app(at, &c, events),
-            Command::DeleteApp(c) => self.delete_app(at, &c, events),
-            Command::Register(c) => self.register(at, c, events).map(Reply::Registered),
-            Command::Patch(c) => self.patch(at, &c, events),
-            Command::Deregister(c) => self.deregister(at, &c, events),
-            Command::PutOverride(c) => self.put_override(at, &c, events),
-            Command::ClearOverride(c) => self.clear_override(at, &c, events),
-            Command::PutDocument(c) => self.put_document(at, &c, events),
-            Command::DeleteDocument(c) => self.delete_document(at, &c, events),
-            Command::PutRing(c) => self.put_ring(at, &c),
-            Command::DeleteRing(c) => self.delete_ring(&c, events),
-            Command::CompactRing(c) => self.compact_ring(at, &c),
-            Command::PutShardSet(c) => self.put_shard_set(at, &c),
-            Command::DeleteShardSet(c) => self.delete_shard_set(&c, events),
-            Command::Release(c) => self.release(at, &c),
-            Command::Rebalance(c) => Ok(self.rebalance(at, &c)),
-            Command::OpenSession(c) => Ok(self.open_session(at, &c, events)),
-            Command::CloseSession(c) => self.close_session(at, &c, events),
-            Command::AcquireLock(c) => self.acquire_lock(at, &c, events),
-            Command::LeaveQueue(c) => self.leave_queue(at, &c, events),
-            Command::ReleaseLock(c) => self.release_lock(at, &c, events),
-            Command::BreakLock(c) => self.break_lock(at, &c, events),
+            Command::PutApp(c) => self.put_app(at, &c, events).map(Reply::PutApp),
+            Command::DeleteApp(c) => self.delete_app(at, &c, events).map(Reply::DeleteApp),
+            Command::Register(c) => self.register(at, c, events).map(Reply::Register),
+            Command::Patch(c) => self.patch(at, &c, events).map(Reply::Patch),
+            Command::Deregister(c) => self.deregister(at, &c, events).map(Reply::Deregister),
+            Command::PutOverride(c) => self.put_override(at, &c, events).map(Reply::PutOverride),
+            Command::ClearOverride(c) => {
+                self.clear_override(at, &c, events).map(Reply::ClearOverride)
+            }
+            Command::PutDocument(c) => self.put_document(at, &c, events).map(Reply::PutDocument),
+            Command::DeleteDocument(c) => {
+                self.delete_document(at, &c, events).map(Reply::DeleteDocument)
+            }
+            Command::PutRing(c) => self.put_ring(at, &c).map(Reply::PutRing),
+            Command::DeleteRing(c) => self.delete_ring(&c, events).map(Reply::DeleteRing),
+            Command::CompactRing(c) => self.compact_ring(at, &c).map(Reply::CompactRing),
+            Command::PutShardSet(c) => self.put_shard_set(at, &c).map(Reply::PutShardSet),
+            Command::DeleteShardSet(c) => {
+                self.delete_shard_set(&c, events).map(Reply::DeleteShardSet)
+            }
+            Command::Release(c) => self.release(at, &c).map(Reply::Release),
+            Command::Rebalance(c) => Ok(Reply::Rebalance(self.rebalance(at, &c))),
+            Command::OpenSession(c) => Ok(Reply::OpenSession(self.open_session(at, &c, events))),
+            Command::CloseSession(c) => self.close_session(at, &c, events).map(Reply::CloseSession),
+            Command::AcquireLock(c) => self.acquire_lock(at, &c, events).map(Reply::AcquireLock),
+            Command::LeaveQueue(c) => self.leave_queue(at, &c, events).map(Reply::LeaveQueue),
+            Command::ReleaseLock(c) => self.release_lock(at, &c, events).map(Reply::ReleaseLock),
+            Command::BreakLock(c) => self.break_lock(at, &c, events).map(Reply::BreakLock),
             Command::Batch(c) => Ok(Reply::Batch(self.batch(at, c.items, events))),
-            Command::Evict(c) => Ok(self.evict(at, &c, events)),
+            Command::Evict(c) => Ok(Reply::Evict(self.evict(at, &c, events))),
             Command::Tick => Ok(self.end_grace_if_over()),
-            Command::Suspect(c) => Ok(self.suspect(at, &c, events)),
-            Command::SetSelfPreservation(c) => Ok(self.set_self_preservation(at, &c, events)),
-            Command::PutEvictionOverride(c) => self.put_eviction_override(at, &c),
-            Command::ClearEvictionOverride(c) => Ok(self.clear_eviction_override(&c.scope)),
-            Command::PutToken(c) => self.put_token(at, c, events),
-            Command::DeleteToken(c) => self.delete_token(at, &c, events),
-            Command::RaiseLevel(c) => Ok(self.raise_level(&c)),
+            Command::Suspect(c) => Ok(Reply::Suspect(self.suspect(at, &c, events))),
+            Command::SetSelfPreservation(c) => {
+                Ok(Reply::SetSelfPreservation(self.set_self_preservation(at, &c, events)))
+            }
+            Command::PutEvictionOverride(c) => {
+                self.put_eviction_override(at, &c).map(Reply::PutEvictionOverride)
+            }
+            Command::ClearEvictionOverride(c) => {
+                Ok(Reply::ClearEvictionOverride(self.clear_eviction_override(&c.scope)))
+            }
+            Command::PutToken(c) => self.put_token(at, c, events).map(Reply::PutToken),
+            Command::DeleteToken(c) => self.delete_token(at, &c, events).map(Reply::DeleteToken),
+            Command::RaiseLevel(c) => Ok(Reply::RaiseLevel(self.raise_level(&c))),
             Command::SetVoters(c) => {
                 self.set_voters(c.count);
-                Ok(Reply::VotersSet)
+                Ok(Reply::SetVoters(()))
             }
         }
     }

@@ -1,7 +1,7 @@
 //! All commands that change the replicated state, and their results: applying a [`Command`] gives
 //! an [`Outcome`].
 //!
-//! To add a command, add a variant here, an arm in `Catalog::decide`, a route, and a script under
+//! To add a command, add a line to `commands!` here, an arm in `Catalog::decide`, a route, and a script under
 //! `registry/tests/scripts`.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,79 +38,130 @@ pub const LEVEL: u32 = 1;
 /// The lowest level that a cluster can have.
 pub const FIRST_LEVEL: u32 = 1;
 
-/// A replicated command. Encoded with field names, so that nodes of different versions can read it.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub enum Command {
+/// A command together with the type of its reply.
+pub trait Operation: Into<Command> {
+    type Reply;
+
+    /// Returns the content of a reply to this command, or else the reply to another one.
+    fn reply(reply: Reply) -> Result<Self::Reply, Reply>;
+}
+
+/// Defines [`Command`], [`Reply`] and each [`Operation`] from lines of the form `command -> reply`.
+macro_rules! commands {
+    ($($(#[$comment:meta])* $name:ident -> $reply:ty,)*) => {
+        /// A replicated command. Encoded with field names, so that nodes of different versions can
+        /// read it.
+        #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+        pub enum Command {
+            $($(#[$comment])* $name($name),)*
+            /// Advances the replicated clock ([`Stamp::cluster_ms`]). Only log entries move that clock, so
+            /// without ticks no timer would fire while there are no writes. Also ends the grace period
+            /// after a restore, once its time is over.
+            Tick,
+        }
+
+        /// The reply to the [`Command`] of the same name.
+        #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+        pub enum Reply {
+            $($name($reply),)*
+            /// No result: the log entry was a [`Command::Tick`] or was written by Raft itself.
+            Done,
+        }
+
+        $(
+            impl From<$name> for Command {
+                fn from(command: $name) -> Self {
+                    Self::$name(command)
+                }
+            }
+
+            impl Operation for $name {
+                type Reply = $reply;
+
+                fn reply(reply: Reply) -> Result<$reply, Reply> {
+                    if let Reply::$name(own) = reply { Ok(own) } else { Err(reply) }
+                }
+            }
+        )*
+    };
+}
+
+commands! {
     /// Creates an app or replaces its policy.
-    PutApp(PutApp),
+    PutApp -> Put,
     /// Deletes an app; with `cascade`, its instances and documents too.
-    DeleteApp(DeleteApp),
+    DeleteApp -> Removed,
     /// Registers an instance. If its id is registered already, either updates that instance in
     /// place, or ends it and begins a new registration (a new incarnation).
-    Register(Register),
+    Register -> Registered,
     /// Changes metadata, weight, payload or health of a live instance. Does not count as a heartbeat.
-    Patch(Patch),
+    Patch -> Incarnation,
     /// Removes an instance and its shard.
-    Deregister(Deregister),
+    Deregister -> Incarnation,
     /// An operator sets an instance to draining or maintenance. This override of its state stays
     /// when the instance restarts.
-    PutOverride(PutOverride),
-    ClearOverride(ClearOverride),
+    PutOverride -> (),
+    ClearOverride -> (),
     /// Replaces a document of an app as a whole.
-    PutDocument(PutDocument),
-    DeleteDocument(DeleteDocument),
+    PutDocument -> Put,
+    DeleteDocument -> (),
     /// Enables the ring of an app, or changes it.
-    PutRing(PutRing),
-    DeleteRing(DeleteRing),
+    PutRing -> RingPut,
+    DeleteRing -> (),
     /// Removes the gaps (vacant slots) that departed instances left in a ring. This moves many keys
     /// to other owners, so it happens only at an operator's request.
-    CompactRing(CompactRing),
+    CompactRing -> Epoch,
     /// Creates a shard set, or replaces its configuration, such as the apps that supply its shards
     /// and its workers.
-    PutShardSet(PutShardSet),
-    DeleteShardSet(DeleteShardSet),
+    PutShardSet -> Put,
+    DeleteShardSet -> (),
     /// A worker gives up shards, or an operator revokes them.
-    Release(Release),
+    Release -> Each<()>,
     /// Redistributes the shards of shard sets among their workers. The leader proposes this command
     /// after shards, workers or weights have changed.
-    Rebalance(Rebalance),
+    Rebalance -> Rebalanced,
     /// Opens a session that several instances, locks and candidacies can share.
-    OpenSession(OpenSession),
+    OpenSession -> SessionOpened,
     /// Ends a session with everything attached to it.
-    CloseSession(CloseSession),
+    CloseSession -> Removed,
     /// Requests a lock or campaigns in an election; the request may have to wait in the queue.
     /// Repeating a campaign updates the value that the candidate publishes.
-    AcquireLock(AcquireLock),
+    AcquireLock -> Acquisition,
     /// Withdraws a request for a lock or an election, whether it is still waiting or was granted.
-    LeaveQueue(LeaveQueue),
+    LeaveQueue -> QueueExit,
     /// The holder releases a lock, or the leader of an election steps down.
-    ReleaseLock(ReleaseLock),
+    ReleaseLock -> (),
     /// Takes a lock from its holders, or makes the leader of an election step down.
-    BreakLock(BreakLock),
+    BreakLock -> FormerHolders,
     /// Registrations and deregistrations, each with its own result.
-    Batch(Batch),
+    Batch -> Each<ItemReply>,
     /// The leader ends sessions whose deadline has passed (invariants S4 to S6).
-    Evict(Evict),
-    /// Advances the replicated clock ([`Stamp::cluster_ms`]). Only log entries move that clock, so
-    /// without ticks no timer would fire while there are no writes. Also ends the grace period
-    /// after a restore, once its time is over.
-    Tick,
+    Evict -> SessionsChanged,
     /// The leader marks sessions as suspect, or clears the mark when their heartbeats resume.
-    Suspect(Suspect),
+    Suspect -> SessionsChanged,
     /// The leader begins or ends self-preservation, which slows evictions (invariant L2).
-    SetSelfPreservation(SetSelfPreservation),
+    SetSelfPreservation -> Effect,
     /// An operator overrides self-preservation for all apps or for one.
-    PutEvictionOverride(PutEvictionOverride),
-    ClearEvictionOverride(ClearEvictionOverride),
+    PutEvictionOverride -> (),
+    ClearEvictionOverride -> Effect,
     /// Creates an access token, changes its permissions (grants), or gives it a new secret.
-    PutToken(PutToken),
+    PutToken -> Put,
     /// Revokes a token, and ends the sessions that were opened with it.
-    DeleteToken(DeleteToken),
+    DeleteToken -> (),
     /// Raises the cluster's [level](LEVEL). Proposed only if the binaries of all nodes support the
     /// new level.
-    RaiseLevel(RaiseLevel),
+    RaiseLevel -> ClusterLevel,
     /// Sets the number of nodes that vote. The leader then changes the membership.
-    SetVoters(SetVoters),
+    SetVoters -> (),
+}
+
+/// For callers that choose their command at run time.
+impl Operation for Command {
+    type Reply = Reply;
+
+    fn reply(reply: Reply) -> Result<Reply, Reply> {
+        Ok(reply)
+    }
 }
 
 impl Command {
@@ -717,99 +768,103 @@ pub struct SetVoters {
 
 /// The result of applying a command: the same on every node.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Outcome {
+pub struct Outcome<R = Reply> {
     /// The revision at which the command was applied. A retry with the same idempotency key gets
     /// the revision of the original request.
     pub revision: Revision,
-    pub result: Result<Reply, Refusal>,
+    pub result: Result<R, Refusal>,
 }
 
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub enum Reply {
-    /// No result: the log entry was a [`Command::Tick`] or was written by Raft itself, or the
-    /// command had no effect.
-    Done,
-    AppPut {
-        created: bool,
-    },
-    AppDeleted {
-        instances: u64,
-    },
+impl Outcome {
+    /// Returns this as the outcome of a `C`, or else the reply to another command.
+    pub fn of<C: Operation>(self) -> Result<Outcome<C::Reply>, Reply> {
+        let result = match self.result {
+            Ok(reply) => Ok(C::reply(reply)?),
+            Err(refusal) => Err(refusal),
+        };
+        Ok(Outcome { revision: self.revision, result })
+    }
+}
+
+/// An object was created, or else replaced.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Put {
+    pub created: bool,
+}
+
+/// An app or a session is gone, with this many instances.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Removed {
+    pub instances: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RingPut {
+    pub created: bool,
+    pub epoch: Epoch,
+}
+
+/// Revision of a ring's last change: the command's revision, if it changed the ring.
+pub type Epoch = Revision;
+
+/// The number of shard sets in which an assignment or a pending handover changed.
+pub type Rebalanced = u64;
+
+/// The cluster's level after the command, whether or not the command changed it.
+pub type ClusterLevel = u32;
+
+/// One result for each item or shard, in the order of the command.
+pub type Each<T> = Vec<Result<T, Refusal>>;
+
+/// The holders of a lock that was broken, in queue order.
+pub type FormerHolders = Vec<Arc<LockRequest>>;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SessionOpened {
+    pub session: SessionId,
+    pub ttl_ms: u64,
+}
+
+/// The reply to a [`BatchItem`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ItemReply {
     Registered(Registered),
-    Patched {
-        incarnation: Incarnation,
+    Deregistered(Incarnation),
+}
+
+/// `changed` sessions were evicted, marked as suspect, or had that mark cleared. `dropped` sessions
+/// were skipped, because the session was renewed or had ended since the proposal, or the leader had
+/// changed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SessionsChanged {
+    pub changed: u64,
+    pub dropped: u64,
+}
+
+/// Whether a command that is never refused has changed anything.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Effect {
+    Changed,
+    Unchanged,
+}
+
+/// The result of a request for a lock or an election.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Acquisition {
+    Holds {
+        fencing_token: Revision,
     },
-    Deregistered {
-        incarnation: Incarnation,
-    },
-    OverridePut,
-    OverrideCleared,
-    DocumentPut {
-        created: bool,
-    },
-    DocumentDeleted,
-    RingPut {
-        created: bool,
-        /// Revision of the ring's last change: this command's revision, if it changed the ring.
-        epoch: Revision,
-    },
-    RingDeleted,
-    RingCompacted {
-        epoch: Revision,
-    },
-    ShardSetPut {
-        created: bool,
-    },
-    ShardSetDeleted,
-    /// One result for each shard, in the order of the command.
-    Released(Vec<Result<(), Refusal>>),
-    /// `changed` is the number of shard sets in which an assignment or a pending handover changed.
-    Rebalanced {
-        changed: u64,
-    },
-    SessionOpened {
-        session: SessionId,
-        ttl_ms: u64,
-    },
-    SessionClosed {
-        instances: u64,
-    },
-    /// The fencing token if the lock was acquired, `None` if the request waits.
-    LockRequested {
-        fencing_token: Option<Revision>,
-    },
-    LeftQueue(QueueExit),
-    LockReleased,
-    /// The former holders, in queue order.
-    LockBroken(Vec<Arc<LockRequest>>),
-    /// One result for each item, in the order of the command.
-    Batch(Vec<Result<Reply, Refusal>>),
-    /// `ended` sessions were evicted. `dropped` sessions were skipped, because the session was
-    /// renewed or had ended since the proposal, or the leader had changed.
-    Evicted {
-        ended: u64,
-        dropped: u64,
-    },
-    /// `changed` sessions were marked as suspect, or had that mark cleared. `dropped` sessions were
-    /// skipped, because the session was renewed or had ended since the proposal, or the leader had
-    /// changed.
-    Suspected {
-        changed: u64,
-        dropped: u64,
-    },
-    /// Self-preservation began or ended, or its counts of expired and total instances were updated.
-    SelfPreservationSet,
-    EvictionOverridePut,
-    EvictionOverrideCleared,
-    TokenPut {
-        created: bool,
-    },
-    TokenDeleted,
-    /// The cluster's level after the command, whether or not the command changed it.
-    LevelRaised {
-        level: u32,
-    },
-    VotersSet,
+    Waits,
+    /// An earlier request had put the owner in the queue. This one does not wait, so it has removed
+    /// the owner from the queue.
+    GivenUp,
+}
+
+impl Acquisition {
+    /// Returns the result for a request that is in the queue, and has this fencing token if it holds.
+    pub fn queued(fencing_token: Option<Revision>) -> Self {
+        fencing_token.map_or(Self::Waits, |fencing_token| Self::Holds { fencing_token })
+    }
 }
 
 /// The result of withdrawing a request for a lock or an election.

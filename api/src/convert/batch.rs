@@ -3,7 +3,7 @@
 use std::fmt;
 
 use roster_registry::catalog::Catalog;
-use roster_registry::command::{BatchItem, Condition, Deregister, Reply};
+use roster_registry::command::{BatchItem, Condition, Deregister, ItemReply};
 use roster_registry::limits::BATCH_ITEMS_MAX;
 use roster_registry::names::{Incarnation, InstanceKey, Revision};
 use roster_wire::batch::{BatchBody, ItemBody, ItemFailed, ItemView, Op};
@@ -138,18 +138,17 @@ impl From<&ApiError> for ItemFailed {
 pub(crate) fn item_view(
     key: &InstanceKey,
     revision: Revision,
-    result: Result<Reply, ApiError>,
+    result: Result<ItemReply, ApiError>,
     session_ids: SessionIds,
     catalog: &Catalog,
 ) -> ItemView {
     match result {
-        Ok(Reply::Registered(registered)) => {
+        Ok(ItemReply::Registered(registered)) => {
             ItemView::Registered(registered_view(key, registered, revision, session_ids, catalog))
         }
-        Ok(Reply::Deregistered { incarnation }) => {
+        Ok(ItemReply::Deregistered(incarnation)) => {
             ItemView::Deregistered(ChangedView::new(key, incarnation, revision))
         }
-        Ok(other) => ItemView::Failed((&ApiError::unexpected(&other)).into()),
         Err(refused) => ItemView::Failed((&refused).into()),
     }
 }

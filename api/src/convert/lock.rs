@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use roster_registry::command::{AcquireLock, Command, LeaveQueue, ReleaseLock, Request};
+use roster_registry::command::{AcquireLock, LeaveQueue, ReleaseLock, Request};
 use roster_registry::limits::{CAMPAIGN_VALUE_BYTES_MAX, OWNER_BYTES_MAX};
 use roster_registry::lock::{LockOwner, Mode};
 use roster_registry::names::{LockKey, Revision};
@@ -67,9 +67,15 @@ pub(crate) fn resign(
     lock: LockKey,
     request: Option<Request>,
     session_ids: SessionIds,
-) -> Result<Command, ApiError> {
+) -> Result<Releasing, ApiError> {
     let ResignBody { fencing_token, session } = body;
     release(ReleaseBody { fencing_token, session, owner: None }, lock, request, session_ids)
+}
+
+/// The command that a release or a resignation becomes.
+pub(crate) enum Releasing {
+    Token(ReleaseLock),
+    Owner(LeaveQueue),
 }
 
 /// Returns the command for this request. With a fencing token, the command releases the lock.
@@ -80,14 +86,14 @@ pub(crate) fn release(
     lock: LockKey,
     request: Option<Request>,
     session_ids: SessionIds,
-) -> Result<Command, ApiError> {
+) -> Result<Releasing, ApiError> {
     let by = lock_owner_if_named(session_ids, body.session, body.owner)?;
     if let Some(fencing_token) = body.fencing_token.map(|Integer(token)| Revision(token)) {
-        return Ok(Command::ReleaseLock(ReleaseLock { lock, fencing_token, by, request }));
+        return Ok(Releasing::Token(ReleaseLock { lock, fencing_token, by, request }));
     }
     let missing = "is missing: give it, or the session that releases";
     let by = by.ok_or_else(|| Invalid::new("fencing_token", missing))?;
-    Ok(Command::LeaveQueue(LeaveQueue { lock, by, last_request: None, if_acquired: true, request }))
+    Ok(Releasing::Owner(LeaveQueue { lock, by, last_request: None, if_acquired: true, request }))
 }
 
 /// Builds a [`LockOwner`] from the request's fields `session` and `owner` (a name within the

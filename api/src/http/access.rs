@@ -18,7 +18,7 @@ use http::{Extensions, HeaderMap};
 use roster_registry::access::{
     Access, Author, Digest, Grants, LOCAL, Level, Missing, Readable, Secret, SessionKey, Token,
 };
-use roster_registry::command::{Command, LeaveQueue, Outcome, Refusal};
+use roster_registry::command::{Command, LeaveQueue, Operation, Outcome, QueueExit, Refusal};
 use roster_registry::events::{EventFilter, Kinds};
 use roster_registry::names::{
     AppName, InstanceKey, LockKey, NodeId, Revision, SessionId, ShardSetName, TokenName,
@@ -504,7 +504,11 @@ impl GuardedRegistry {
     }
 
     /// See [`crate::registry::Store::propose`].
-    pub async fn propose(&self, command: Command) -> Result<Outcome, ApiError> {
+    pub async fn propose<C: Operation>(&self, command: C) -> Result<Outcome<C::Reply>, ApiError> {
+        self.propose_any(command.into()).await?.of::<C>().map_err(ApiError::unexpected)
+    }
+
+    async fn propose_any(&self, command: Command) -> Result<Outcome, ApiError> {
         let author = self.author(|grants| command.authorize(grants))?;
         self.budget.check_state(&self.registry.newest().catalog, &command)?;
         let Some(author) = author else {
@@ -559,8 +563,9 @@ impl GuardedRegistry {
 
     /// Removes a waiter that an earlier request of the caller put into the queue of a lock, even if
     /// the caller's token was revoked since.
-    pub async fn clean_up(&self, leave: LeaveQueue) -> Result<Outcome, ApiError> {
-        Ok(self.registry.propose(Command::LeaveQueue(leave), None).await?)
+    pub async fn clean_up(&self, leave: LeaveQueue) -> Result<Outcome<QueueExit>, ApiError> {
+        let outcome = self.registry.propose(leave.into(), None).await?;
+        outcome.of::<LeaveQueue>().map_err(ApiError::unexpected)
     }
 
     /// Checks that the caller may read a subject.

@@ -1,7 +1,7 @@
 //! `/v1/apps`
 
 use roster_registry::catalog::{Catalog, State};
-use roster_registry::command::{Command, DeleteApp, PutApp, Refusal, Reply};
+use roster_registry::command::{DeleteApp, Put, PutApp, Refusal, Removed};
 use roster_registry::events::Kind;
 use roster_registry::names::AppName;
 use roster_registry::version::Version;
@@ -11,7 +11,7 @@ use roster_wire::query::{DeleteAppParams, ListAppsParams, PageParams, PollParams
 use roster_wire::schemas::Tag;
 
 use crate::convert::app::policy;
-use crate::error::{ApiError, Invalid};
+use crate::error::Invalid;
 use crate::http::answer::{Answer, HandlerResult};
 use crate::http::extract::{App, Content, When};
 use crate::http::query::Query;
@@ -167,8 +167,7 @@ async fn put(
 ) -> HandlerResult {
     let policy = policy(content.json_or_default::<PolicyBody>()?)?;
     let command = PutApp { app: app.clone(), policy: policy.clone(), condition };
-    let (revision, reply) = api.propose(Command::PutApp(command)).await?;
-    let Reply::AppPut { created } = reply else { return Err(ApiError::unexpected(&reply)) };
+    let (revision, Put { created }) = api.propose(command).await?;
     let view = AppView::new(&app, &policy, None, revision);
     Ok(Answer::json(&view).created(created).at(revision).etag(revision))
 }
@@ -195,8 +194,7 @@ async fn delete(
     Query(DeleteAppParams { cascade }): Query<DeleteAppParams>,
 ) -> HandlerResult {
     let command = DeleteApp { app: app.clone(), cascade, condition };
-    let (revision, reply) = api.propose(Command::DeleteApp(command)).await?;
-    let Reply::AppDeleted { instances } = reply else { return Err(ApiError::unexpected(&reply)) };
+    let (revision, Removed { instances }) = api.propose(command).await?;
     let view = AppDeleted { app: app.to_string(), instances, revision };
     Ok(Answer::json(&view).at(revision))
 }

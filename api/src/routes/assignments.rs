@@ -2,7 +2,7 @@
 //! release.
 
 use roster_registry::catalog::{App, Catalog, ShardSet};
-use roster_registry::command::{Command, CoveredApps, Refusal, Release, ReleasedBy, Reply};
+use roster_registry::command::{CoveredApps, Refusal, Release, ReleasedBy};
 use roster_registry::events::Kind;
 use roster_registry::limits::{COMMAND_BYTES_MAX, RELEASES_MAX};
 use roster_registry::names::{
@@ -402,13 +402,9 @@ async fn release(api: &Api, set: ShardSetName, by: ReleasedBy, body: ReleaseBody
         body.shards.into_iter().map(|item| (item.shard, Revision(item.fencing_token.0))).unzip();
     let commands = entries(shards.iter().cloned().zip(tokens)).into_iter().map(|shards| {
         let release = Release { set: set.clone(), by: by.clone(), shards };
-        (release.shards.len(), Command::Release(release))
+        (release.shards.len(), release)
     });
-    let results = |reply| match reply {
-        Reply::Released(results) => Ok(results),
-        other => Err(other),
-    };
-    let (revision, results) = propose_sequentially(api, commands.collect(), results).await?;
+    let (revision, results) = propose_sequentially(api, commands.collect()).await?;
     let revision = revision.unwrap_or_default();
     let results = shards.iter().zip(results);
     let results =

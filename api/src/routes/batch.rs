@@ -4,13 +4,13 @@
 use std::collections::HashSet;
 use std::iter::repeat_n;
 
-use roster_registry::command::{Batch, BatchItem, Command, Reply, Request};
+use roster_registry::command::{Batch, BatchItem, Operation, Request};
 use roster_registry::limits::COMMAND_BYTES_MAX;
 use roster_registry::names::{InstanceKey, Revision};
 use roster_wire::batch::{BatchBody, BatchView, ItemFailed, ItemView};
 
 use crate::convert::batch::{item_view, items};
-use crate::error::{ApiError, decided};
+use crate::error::ApiError;
 use crate::http::answer::{Answer, HandlerResult};
 use crate::http::conventions::record_denial;
 use crate::http::extract::Content;
@@ -85,11 +85,7 @@ async fn batch(api: Api, _: Query<()>, content: Content) -> HandlerResult {
         request.digest.0 = left_out
             .fold(request.digest.0, |digest, (at, _)| digest.rotate_left(7) ^ (at as u64 + 1));
     }
-    let results = |reply| match reply {
-        Reply::Batch(results) => Ok(results),
-        other => Err(other),
-    };
-    let (revision, results) = propose_sequentially(&api, entries(good, request), results).await?;
+    let (revision, results) = propose_sequentially(&api, entries(good, request)).await?;
     let revision = revision.unwrap_or(api.registry.response_header().applied);
     let newest = api.registry.newest();
     let mut results = results.into_iter();
@@ -119,7 +115,7 @@ fn key_of(item: &BatchItem) -> &InstanceKey {
 /// Divides items into log entries of limited size. No entry has the same instance twice: the
 /// revision of the entry becomes the `incarnation` that identifies a registration, so two
 /// registrations in one entry could not be told apart.
-fn entries(items: Vec<BatchItem>, request: Option<Request>) -> Vec<(usize, Command)> {
+fn entries(items: Vec<BatchItem>, request: Option<Request>) -> Vec<(usize, Batch)> {
     let mut entries: Vec<Vec<BatchItem>> = Vec::new();
     let (mut keys, mut bytes) = (HashSet::new(), 0);
     for item in items {
@@ -138,7 +134,7 @@ fn entries(items: Vec<BatchItem>, request: Option<Request>) -> Vec<(usize, Comma
     }
     let command = |(part, items): (usize, Vec<_>)| {
         let request = request.clone().map(|request| Request { part: part as u32, ..request });
-        (items.len(), Command::Batch(Batch { items, request }))
+        (items.len(), Batch { items, request })
     };
     entries.into_iter().enumerate().map(command).collect()
 }
@@ -147,25 +143,18 @@ fn entries(items: Vec<BatchItem>, request: Option<Request>) -> Vec<(usize, Comma
 type ItemResult<T> = Result<(Revision, T), ItemFailed>;
 
 /// Proposes the commands of one request one after the other. Each command is paired with its number
-/// of items, and `results` extracts the items' results from a command's reply. Returns the last
-/// revision and the result of each item.
+/// of items. Returns the last revision and the result of each item.
 ///
 /// If the first command fails, the whole request fails. If a later one fails, the earlier ones have
 /// already taken effect, so the request succeeds and all remaining items get that error.
 pub(super) async fn propose_sequentially<T>(
     api: &Api,
-    commands: Vec<(usize, Command)>,
-    results: impl Fn(Reply) -> Result<Vec<T>, Reply>,
+    commands: Vec<(usize, impl Operation<Reply = Vec<T>>)>,
 ) -> Result<(Option<Revision>, Vec<ItemResult<T>>), ApiError> {
     let (mut revision, mut each) = (None, Vec::new());
     let mut commands = commands.into_iter();
     while let Some((count, command)) = commands.next() {
-        let outcome = api.registry.propose(command).await;
-        let decided = outcome.and_then(decided).and_then(|(at, reply)| {
-            let results = results(reply).map_err(|other| ApiError::unexpected(&other))?;
-            Ok((at, results))
-        });
-        match decided {
+        match api.propose(command).await {
             Ok((at, results)) => {
                 revision = Some(at);
                 each.extend(results.into_iter().map(|result| Ok((at, result))));

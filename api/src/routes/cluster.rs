@@ -6,7 +6,7 @@ use std::sync::Arc;
 use axum::extract::State;
 use axum::response::{IntoResponse, Response};
 use roster_registry::access::Level;
-use roster_registry::command::{Command, LEVEL, RaiseLevel, Reply};
+use roster_registry::command::{LEVEL, RaiseLevel};
 use roster_registry::names::Revision;
 use roster_wire::cluster::{
     ClusterView, DiagnosticsView, NodeView, SampleView, SamplesView, UpgradedView,
@@ -119,8 +119,7 @@ async fn upgrade(api: Api, _: Query<()>) -> HandlerResult {
         );
         return Err(ApiError::needs_upgrade(detail));
     }
-    let (revision, reply) = api.propose(Command::RaiseLevel(RaiseLevel { level: LEVEL })).await?;
-    let Reply::LevelRaised { level } = reply else { return Err(ApiError::unexpected(&reply)) };
+    let (revision, level) = api.propose(RaiseLevel { level: LEVEL }).await?;
     Ok(Answer::json(&UpgradedView { level, revision }).at(revision))
 }
 

@@ -1,7 +1,7 @@
 //! `/v1/apps/{app}/documents`
 
 use roster_registry::catalog::Document;
-use roster_registry::command::{Command, DeleteDocument, PutDocument, Refusal, Reply};
+use roster_registry::command::{DeleteDocument, Put, PutDocument, Refusal};
 use roster_registry::events::{Event, Kind};
 use roster_registry::names::{DocumentName, TokenName};
 use roster_registry::version::Version;
@@ -13,7 +13,7 @@ use smol_str::{SmolStr, ToSmolStr, format_smolstr};
 
 use crate::convert::document::DocumentBody;
 use crate::convert::scalar::short_text;
-use crate::error::{ApiError, Invalid};
+use crate::error::Invalid;
 use crate::http::answer::{Answer, HandlerResult};
 use crate::http::extract::{App, Content, DocumentKey, Origin, When};
 use crate::http::query::Query;
@@ -151,8 +151,7 @@ async fn put(
     let value = DocumentBody::of(&content)?.into_text().into();
     let DocumentKey { app, name } = key.clone();
     let command = PutDocument { app, name, value, by, create_app, condition };
-    let (revision, reply) = api.propose(Command::PutDocument(command)).await?;
-    let Reply::DocumentPut { created } = reply else { return Err(ApiError::unexpected(&reply)) };
+    let (revision, Put { created }) = api.propose(command).await?;
     let view = DocumentChanged::new(&key.app, &key.name, revision);
     Ok(Answer::json(&view).created(created).at(revision).etag(revision))
 }
@@ -181,8 +180,7 @@ async fn delete(
     let by = author(params, api.registry.caller_name(), origin)?;
     let DocumentKey { app, name } = key.clone();
     let command = DeleteDocument { app, name, by, condition };
-    let (revision, reply) = api.propose(Command::DeleteDocument(command)).await?;
-    let Reply::DocumentDeleted = reply else { return Err(ApiError::unexpected(&reply)) };
+    let (revision, ()) = api.propose(command).await?;
     let view = DocumentChanged::new(&key.app, &key.name, revision);
     Ok(Answer::json(&view).at(revision))
 }

@@ -4,9 +4,7 @@ use std::sync::Arc;
 
 use roster_registry::access::Level;
 use roster_registry::catalog::{App as AppEntry, Catalog, Instance};
-use roster_registry::command::{
-    Command, Condition, Deregister, MetadataPatch, Patch, Refusal, Reply,
-};
+use roster_registry::command::{Condition, Deregister, MetadataPatch, Patch, Refusal};
 use roster_registry::events::Kind;
 use roster_registry::health::Health;
 use roster_registry::names::{AppName, Incarnation, InstanceKey, Revision};
@@ -108,19 +106,15 @@ pub(super) async fn propose(
     body: InstanceBody,
     how: RegisterHow,
 ) -> HandlerResult {
-    let command =
-        Command::Register(instance::register(body, key.clone(), how, api.registry.session_ids())?);
+    let command = instance::register(body, key.clone(), how, api.registry.session_ids())?;
     let outcome = api.registry.propose(command).await?;
     let newest = api.registry.newest();
     let decided = decided_with_session(outcome, &newest.catalog);
-    match decided.map_err(|refused| refused.with_current_owner(&newest.catalog, &key))? {
-        (revision, Reply::Registered(registered)) => {
-            let (session_ids, catalog) = (api.registry.session_ids(), &newest.catalog);
-            let view = registered_view(&key, registered, revision, session_ids, catalog);
-            Ok(Answer::json(&view).created(registered.created).at(revision).etag(revision))
-        }
-        (_, other) => Err(ApiError::unexpected(&other)),
-    }
+    let (revision, registered) =
+        decided.map_err(|refused| refused.with_current_owner(&newest.catalog, &key))?;
+    let (session_ids, catalog) = (api.registry.session_ids(), &newest.catalog);
+    let view = registered_view(&key, registered, revision, session_ids, catalog);
+    Ok(Answer::json(&view).created(registered.created).at(revision).etag(revision))
 }
 
 /// Reads an instance.
@@ -209,9 +203,8 @@ async fn patch(
     content: Content,
 ) -> HandlerResult {
     let body: PatchBody = content.json()?;
-    let command = Command::Patch(instance::patch(body, key.clone(), incarnation, condition)?);
-    let (revision, reply) = api.propose(command).await?;
-    let Reply::Patched { incarnation } = reply else { return Err(ApiError::unexpected(&reply)) };
+    let command = instance::patch(body, key.clone(), incarnation, condition)?;
+    let (revision, incarnation) = api.propose(command).await?;
     let view = ChangedView::new(&key, incarnation, revision);
     Ok(Answer::json(&view).at(revision).etag(revision))
 }
@@ -274,8 +267,7 @@ async fn set_health(
         health: Some(health),
         condition: Condition::Any,
     };
-    let (revision, reply) = api.propose(Command::Patch(patch)).await?;
-    let Reply::Patched { incarnation } = reply else { return Err(ApiError::unexpected(&reply)) };
+    let (revision, incarnation) = api.propose(patch).await?;
     Ok((ChangedView::new(key, incarnation, revision), revision))
 }
 
@@ -305,10 +297,7 @@ async fn deregister(
     let given_reason = params.reason.map(reason).transpose()?;
     let (by_operator, reason) = (given_reason.is_some(), given_reason.unwrap_or_default());
     let command = Deregister { key: key.clone(), incarnation, by_operator, reason, condition };
-    let (revision, reply) = api.propose(Command::Deregister(command)).await?;
-    let Reply::Deregistered { incarnation } = reply else {
-        return Err(ApiError::unexpected(&reply));
-    };
+    let (revision, incarnation) = api.propose(command).await?;
     Ok(Answer::json(&ChangedView::new(&key, incarnation, revision)).at(revision))
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use http::StatusCode;
 use roster_registry::access::Level;
 use roster_registry::command::{
-    AcquireLock, BreakLock, Command, LeaveQueue, Outcome, QueueExit, Refusal, Reply,
+    AcquireLock, Acquisition, BreakLock, LeaveQueue, Outcome, QueueExit, Refusal,
 };
 use roster_registry::events::{Change, Event, Reason};
 use roster_registry::lock::{LockOwner, LockQueue, LockRequest};
@@ -17,7 +17,7 @@ use roster_wire::query::{BreakParams, CheckParams, PollParams, ReadParams};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep};
 
-use crate::convert::lock::{AcquireRequest, lock_owner_if_named};
+use crate::convert::lock::{AcquireRequest, Releasing, lock_owner_if_named};
 use crate::convert::scalar::reason;
 use crate::error::{ApiError, decided, decided_with_session};
 use crate::http::answer::{Answer, HandlerResult};
@@ -80,30 +80,30 @@ impl Api {
             stage: Stage::Known,
         };
         match entry.take(command).await? {
-            Taken::Waits { asked } if !wait.is_zero() => {
+            (asked, Acquisition::Waits) if !wait.is_zero() => {
                 let outcome = entry.wait(asked, deadline).await?;
                 // The caller's token may have been revoked at the very end of the wait.
                 entry.check_grants().map_err(|why| entry.refuse(why))?;
                 Ok(outcome)
             }
-            Taken::Waits { asked } => Ok(entry.known(AcquireOutcome::Waits { at: asked })),
-            Taken::Holds { fencing_token, at } => Ok(AcquireOutcome::Won { fencing_token, at }),
-            Taken::GivenUp { at } => Err(entry.still_held(at).await),
+            (asked, Acquisition::Waits) => Ok(entry.known(AcquireOutcome::Waits { at: asked })),
+            (at, Acquisition::Holds { fencing_token }) => {
+                Ok(AcquireOutcome::Won { fencing_token, at })
+            }
+            (at, Acquisition::GivenUp) => Err(entry.still_held(at).await),
         }
     }
 
     /// Proposes the release of a lock, or the removal of an owner that holds it or waits for it.
-    pub(super) async fn release_lock(&self, lock: &LockKey, command: Command) -> HandlerResult {
-        match self.propose(command).await? {
-            (revision, Reply::LockReleased | Reply::LeftQueue(QueueExit::Left)) => {
-                let view = LockChanged { name: lock.name.to_string(), revision };
-                Ok(Answer::json(&view).at(revision))
-            }
-            (revision, Reply::LeftQueue(QueueExit::NotQueued)) => {
-                Err(ApiError::neither_holder_nor_waiter(lock).at(revision))
-            }
-            (_, other) => Err(ApiError::unexpected(&other)),
-        }
+    pub(super) async fn release_lock(&self, lock: &LockKey, how: Releasing) -> HandlerResult {
+        let revision = match how {
+            Releasing::Token(command) => self.propose(command).await?.0,
+            Releasing::Owner(command) => match self.propose(command).await? {
+                (revision, QueueExit::Left) => revision,
+                (revision, _) => return Err(ApiError::neither_holder_nor_waiter(lock).at(revision)),
+            },
+        };
+        Ok(Answer::json(&LockChanged { name: lock.name.to_string(), revision }).at(revision))
     }
 
     /// Takes a lock away from its holders (`DELETE`). With `?fencing_token=`, only from the holder
@@ -111,18 +111,10 @@ impl Api {
     pub(super) async fn break_lock(&self, lock: &LockKey, params: BreakParams) -> HandlerResult {
         let fencing_token = params.fencing_token;
         let reason = params.reason.map(reason).transpose()?.unwrap_or_default();
-        let command = Command::BreakLock(BreakLock { lock: lock.clone(), fencing_token, reason });
-        match self.propose(command).await? {
-            (revision, Reply::LockBroken(lock_requests)) => {
-                let broken = lock_requests
-                    .iter()
-                    .map(|lock_request| LockRequestView::new(lock.kind, lock_request));
-                let (name, broken) = (lock.name.to_string(), broken.collect());
-                let view = BrokenView { name, broken, revision };
-                Ok(Answer::json(&view).at(revision))
-            }
-            (_, other) => Err(ApiError::unexpected(&other)),
-        }
+        let command = BreakLock { lock: lock.clone(), fencing_token, reason };
+        let (revision, holders) = self.propose(command).await?;
+        let broken = holders.iter().map(|holder| LockRequestView::new(lock.kind, holder)).collect();
+        Ok(Answer::json(&BrokenView { name: lock.name.to_string(), broken, revision }).at(revision))
     }
 
     /// Checks whether `?fencing_token=` is current. Several holders of a lock in shared mode can
@@ -189,40 +181,17 @@ enum Stage {
     Known,
 }
 
-/// The immediate result of a lock request.
-enum Taken {
-    /// The owner is in the queue. `asked` is the revision at which this request was applied.
-    Waits {
-        asked: Revision,
-    },
-    Holds {
-        fencing_token: Revision,
-        at: Revision,
-    },
-    /// An earlier request had put the owner in the queue. This request has no `wait`, so it removed
-    /// the owner from the queue.
-    GivenUp {
-        at: Revision,
-    },
-}
-
 impl QueueEntry {
     /// Proposes the lock request.
-    async fn take(&mut self, command: AcquireLock) -> Result<Taken, ApiError> {
+    async fn take(&mut self, command: AcquireLock) -> Result<(Revision, Acquisition), ApiError> {
         self.stage = Stage::Proposed;
-        let outcome = self.api.registry.propose(Command::AcquireLock(command)).await;
+        let outcome = self.api.registry.propose(command).await;
         let outcome = self.known(outcome)?;
-        match decided_with_session(outcome, &self.api.registry.newest().catalog)? {
-            (asked, Reply::LockRequested { fencing_token: None }) => {
-                self.stage = Stage::Queued;
-                Ok(Taken::Waits { asked })
-            }
-            (at, Reply::LockRequested { fencing_token: Some(fencing_token) }) => {
-                Ok(Taken::Holds { fencing_token, at })
-            }
-            (at, Reply::LeftQueue(_)) => Ok(Taken::GivenUp { at }),
-            (_, other) => Err(ApiError::unexpected(&other)),
+        let (at, taken) = decided_with_session(outcome, &self.api.registry.newest().catalog)?;
+        if taken == Acquisition::Waits {
+            self.stage = Stage::Queued;
         }
+        Ok((at, taken))
     }
 
     async fn wait(
@@ -398,14 +367,9 @@ impl QueueEntry {
         let left = self.api.registry.clean_up(self.withdrawal(false)).await;
         let left = left.map_err(ApiError::unknown)?;
         match decided(self.known(left))? {
-            (at, Reply::LeftQueue(QueueExit::Holds { fencing_token })) => {
-                Ok(Left::Won { fencing_token, at })
-            }
-            (at, Reply::LeftQueue(QueueExit::Left | QueueExit::NotQueued)) => Ok(Left::Gone { at }),
-            (at, Reply::LeftQueue(QueueExit::Kept)) => {
-                Err(ApiError::lock_request_taken_over(&self.lock).at(at))
-            }
-            (_, other) => Err(ApiError::unexpected(&other)),
+            (at, QueueExit::Holds { fencing_token }) => Ok(Left::Won { fencing_token, at }),
+            (at, QueueExit::Left | QueueExit::NotQueued) => Ok(Left::Gone { at }),
+            (at, QueueExit::Kept) => Err(ApiError::lock_request_taken_over(&self.lock).at(at)),
         }
     }
 
@@ -453,7 +417,7 @@ async fn withdraw(api: &Api, withdrawal: LeaveQueue, late: bool) {
     let mut not_queued_since = None;
     loop {
         match api.registry.clean_up(withdrawal.clone()).await {
-            Ok(Outcome { result: Ok(Reply::LeftQueue(QueueExit::NotQueued)), .. })
+            Ok(Outcome { result: Ok(QueueExit::NotQueued), .. })
                 if late
                     && not_queued_since.get_or_insert_with(Instant::now).elapsed()
                         < LATE_REQUEST_MAX => {}

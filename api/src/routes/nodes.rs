@@ -1,13 +1,13 @@
 //! `/v1/cluster/nodes` and `/v1/cluster/voters`: choice of the leader and the voters, maintenance
 //! and removal of nodes.
 
-use roster_registry::command::{Command, Reply, SetVoters};
+use roster_registry::command::SetVoters;
 use roster_registry::names::NodeId;
 use roster_wire::cluster::{NodeChanged, VotersBody, VotersChanged};
 use roster_wire::query::{DrainParams, ShrinkParams};
 use roster_wire::scalar::Integer;
 
-use crate::error::{ApiError, Invalid};
+use crate::error::Invalid;
 use crate::http::answer::{Answer, HandlerResult};
 use crate::http::extract::{Content, NodeNumber};
 use crate::http::query::Query;
@@ -58,8 +58,7 @@ async fn set_voters(
                    --shrink (shrink=true in the API)";
         return Err(NodeRefusal::QuorumAtRisk(why.into()).into());
     }
-    let (revision, reply) = api.propose(Command::SetVoters(SetVoters { count })).await?;
-    let Reply::VotersSet = reply else { return Err(ApiError::unexpected(&reply)) };
+    let (revision, ()) = api.propose(SetVoters { count }).await?;
     Ok(Answer::json(&VotersChanged { count, revision }).at(revision))
 }
 

@@ -1,6 +1,6 @@
 //! `/v1/apps/{app}/instances/{id}/override`
 
-use roster_registry::command::{ClearOverride, Command, Refusal, Reply};
+use roster_registry::command::{ClearOverride, Refusal};
 use roster_wire::instance::{OverrideBody, OverrideChanged, OverrideView};
 use roster_wire::query::{ClearOverrideParams, DrainWaitParams, ReadParams};
 use roster_wire::schemas::Tag;
@@ -74,8 +74,7 @@ async fn put(
 ) -> HandlerResult {
     let command = put_override(content.json::<OverrideBody>()?, key.clone())?;
     let (state, drain) = (command.state.into(), Drain::asked(&api, params)?);
-    let (revision, reply) = api.propose(Command::PutOverride(command)).await?;
-    let Reply::OverridePut = reply else { return Err(ApiError::unexpected(&reply)) };
+    let (revision, ()) = api.propose(command).await?;
     let (app, id) = (key.app.to_string(), key.id.to_string());
     let mut view = OverrideChanged { app, id, state: Some(state), revision, drain: None };
     if let Some(drain) = drain {
@@ -104,9 +103,8 @@ async fn clear(
 ) -> HandlerResult {
     let given_reason = params.reason.map(reason).transpose()?;
     let reason = given_reason.unwrap_or_default();
-    let command = Command::ClearOverride(ClearOverride { key: key.clone(), reason });
-    let (revision, reply) = api.propose(command).await?;
-    let Reply::OverrideCleared = reply else { return Err(ApiError::unexpected(&reply)) };
+    let command = ClearOverride { key: key.clone(), reason };
+    let (revision, ()) = api.propose(command).await?;
     let (app, id) = (key.app.to_string(), key.id.to_string());
     let view = OverrideChanged { app, id, state: None, revision, drain: None };
     Ok(Answer::json(&view).at(revision))

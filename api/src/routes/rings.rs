@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use roster_registry::catalog::{Catalog, State as Seen};
-use roster_registry::command::{Command, CompactRing, DeleteRing, Refusal, Reply};
+use roster_registry::command::{CompactRing, DeleteRing, Refusal, RingPut};
 use roster_registry::events::Kind;
 use roster_registry::names::{AppName, InstanceId, InstanceKey, Revision};
 use roster_registry::ring::Ring;
@@ -94,9 +94,8 @@ async fn put(
     content: Content,
 ) -> HandlerResult {
     let body: RingBody = content.json_or_default()?;
-    let command = Command::PutRing(put_ring(body, app.clone(), condition)?);
-    let (revision, reply) = api.propose(command).await?;
-    let Reply::RingPut { created, epoch } = reply else { return Err(ApiError::unexpected(&reply)) };
+    let command = put_ring(body, app.clone(), condition)?;
+    let (revision, RingPut { created, epoch }) = api.propose(command).await?;
     Ok(changed(&app, Some(epoch), revision).created(created))
 }
 
@@ -113,9 +112,8 @@ async fn put(
     ),
 )]
 async fn delete(api: Api, App(app): App, When(condition): When, _: Query<()>) -> HandlerResult {
-    let command = Command::DeleteRing(DeleteRing { app: app.clone(), condition });
-    let (revision, reply) = api.propose(command).await?;
-    let Reply::RingDeleted = reply else { return Err(ApiError::unexpected(&reply)) };
+    let command = DeleteRing { app: app.clone(), condition };
+    let (revision, ()) = api.propose(command).await?;
     Ok(changed(&app, None, revision))
 }
 
@@ -138,9 +136,8 @@ async fn delete(api: Api, App(app): App, When(condition): When, _: Query<()>) ->
     ),
 )]
 async fn compact(api: Api, App(app): App, When(condition): When, _: Query<()>) -> HandlerResult {
-    let command = Command::CompactRing(CompactRing { app: app.clone(), condition });
-    let (revision, reply) = api.propose(command).await?;
-    let Reply::RingCompacted { epoch } = reply else { return Err(ApiError::unexpected(&reply)) };
+    let command = CompactRing { app: app.clone(), condition };
+    let (revision, epoch) = api.propose(command).await?;
     Ok(changed(&app, Some(epoch), revision))
 }
 

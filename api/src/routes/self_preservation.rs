@@ -1,14 +1,13 @@
 //! `/v1/cluster/evictions`: the state of self-preservation, which slows evictions when many
 //! instances expire together, and operators' overrides of it.
 
-use roster_registry::command::{ClearEvictionOverride, Command, Reply};
+use roster_registry::command::ClearEvictionOverride;
 use roster_wire::query::{ReadParams, ScopeParams};
 use roster_wire::self_preservation::{
     EvictionOverrideBody, EvictionOverrideChanged, SelfPreservationStatus,
 };
 
 use crate::convert::self_preservation::{put_eviction_override, scope_named, status};
-use crate::error::ApiError;
 use crate::http::access::Subject;
 use crate::http::answer::{Answer, HandlerResult};
 use crate::http::extract::{Content, Unconditional};
@@ -61,8 +60,7 @@ async fn read(api: Api, Query(reading): Query<ReadParams>) -> HandlerResult {
 async fn put(api: Api, _: Unconditional, _: Query<()>, content: Content) -> HandlerResult {
     let command = put_eviction_override(content.json::<EvictionOverrideBody>()?)?;
     let (scope, mode) = (command.scope.clone(), command.mode);
-    let (revision, reply) = api.propose(Command::PutEvictionOverride(command)).await?;
-    let Reply::EvictionOverridePut = reply else { return Err(ApiError::unexpected(&reply)) };
+    let (revision, ()) = api.propose(command).await?;
     let view = EvictionOverrideChanged::new(&scope, Some(mode), revision);
     Ok(Answer::json(&view).at(revision))
 }
@@ -81,11 +79,8 @@ async fn put(api: Api, _: Unconditional, _: Query<()>, content: Content) -> Hand
 )]
 async fn clear(api: Api, _: Unconditional, Query(params): Query<ScopeParams>) -> HandlerResult {
     let scope = scope_named(params)?;
-    let command = Command::ClearEvictionOverride(ClearEvictionOverride { scope: scope.clone() });
-    let (revision, reply) = api.propose(command).await?;
-    let (Reply::EvictionOverrideCleared | Reply::Done) = reply else {
-        return Err(ApiError::unexpected(&reply));
-    };
+    let command = ClearEvictionOverride { scope: scope.clone() };
+    let (revision, _) = api.propose(command).await?;
     let view = EvictionOverrideChanged::new(&scope, None, revision);
     Ok(Answer::json(&view).at(revision))
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use roster_registry::access::{Level, Missing};
 use roster_registry::catalog::Catalog;
-use roster_registry::command::{CloseSession, Command, Refusal, Reply};
+use roster_registry::command::{CloseSession, Refusal, Removed};
 use roster_registry::names::{Revision, SessionId};
 use roster_registry::version::Version;
 use roster_wire::list::SessionList;
@@ -14,7 +14,7 @@ use roster_wire::schemas::Tag;
 use roster_wire::session::{SessionBody, SessionClosed, SessionOpened, SessionView, instances};
 
 use crate::convert::session::open_session;
-use crate::error::{ApiError, Invalid};
+use crate::error::Invalid;
 use crate::http::answer::{Answer, HandlerResult};
 use crate::http::extract::{Content, Session};
 use crate::http::query::Query;
@@ -54,12 +54,12 @@ pub(super) fn routes() -> Routes {
 async fn open(api: Api, _: Query<()>, content: Content) -> HandlerResult {
     let request = content.idempotency_key(api.registry.caller_name())?;
     let command = open_session(content.json_or_default::<SessionBody>()?, request)?;
-    let (revision, reply) = api.propose(Command::OpenSession(command)).await?;
-    let Reply::SessionOpened { session, ttl_ms } = reply else {
-        return Err(ApiError::unexpected(&reply));
-    };
-    let view =
-        SessionOpened::new(api.registry.session_ids().full(session).into(), ttl_ms, revision);
+    let (revision, opened) = api.propose(command).await?;
+    let view = SessionOpened::new(
+        api.registry.session_ids().full(opened.session).into(),
+        opened.ttl_ms,
+        revision,
+    );
     Ok(Answer::json(&view).created(true).at(revision))
 }
 
@@ -179,11 +179,8 @@ fn show(catalog: &Catalog, id: SessionId) -> HandlerResult {
 )]
 async fn close(api: Api, Session(session): Session, _: Query<()>) -> HandlerResult {
     let session = api.registry.session_ids().read(&session)?;
-    let command = Command::CloseSession(CloseSession { session });
-    let (revision, reply) = api.propose(command).await?;
-    let Reply::SessionClosed { instances } = reply else {
-        return Err(ApiError::unexpected(&reply));
-    };
+    let command = CloseSession { session };
+    let (revision, Removed { instances }) = api.propose(command).await?;
     let view = SessionClosed { session: Text(session), instances, revision };
     Ok(Answer::json(&view).at(revision))
 }

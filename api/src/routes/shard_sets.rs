@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use roster_registry::catalog::ShardSet;
-use roster_registry::command::{Command, DeleteShardSet, Refusal, Reply};
+use roster_registry::command::{DeleteShardSet, Put, Refusal};
 use roster_registry::names::{Revision, ShardSetName};
 use roster_registry::shards::scaling;
 use roster_registry::version::Version;
@@ -130,9 +130,8 @@ async fn put(
     content: Content,
 ) -> HandlerResult {
     let body: ShardSetBody = content.json()?;
-    let command = Command::PutShardSet(put_shard_set(body, set.clone(), condition)?);
-    let (revision, reply) = api.propose(command).await?;
-    let Reply::ShardSetPut { created } = reply else { return Err(ApiError::unexpected(&reply)) };
+    let command = put_shard_set(body, set.clone(), condition)?;
+    let (revision, Put { created }) = api.propose(command).await?;
     Ok(changed(&set, revision).created(created).etag(revision))
 }
 
@@ -149,9 +148,8 @@ async fn put(
     ),
 )]
 async fn delete(api: Api, Set(set): Set, When(condition): When, _: Query<()>) -> HandlerResult {
-    let command = Command::DeleteShardSet(DeleteShardSet { set: set.clone(), condition });
-    let (revision, reply) = api.propose(command).await?;
-    let Reply::ShardSetDeleted = reply else { return Err(ApiError::unexpected(&reply)) };
+    let command = DeleteShardSet { set: set.clone(), condition };
+    let (revision, ()) = api.propose(command).await?;
     Ok(changed(&set, revision))
 }
 

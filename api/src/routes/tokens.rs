@@ -4,14 +4,13 @@ use std::sync::Arc;
 
 use roster_registry::access;
 use roster_registry::catalog::Catalog;
-use roster_registry::command::{Command, DeleteToken, Refusal, Reply};
+use roster_registry::command::{DeleteToken, Put, Refusal};
 use roster_registry::names::TokenName;
 use roster_wire::query::ReadParams;
 use roster_wire::schemas::Tag;
 use roster_wire::token::{TokenBody, TokenChanged, TokenList, TokenView, WhoamiView};
 
 use crate::convert::token::{put_token, usage};
-use crate::error::ApiError;
 use crate::http::access::Subject;
 use crate::http::answer::{Answer, HandlerResult};
 use crate::http::extract::{Content, Token, When};
@@ -98,8 +97,7 @@ async fn put(
     content: Content,
 ) -> HandlerResult {
     let command = put_token(content.json::<TokenBody>()?, name.clone(), condition)?;
-    let (revision, reply) = api.propose(Command::PutToken(command)).await?;
-    let Reply::TokenPut { created } = reply else { return Err(ApiError::unexpected(&reply)) };
+    let (revision, Put { created }) = api.propose(command).await?;
     let view = TokenChanged::new(&name, revision);
     Ok(Answer::json(&view).created(created).at(revision).etag(revision))
 }
@@ -124,8 +122,7 @@ async fn delete(
     _: Query<()>,
 ) -> HandlerResult {
     let command = DeleteToken { name: name.clone(), condition };
-    let (revision, reply) = api.propose(Command::DeleteToken(command)).await?;
-    let Reply::TokenDeleted = reply else { return Err(ApiError::unexpected(&reply)) };
+    let (revision, ()) = api.propose(command).await?;
     Ok(Answer::json(&TokenChanged::new(&name, revision)).at(revision))
 }
 

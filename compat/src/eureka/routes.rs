@@ -893,7 +893,7 @@ async fn deregister(Eureka(api): Eureka, Key(key): Key, _: Query<()>) -> Result<
         reason: SmolStr::default(),
         condition: Condition::Any,
     };
-    let (revision, _) = api.propose(Command::Deregister(command)).await?;
+    let (revision, _) = api.propose(command).await?;
     Ok(Answer::empty().at(revision))
 }
 
@@ -1009,7 +1009,7 @@ async fn put_metadata(Eureka(api): Eureka, Key(key): Key, uri: Uri) -> Result<An
         health: None,
         condition: Condition::Any,
     };
-    let (revision, _) = api.propose(Command::Patch(patch)).await?;
+    let (revision, _) = api.propose(patch).await?;
     Ok(Answer::empty().at(revision))
 }
 

@@ -36,7 +36,7 @@ use roster_api::state::Api;
 use roster_registry::access::Readable;
 use roster_registry::catalog::{App as AppEntry, Instance};
 use roster_registry::command::{
-    Batch, BatchItem, Command, Condition, Deregister, Displace, Profile, Refusal, Register, Reply,
+    Batch, BatchItem, Condition, Deregister, Displace, Outcome, Profile, Refusal, Register,
 };
 use roster_registry::events::{Event, Kind, Reason};
 use roster_registry::limits::TEXT_BYTES_MAX;
@@ -275,7 +275,7 @@ async fn take_heartbeat(
                 begin(api, &machine, machine.restart(version, live)).await?
             }
             (Ok(_), Some(live)) if !machine.is_described_by(live) => {
-                propose(api, Command::Register(machine.update(live))).await?
+                propose(api, Vec::new(), machine.update(live)).await?
             }
             (Err(why), _) if !why.is_not_ready() => return Err(why.clone().at(answered_at).into()),
             (Ok(_) | Err(_), _) => answered_at,
@@ -321,14 +321,8 @@ async fn begin(
     machine: &MachineHeartbeat,
     register: Register,
 ) -> Result<Revision, ApiError> {
-    let mut items = displaced_by(api, machine).await;
-    let command = if items.is_empty() {
-        Command::Register(register)
-    } else {
-        items.push(BatchItem::Register(register));
-        Command::Batch(Batch { items, request: None })
-    };
-    let revision = propose(api, command).await?;
+    let items = displaced_by(api, machine).await;
+    let revision = propose(api, items, register).await?;
     // The registration already renewed the session. This heartbeat only makes the leader store
     // `machine.heartbeat_version`, which the dashboard shows as `heartbeatVersion`.
     let _ = send(api, machine, None).await;
@@ -338,13 +332,20 @@ async fn begin(
 /// Proposes a registration, alone or as the last item of a batch. If the record was changed
 /// concurrently, the registration has no effect but counts as a success, because the next heartbeat
 /// repeats the update if it is still needed.
-async fn propose(api: &Api, command: Command) -> Result<Revision, ApiError> {
-    let mut outcome = api.registry.propose(command).await?;
-    if let Ok(Reply::Batch(results)) = &mut outcome.result
-        && let Some(registered) = results.pop()
-    {
-        outcome.result = registered;
-    }
+async fn propose(
+    api: &Api,
+    mut items: Vec<BatchItem>,
+    register: Register,
+) -> Result<Revision, ApiError> {
+    let outcome = if items.is_empty() {
+        let Outcome { revision, result } = api.registry.propose(register).await?;
+        Outcome { revision, result: result.map(drop) }
+    } else {
+        items.push(BatchItem::Register(register));
+        let Outcome { revision, result } =
+            api.registry.propose(Batch { items, request: None }).await?;
+        Outcome { revision, result: result.and_then(|mut each| each.pop().transpose()).map(drop) }
+    };
     match outcome.result {
         Err(Refusal::PreconditionFailed { .. }) => Ok(outcome.revision),
         Ok(_) | Err(_) => decided(outcome).map(|(revision, _)| revision),
@@ -706,7 +707,7 @@ async fn take_removal(api: &Api, name: AppName, fields: &RemovedForm) -> Result<
         reason: SmolStr::default(),
         condition: Condition::Any,
     };
-    let outcome = api.registry.propose(Command::Deregister(command)).await?;
+    let outcome = api.registry.propose(command).await?;
     let revision = outcome.revision;
     let answer = match outcome.result {
         // The machine has left or was replaced in the meantime.

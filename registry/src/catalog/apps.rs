@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::{App, AppRecord, ApplyResult, At, Catalog, State};
 use crate::command::{
-    AppPolicy, ClearOverride, Condition, DeleteApp, PutApp, PutOverride, Refusal, Reply,
+    AppPolicy, ClearOverride, Condition, DeleteApp, Put, PutApp, PutOverride, Refusal, Removed,
 };
 use crate::events::{Event, InstanceState, Reason};
 use crate::eviction::Scope;
@@ -14,7 +14,12 @@ use crate::limits::APPS_WITH_METRICS_MAX;
 use crate::names::{AppName, InstanceKey, Revision};
 
 impl Catalog {
-    pub(super) fn put_app(&mut self, at: At, c: &PutApp, events: &mut Vec<Event>) -> ApplyResult {
+    pub(super) fn put_app(
+        &mut self,
+        at: At,
+        c: &PutApp,
+        events: &mut Vec<Event>,
+    ) -> ApplyResult<Put> {
         let current = self.apps.get(&c.app).map(|app| app.record.revision);
         check(c.condition, current, || Refusal::AppExists(c.app.clone()))?;
         let others = || self.apps_with_metrics().filter(|(name, _)| **name != c.app).count();
@@ -30,7 +35,7 @@ impl Catalog {
         }
         let created = current.is_none();
         events.push(Event::AppPut { app: c.app.clone(), policy: c.policy.clone(), created });
-        Ok(Reply::AppPut { created })
+        Ok(Put { created })
     }
 
     /// Returns the apps that have per-app metrics enabled, see [`AppPolicy::metrics`].
@@ -56,7 +61,7 @@ impl Catalog {
         at: At,
         c: &DeleteApp,
         events: &mut Vec<Event>,
-    ) -> ApplyResult {
+    ) -> ApplyResult<Removed> {
         let app = self.known_app(&c.app)?;
         check(c.condition, Some(app.record.revision), || Refusal::AppExists(c.app.clone()))?;
         if let Some(set) = self.set_with_workers(&c.app) {
@@ -78,7 +83,7 @@ impl Catalog {
         self.forget_self_preservation(&c.app, &Reason::Operator, events);
         self.remove_app(&c.app);
         events.push(Event::AppDeleted { app: c.app.clone(), reason: Reason::Operator });
-        Ok(Reply::AppDeleted { instances })
+        Ok(Removed { instances })
     }
 
     /// Deletes an app that has been without instances for its `remove_when_empty_after_ms`. Only
@@ -113,13 +118,13 @@ impl Catalog {
         at: At,
         c: &PutOverride,
         events: &mut Vec<Event>,
-    ) -> ApplyResult {
+    ) -> ApplyResult<()> {
         self.known_app(&c.key.app)?;
         let before = self.state_of(&c.key);
         let value = self.new_override(at, c.state, &c.reason, c.expires_in_ms);
         self.insert_override(c.key.clone(), value);
         self.override_changed(at, &c.key, before, &c.reason, events);
-        Ok(Reply::OverridePut)
+        Ok(())
     }
 
     pub(super) fn clear_override(
@@ -127,13 +132,13 @@ impl Catalog {
         at: At,
         c: &ClearOverride,
         events: &mut Vec<Event>,
-    ) -> ApplyResult {
+    ) -> ApplyResult<()> {
         self.known_app(&c.key.app)?;
         let before = self.state_of(&c.key);
         if self.remove_override(&c.key).is_some() {
             self.override_changed(at, &c.key, before, &c.reason, events);
         }
-        Ok(Reply::OverrideCleared)
+        Ok(())
     }
 
     /// Removes an override whose time has run out.

@@ -7,7 +7,7 @@ use smol_str::SmolStr;
 
 use super::apps::check;
 use super::{App, ApplyResult, At, Catalog, Document};
-use crate::command::{AppPolicy, DeleteDocument, PutDocument, Refusal, Reply};
+use crate::command::{AppPolicy, DeleteDocument, Put, PutDocument, Refusal};
 use crate::events::{Event, Reason};
 use crate::limits::{DOCUMENT_BYTES_COUNTED_MIN, DOCUMENTS_BYTES_MAX};
 use crate::names::{AppName, DocumentName, Revision};
@@ -19,7 +19,7 @@ impl Catalog {
         at: At,
         c: &PutDocument,
         events: &mut Vec<Event>,
-    ) -> ApplyResult {
+    ) -> ApplyResult<Put> {
         let known = self.apps.get(&c.app);
         if known.is_none() && !c.create_app {
             return Err(Refusal::UnknownApp(c.app.clone()));
@@ -50,7 +50,7 @@ impl Catalog {
         self.insert_document(&c.app, c.name.clone(), document.clone());
         self.change_app(&c.app, |record| record.documents_changed = at.revision);
         events.push(Event::DocumentPut { app: c.app.clone(), name: c.name.clone(), document });
-        Ok(Reply::DocumentPut { created })
+        Ok(Put { created })
     }
 
     pub(super) fn delete_document(
@@ -58,7 +58,7 @@ impl Catalog {
         at: At,
         c: &DeleteDocument,
         events: &mut Vec<Event>,
-    ) -> ApplyResult {
+    ) -> ApplyResult<()> {
         let known = self.known_app(&c.app)?.documents.get(&c.name);
         let revision = known
             .map(|document| document.revision)
@@ -68,7 +68,7 @@ impl Catalog {
             name: c.name.clone(),
         })?;
         self.drop_document(at, &c.app, &c.name, &c.by, events);
-        Ok(Reply::DocumentDeleted)
+        Ok(())
     }
 
     /// Removes all documents of an app that is being deleted.

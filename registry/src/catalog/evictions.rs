@@ -6,8 +6,8 @@ use smol_str::SmolStr;
 
 use super::{ApplyResult, At, Catalog, Override, State};
 use crate::command::{
-    PutEvictionOverride, Reply, SelfPreservationChange, SelfPreservationEnd, SetSelfPreservation,
-    Suspect,
+    Effect, PutEvictionOverride, SelfPreservationChange, SelfPreservationEnd, SessionsChanged,
+    SetSelfPreservation, Suspect,
 };
 use crate::events::{Event, Reason};
 use crate::eviction::{Scope, SelfPreservation};
@@ -16,7 +16,12 @@ use crate::names::SessionId;
 impl Catalog {
     /// Marks sessions as suspect, or clears that mark. A suspect session keeps its locks, and its
     /// instances keep their shards and places on rings.
-    pub(super) fn suspect(&mut self, at: At, c: &Suspect, events: &mut Vec<Event>) -> Reply {
+    pub(super) fn suspect(
+        &mut self,
+        at: At,
+        c: &Suspect,
+        events: &mut Vec<Event>,
+    ) -> SessionsChanged {
         let (mut changed, mut dropped) = (0, 0);
         for suspicion in &c.sessions {
             let known = self.sessions.get(&suspicion.session).cloned();
@@ -32,7 +37,7 @@ impl Catalog {
                 None => dropped += 1,
             }
         }
-        Reply::Suspected { changed, dropped }
+        SessionsChanged { changed, dropped }
     }
 
     /// Updates the shard sets and emits an event for every instance of a session that became
@@ -79,9 +84,9 @@ impl Catalog {
         at: At,
         c: &SetSelfPreservation,
         events: &mut Vec<Event>,
-    ) -> Reply {
+    ) -> Effect {
         if c.term != at.term || !self.has_scope(&c.scope) {
-            return Reply::Done;
+            return Effect::Unchanged;
         }
         match c.change {
             SelfPreservationChange::On { missing, of } => {
@@ -94,18 +99,18 @@ impl Catalog {
                 let known = self.preserved_scopes.get(&c.scope).cloned().unwrap_or(fresh);
                 let self_preservation = SelfPreservation { missing, of, ..known };
                 if self.preserved_scopes.get(&c.scope) == Some(&self_preservation) {
-                    return Reply::Done;
+                    return Effect::Unchanged;
                 }
                 self.insert_self_preservation(c.scope.clone(), self_preservation.clone());
                 events.push(Event::AlarmPut { scope: c.scope.clone(), self_preservation });
             }
             SelfPreservationChange::Off { because } => {
                 if !self.end_self_preservation(&c.scope, &because.into(), events) {
-                    return Reply::Done;
+                    return Effect::Unchanged;
                 }
             }
         }
-        Reply::SelfPreservationSet
+        Effect::Changed
     }
 
     /// Ends self-preservation for the instances in `scope`. Returns true if it was active.
@@ -124,13 +129,17 @@ impl Catalog {
         true
     }
 
-    pub(super) fn put_eviction_override(&mut self, at: At, c: &PutEvictionOverride) -> ApplyResult {
+    pub(super) fn put_eviction_override(
+        &mut self,
+        at: At,
+        c: &PutEvictionOverride,
+    ) -> ApplyResult<()> {
         if let Some(app) = c.scope.app() {
             self.known_app(app)?;
         }
         let value = self.new_override(at, c.mode, &c.reason, c.expires_in_ms);
         self.insert_eviction_override(c.scope.clone(), value);
-        Ok(Reply::EvictionOverridePut)
+        Ok(())
     }
 
     /// Builds the record of an override: a manual setting by an operator, which begins now. `state`
@@ -153,10 +162,10 @@ impl Catalog {
         }
     }
 
-    pub(super) fn clear_eviction_override(&mut self, scope: &Scope) -> Reply {
+    pub(super) fn clear_eviction_override(&mut self, scope: &Scope) -> Effect {
         match self.remove_eviction_override(scope) {
-            Some(_) => Reply::EvictionOverrideCleared,
-            None => Reply::Done,
+            Some(_) => Effect::Changed,
+            None => Effect::Unchanged,
         }
     }
 

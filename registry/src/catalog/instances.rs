@@ -10,8 +10,8 @@ use super::apps::check;
 use super::store::Inserted;
 use super::{ApplyResult, At, Catalog, Instance, Session, State};
 use crate::command::{
-    AppPolicy, BatchItem, Condition, Deregister, Displace, MetadataPatch, Patch, Refusal, Register,
-    Registered, Reply,
+    AppPolicy, BatchItem, Condition, Deregister, Displace, Each, ItemReply, MetadataPatch, Patch,
+    Refusal, Register, Registered,
 };
 use crate::events::{Event, InstanceState, Reason};
 use crate::limits::{
@@ -166,7 +166,12 @@ impl Catalog {
         Registered { created: false, incarnation: live.incarnation, session, ttl_ms }
     }
 
-    pub(super) fn patch(&mut self, at: At, c: &Patch, events: &mut Vec<Event>) -> ApplyResult {
+    pub(super) fn patch(
+        &mut self,
+        at: At,
+        c: &Patch,
+        events: &mut Vec<Event>,
+    ) -> ApplyResult<Incarnation> {
         let live = self.live(&c.key, c.incarnation)?;
         check(c.condition, Some(live.revision), || Refusal::InstanceExists {
             app: c.key.app.clone(),
@@ -190,7 +195,7 @@ impl Catalog {
         let incarnation = instance.incarnation;
         let ttl_ms = self.session(instance.session).map_or(0, |session| session.ttl_ms());
         self.store(at, &c.key, instance, ttl_ms, Some(before), events);
-        Ok(Reply::Patched { incarnation })
+        Ok(incarnation)
     }
 
     pub(super) fn deregister(
@@ -198,7 +203,7 @@ impl Catalog {
         at: At,
         c: &Deregister,
         events: &mut Vec<Event>,
-    ) -> ApplyResult {
+    ) -> ApplyResult<Incarnation> {
         let live = self.live(&c.key, c.incarnation)?;
         let incarnation = live.incarnation;
         check(c.condition, Some(live.revision), || Refusal::InstanceExists {
@@ -208,13 +213,18 @@ impl Catalog {
         may_end(at, live)?;
         let reason = if c.by_operator { Reason::operator(&c.reason) } else { Reason::Deregistered };
         self.end_instance(at, &c.key, &reason, events);
-        Ok(Reply::Deregistered { incarnation })
+        Ok(incarnation)
     }
 
-    fn displace(&mut self, at: At, c: Displace, events: &mut Vec<Event>) -> ApplyResult {
+    fn displace(
+        &mut self,
+        at: At,
+        c: Displace,
+        events: &mut Vec<Event>,
+    ) -> ApplyResult<Incarnation> {
         may_end(at, self.live(&c.key, Some(c.incarnation))?)?;
         self.end_instance(at, &c.key, &Reason::Displaced { by: c.by }, events);
-        Ok(Reply::Deregistered { incarnation: c.incarnation })
+        Ok(c.incarnation)
     }
 
     pub(super) fn batch(
@@ -222,7 +232,7 @@ impl Catalog {
         at: At,
         items: Vec<BatchItem>,
         events: &mut Vec<Event>,
-    ) -> Vec<ApplyResult> {
+    ) -> Each<ItemReply> {
         // Reserve the capacity up front: one event per registration, plus one in case an app is
         // created. The node keeps this vector in memory so that watches can resume, and growing it
         // step by step could leave half of its capacity unused.
@@ -230,9 +240,11 @@ impl Catalog {
         items
             .into_iter()
             .map(|item| match item {
-                BatchItem::Register(c) => self.register(at, c, events).map(Reply::Registered),
-                BatchItem::Deregister(c) => self.deregister(at, &c, events),
-                BatchItem::Displace(c) => self.displace(at, c, events),
+                BatchItem::Register(c) => self.register(at, c, events).map(ItemReply::Registered),
+                BatchItem::Deregister(c) => {
+                    self.deregister(at, &c, events).map(ItemReply::Deregistered)
+                }
+                BatchItem::Displace(c) => self.displace(at, c, events).map(ItemReply::Deregistered),
             })
             .collect()
     }

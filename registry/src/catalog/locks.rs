@@ -9,7 +9,9 @@ use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::Arc;
 
 use super::{ApplyResult, At, Catalog};
-use crate::command::{AcquireLock, BreakLock, LeaveQueue, QueueExit, Refusal, ReleaseLock, Reply};
+use crate::command::{
+    AcquireLock, Acquisition, BreakLock, FormerHolders, LeaveQueue, QueueExit, Refusal, ReleaseLock,
+};
 use crate::events::{Event, Reason};
 use crate::limits::LOCK_REQUESTS_MAX;
 use crate::lock::{LockOwner, LockQueue, LockRequest};
@@ -21,7 +23,7 @@ impl Catalog {
         at: At,
         c: &AcquireLock,
         events: &mut Vec<Event>,
-    ) -> ApplyResult {
+    ) -> ApplyResult<Acquisition> {
         debug_assert!(
             self.touched.locks.is_empty(),
             "locks freed by this entry are not granted yet"
@@ -32,7 +34,7 @@ impl Catalog {
         {
             // A waiter that repeats its request with `waits: false` leaves the queue.
             self.end_lock_request(at, &c.lock, waits, &Reason::LeftQueue, events);
-            return Ok(Reply::LeftQueue(QueueExit::Left));
+            return Ok(Acquisition::GivenUp);
         }
         let fencing_token = match &known {
             Some(known) => self.request_again(at, c, known, events)?,
@@ -43,7 +45,7 @@ impl Catalog {
             session.attachments += u16::from(known.is_none());
             self.renew_session(at, c.by.session, session, events);
         }
-        Ok(Reply::LockRequested { fencing_token })
+        Ok(Acquisition::queued(fencing_token))
     }
 
     /// Handles a lock request from a client that neither holds the lock nor waits for it yet.
@@ -115,12 +117,12 @@ impl Catalog {
         at: At,
         c: &LeaveQueue,
         events: &mut Vec<Event>,
-    ) -> ApplyResult {
+    ) -> ApplyResult<QueueExit> {
         if !self.sessions.contains_key(&c.by.session) {
             return Err(Refusal::UnknownSession(c.by.session));
         }
         let Some(known) = self.lock_request_of(&c.by, &c.lock).cloned() else {
-            return Ok(Reply::LeftQueue(QueueExit::NotQueued));
+            return Ok(QueueExit::NotQueued);
         };
         let asked_again = c.last_request.is_some_and(|last| last != known.last_request);
         // A node that withdraws a call knows only that this call has not told the token.
@@ -129,17 +131,17 @@ impl Catalog {
             Some(fencing_token) if !c.if_acquired => {
                 let told = LockRequest { is_repeated: true, ..LockRequest::clone(&known) };
                 self.insert_lock_request(&c.lock, Arc::new(told));
-                return Ok(Reply::LeftQueue(QueueExit::Holds { fencing_token }));
+                return Ok(QueueExit::Holds { fencing_token });
             }
             Some(fencing_token) if may_be_told => {
-                return Ok(Reply::LeftQueue(QueueExit::Holds { fencing_token }));
+                return Ok(QueueExit::Holds { fencing_token });
             }
-            None if asked_again => return Ok(Reply::LeftQueue(QueueExit::Kept)),
+            None if asked_again => return Ok(QueueExit::Kept),
             Some(_) => Reason::LockReleased,
             None => Reason::LeftQueue,
         };
         self.end_lock_request(at, &c.lock, &known, &reason, events);
-        Ok(Reply::LeftQueue(QueueExit::Left))
+        Ok(QueueExit::Left)
     }
 
     pub(super) fn release_lock(
@@ -147,7 +149,7 @@ impl Catalog {
         at: At,
         c: &ReleaseLock,
         events: &mut Vec<Event>,
-    ) -> ApplyResult {
+    ) -> ApplyResult<()> {
         let matching: Vec<_> = match (&c.by, self.locks.get(&c.lock)) {
             (Some(by), _) => {
                 let lock_request = self.lock_request_of(by, &c.lock);
@@ -164,7 +166,7 @@ impl Catalog {
             [] => Err(self.stale_token(&c.lock)),
             [lock_request] => {
                 self.end_lock_request(at, &c.lock, lock_request, &Reason::LockReleased, events);
-                Ok(Reply::LockReleased)
+                Ok(())
             }
             several => Err(Refusal::TokenShared {
                 lock: c.lock.clone(),
@@ -179,7 +181,7 @@ impl Catalog {
         at: At,
         c: &BreakLock,
         events: &mut Vec<Event>,
-    ) -> ApplyResult {
+    ) -> ApplyResult<FormerHolders> {
         let Some(lock) = self.locks.get(&c.lock) else {
             return Err(Refusal::UnknownLock { lock: c.lock.clone() });
         };
@@ -194,7 +196,7 @@ impl Catalog {
         for lock_request in &broken {
             self.end_lock_request(at, &c.lock, lock_request, &reason, events);
         }
-        Ok(Reply::LockBroken(broken))
+        Ok(broken)
     }
 
     /// Removes the requests of a session for the locks that `ends` selects.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::apps::check;
 use super::{ApplyResult, At, Catalog};
-use crate::command::{CompactRing, DeleteRing, PutRing, Refusal, Reply};
+use crate::command::{CompactRing, DeleteRing, Epoch, PutRing, Refusal, RingPut};
 use crate::events::{Event, Reason};
 use crate::limits::{RING_SLOTS_MAX, WEIGHT_MAX};
 use crate::names::{AppName, InstanceKey};
@@ -14,7 +14,7 @@ use crate::ring::{Joined, Ring};
 impl Catalog {
     /// Creates an app's ring and adds the instances that are in service, in the order of their ids.
     /// If the ring exists, changes only its number of replicas.
-    pub(super) fn put_ring(&mut self, at: At, c: &PutRing) -> ApplyResult {
+    pub(super) fn put_ring(&mut self, at: At, c: &PutRing) -> ApplyResult<RingPut> {
         let app = self.known_app(&c.app)?;
         let current = app.ring.as_ref().map(|ring| ring.epoch());
         check(c.condition, current, || Refusal::RingExists(c.app.clone()))?;
@@ -24,28 +24,32 @@ impl Catalog {
             }
             let changed = self.change_ring(&c.app, |ring| ring.set_replicas(c.replicas));
             let epoch = if changed { at.revision } else { current.unwrap_or_default() };
-            return Ok(Reply::RingPut { created: false, epoch });
+            return Ok(RingPut { created: false, epoch });
         }
         let mut ring = Ring::new(c.seed, c.replicas);
         ring.set_epoch(at.revision);
         self.set_ring(&c.app, Some(Arc::new(ring)));
         self.change_ring(&c.app, |_| true);
         self.fill_ring(&c.app);
-        Ok(Reply::RingPut { created: true, epoch: at.revision })
+        Ok(RingPut { created: true, epoch: at.revision })
     }
 
-    pub(super) fn delete_ring(&mut self, c: &DeleteRing, events: &mut Vec<Event>) -> ApplyResult {
+    pub(super) fn delete_ring(
+        &mut self,
+        c: &DeleteRing,
+        events: &mut Vec<Event>,
+    ) -> ApplyResult<()> {
         let epoch = self.known_ring(&c.app)?.epoch();
         check(c.condition, Some(epoch), || Refusal::RingExists(c.app.clone()))?;
         self.drop_ring(&c.app, &Reason::Operator, events);
-        Ok(Reply::RingDeleted)
+        Ok(())
     }
 
-    pub(super) fn compact_ring(&mut self, at: At, c: &CompactRing) -> ApplyResult {
+    pub(super) fn compact_ring(&mut self, at: At, c: &CompactRing) -> ApplyResult<Epoch> {
         let epoch = self.known_ring(&c.app)?.epoch();
         check(c.condition, Some(epoch), || Refusal::RingExists(c.app.clone()))?;
         let changed = self.change_ring(&c.app, Ring::compact);
-        Ok(Reply::RingCompacted { epoch: if changed { at.revision } else { epoch } })
+        Ok(if changed { at.revision } else { epoch })
     }
 
     /// Removes the ring of an app, if it has one.

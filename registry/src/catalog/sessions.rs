@@ -2,7 +2,9 @@
 //! session, and is removed in the same log entry that ends the session.
 
 use super::{ApplyResult, At, Catalog, Session};
-use crate::command::{CloseSession, Evict, OpenSession, Refusal, Reply};
+use crate::command::{
+    CloseSession, Evict, OpenSession, Refusal, Removed, SessionOpened, SessionsChanged,
+};
 use crate::events::{Event, Reason};
 use crate::limits::TTL_MS_DEFAULT;
 use crate::names::SessionId;
@@ -13,7 +15,7 @@ impl Catalog {
         at: At,
         c: &OpenSession,
         events: &mut Vec<Event>,
-    ) -> Reply {
+    ) -> SessionOpened {
         let session = self.next_session();
         let ttl_ms = c.ttl_ms.unwrap_or(TTL_MS_DEFAULT);
         let mut value = Session::of_ttl(ttl_ms).named(c.name.clone());
@@ -21,7 +23,7 @@ impl Catalog {
         value.token.clone_from(&self.touched.author);
         self.insert_session(session, value);
         events.push(Event::SessionPut { session, ttl_ms, touched: at.revision });
-        Reply::SessionOpened { session, ttl_ms }
+        SessionOpened { session, ttl_ms }
     }
 
     pub(super) fn close_session(
@@ -29,18 +31,18 @@ impl Catalog {
         at: At,
         c: &CloseSession,
         events: &mut Vec<Event>,
-    ) -> ApplyResult {
+    ) -> ApplyResult<Removed> {
         if !self.sessions.contains_key(&c.session) {
             return Err(Refusal::UnknownSession(c.session));
         }
         let instances = self.end_session(at, c.session, &Reason::SessionClosed, events);
-        Ok(Reply::SessionClosed { instances })
+        Ok(Removed { instances })
     }
 
     /// Ends the sessions that the leader found expired, except those that a registration or lock
     /// request has renewed since. Ends none if the leader's term has changed between the decision
     /// and the log entry (invariants S5, S6).
-    pub(super) fn evict(&mut self, at: At, c: &Evict, events: &mut Vec<Event>) -> Reply {
+    pub(super) fn evict(&mut self, at: At, c: &Evict, events: &mut Vec<Event>) -> SessionsChanged {
         let (mut ended, mut dropped) = (0, 0);
         for eviction in &c.sessions {
             let touched = self.sessions.get(&eviction.session).map(|s| s.touched);
@@ -52,7 +54,7 @@ impl Catalog {
                 dropped += 1;
             }
         }
-        Reply::Evicted { ended, dropped }
+        SessionsChanged { changed: ended, dropped }
     }
 
     /// Ends a session with everything attached to it. Returns the number of removed instances.

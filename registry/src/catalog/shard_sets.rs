@@ -12,8 +12,8 @@ use std::sync::Arc;
 use super::apps::check;
 use super::{ApplyResult, At, Catalog, Instance, ShardSet, ShardSetRecord, State};
 use crate::command::{
-    CoveredApps, DeleteShardSet, PutShardSet, Rebalance, Refusal, Release, ReleasedBy, Reply,
-    ShardSetConfig,
+    CoveredApps, DeleteShardSet, Each, Put, PutShardSet, Rebalance, Rebalanced, Refusal, Release,
+    ReleasedBy, ShardSetConfig,
 };
 use crate::events::{Address, Event, Reason, ShardHolder};
 use crate::instance_profile::PackedProfile;
@@ -26,7 +26,7 @@ use crate::shards::{Changed, Shard, ShardTable, Worker};
 const SEED: u64 = 0;
 
 impl Catalog {
-    pub(super) fn put_shard_set(&mut self, at: At, c: &PutShardSet) -> ApplyResult {
+    pub(super) fn put_shard_set(&mut self, at: At, c: &PutShardSet) -> ApplyResult<Put> {
         let known = self.shard_sets.get(&c.set);
         check(c.condition, known.map(|set| set.record.revision), || {
             Refusal::ShardSetExists(c.set.clone())
@@ -60,14 +60,14 @@ impl Catalog {
         }
         self.cover(&c.set, old.as_deref(), &c.config);
         self.touch_shard_set(&c.set);
-        Ok(Reply::ShardSetPut { created })
+        Ok(Put { created })
     }
 
     pub(super) fn delete_shard_set(
         &mut self,
         c: &DeleteShardSet,
         events: &mut Vec<Event>,
-    ) -> ApplyResult {
+    ) -> ApplyResult<()> {
         let revision = self.known_shard_set(&c.set)?.record.revision;
         check(c.condition, Some(revision), || Refusal::ShardSetExists(c.set.clone()))?;
         self.touched.shard_sets.remove(&c.set);
@@ -75,7 +75,7 @@ impl Catalog {
         // shards are rehashed only at the end of a log entry, so this is correct only because this
         // entry has not changed any shard.
         let Some(deleted) = self.remove_shard_set(&c.set) else {
-            return Ok(Reply::ShardSetDeleted);
+            return Ok(());
         };
         for (shard, value) in deleted.table.shards() {
             if let Some(worker) = &value.holder {
@@ -89,10 +89,10 @@ impl Catalog {
                 });
             }
         }
-        Ok(Reply::ShardSetDeleted)
+        Ok(())
     }
 
-    pub(super) fn release(&mut self, at: At, c: &Release) -> ApplyResult {
+    pub(super) fn release(&mut self, at: At, c: &Release) -> ApplyResult<Each<()>> {
         self.known_shard_set(&c.set)?;
         let mut each = Vec::with_capacity(c.shards.len());
         let worker = match &c.by {
@@ -108,20 +108,20 @@ impl Catalog {
                 }));
             }
         });
-        Ok(Reply::Released(each))
+        Ok(each)
     }
 
-    pub(super) fn rebalance(&mut self, at: At, c: &Rebalance) -> Reply {
+    pub(super) fn rebalance(&mut self, at: At, c: &Rebalance) -> Rebalanced {
         let mut changed = 0;
         if self.clock.grace_until_ms.is_some() {
-            return Reply::Rebalanced { changed };
+            return changed;
         }
         for set in &c.sets {
             self.update_shard_table(set, |table| {
                 changed += u64::from(table.rebalance(at.revision));
             });
         }
-        Reply::Rebalanced { changed }
+        changed
     }
 
     /// Adds a new instance as a shard to the sets that select it, and as a worker to the sets that

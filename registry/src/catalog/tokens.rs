@@ -7,7 +7,7 @@ use smol_str::format_smolstr;
 use super::apps::check;
 use super::{ApplyResult, At, Catalog};
 use crate::access::{Grants, Level, Secret, Token};
-use crate::command::{DeleteToken, PutToken, RaiseLevel, Refusal, Reply};
+use crate::command::{ClusterLevel, DeleteToken, Put, PutToken, RaiseLevel, Refusal};
 use crate::events::{Event, Reason};
 use crate::limits::TOKENS_MAX;
 use crate::names::{LockKey, SessionId, TokenName};
@@ -21,7 +21,7 @@ impl Catalog {
         at: At,
         c: PutToken,
         events: &mut Vec<Event>,
-    ) -> ApplyResult {
+    ) -> ApplyResult<Put> {
         let PutToken { name, grants, quotas, note, secret, expires_in_ms, overlap_ms, condition } =
             c;
         let known = self.access.tokens.get(&name);
@@ -63,7 +63,7 @@ impl Catalog {
             self.end_forbidden(at, &name, &token.grants, events);
         }
         self.set_token(&name, Some(Arc::new(token)));
-        Ok(Reply::TokenPut { created })
+        Ok(Put { created })
     }
 
     /// Removes from a token's sessions what `grants` do not permit. Renewing a session needs no
@@ -100,7 +100,7 @@ impl Catalog {
         at: At,
         c: &DeleteToken,
         events: &mut Vec<Event>,
-    ) -> ApplyResult {
+    ) -> ApplyResult<()> {
         let unknown = || Refusal::UnknownToken(c.name.clone());
         let revision = self.access.tokens.get(&c.name).ok_or_else(unknown)?.revision;
         check(c.condition, Some(revision), || Refusal::TokenExists(c.name.clone()))?;
@@ -110,7 +110,7 @@ impl Catalog {
         for session in self.sessions_of_token(&c.name) {
             self.end_session(at, session, &reason, events);
         }
-        Ok(Reply::TokenDeleted)
+        Ok(())
     }
 
     /// Removes the secrets of a token that have expired. The token keeps its grants.
@@ -127,8 +127,8 @@ impl Catalog {
     }
 
     /// Raises the cluster's level. Ignores a lower level.
-    pub(super) fn raise_level(&mut self, c: &RaiseLevel) -> Reply {
+    pub(super) fn raise_level(&mut self, c: &RaiseLevel) -> ClusterLevel {
         self.clock.level = self.clock.level.max(c.level);
-        Reply::LevelRaised { level: self.clock.level }
+        self.clock.level
     }
 }

@@ -4,9 +4,9 @@ use super::*;
 use roster_registry::access::SessionKey;
 use roster_registry::catalog::{Clock, HashedRecords, Restore, Restorer};
 use roster_registry::command::{
-    AcquireLock, AppPolicy, BreakLock, CloseSession, Condition, CoveredApps, Deregister, Evict,
-    Eviction, OpenSession, Patch, Profile, PutApp, PutRing, PutShardSet, Register, ReleaseLock,
-    Request, ShardSetConfig,
+    AcquireLock, Acquisition, AppPolicy, BreakLock, CloseSession, Condition, CoveredApps,
+    Deregister, Evict, Eviction, OpenSession, Patch, Profile, PutApp, PutRing, PutShardSet,
+    Register, ReleaseLock, Request, ShardSetConfig,
 };
 use roster_registry::limits::{
     APPS_WITH_METRICS_MAX, COMMAND_BYTES_MAX, DOCUMENT_BYTES_MAX, ID_BYTES_MAX,
@@ -342,7 +342,7 @@ fn the_number_of_requests_for_a_lock_is_limited() {
     for n in 1..limit {
         let (outcome, _) =
             catalog.apply(at(4 + n), lock_request("data", 1 + n % 2, n, Mode::Shared));
-        assert_eq!(outcome.result, Ok(Reply::LockRequested { fencing_token: None }));
+        assert_eq!(outcome.result, Ok(Reply::AcquireLock(Acquisition::Waits)));
     }
     let before = catalog.clone();
     let (outcome, events) = catalog.apply(at(limit + 4), lock_request("data", 3, 1, Mode::Shared));
@@ -362,7 +362,7 @@ fn the_number_of_requests_for_a_lock_is_limited() {
     assert_eq!(catalog.verify(), Ok(()));
     let all = BreakLock { lock: lock("data"), fencing_token: None, reason: "".into() };
     let (outcome, _) = catalog.apply(at(limit + 8), Command::BreakLock(all));
-    let Ok(Reply::LockBroken(broken)) = &outcome.result else { panic!("{outcome}") };
+    let Ok(Reply::BreakLock(broken)) = &outcome.result else { panic!("{outcome}") };
     assert_eq!((broken.len() as u64, catalog.lock(&lock("data"))), (limit - 1, None));
     assert_eq!(catalog.verify(), Ok(()));
 }

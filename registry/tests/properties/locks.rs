@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 use roster_registry::catalog::{At, Catalog};
 use roster_registry::command::{
-    AcquireLock, BreakLock, Command, LeaveQueue, Outcome, QueueExit, Refusal, ReleaseLock, Reply,
+    AcquireLock, Acquisition, BreakLock, Command, LeaveQueue, Outcome, QueueExit, Refusal,
+    ReleaseLock, Reply,
 };
 use roster_registry::lock::{LockRequest, Mode};
 use roster_registry::names::{LockKey, Revision, SessionId};
@@ -86,7 +87,7 @@ impl Model {
         };
         if let Some(position) = queue.iter().position(given_up) {
             queue.remove(position);
-            return Ok(Reply::LeftQueue(QueueExit::Left));
+            return Ok(Reply::AcquireLock(Acquisition::GivenUp));
         }
         if let Some(known) = queue.iter_mut().find(|lock_request| lock_request.by == c.by) {
             if known.mode != c.mode {
@@ -94,7 +95,7 @@ impl Model {
             }
             known.value = c.value.clone();
             (known.last_request, known.is_repeated) = (c.request_id, true);
-            return Ok(Reply::LockRequested { fencing_token: known.fencing_token });
+            return Ok(Reply::AcquireLock(Acquisition::queued(known.fencing_token)));
         }
         queue.push(LockRequest {
             by: c.by.clone(),
@@ -111,26 +112,26 @@ impl Model {
             queue.pop();
             return Err(No::Held);
         }
-        Ok(Reply::LockRequested { fencing_token })
+        Ok(Reply::AcquireLock(Acquisition::queued(fencing_token)))
     }
 
     fn withdraw(&mut self, c: &LeaveQueue) -> Answer {
         let queue = self.queues.entry(c.lock.clone()).or_default();
         let Some(position) = queue.iter().position(|lock_request| lock_request.by == c.by) else {
-            return Ok(Reply::LeftQueue(QueueExit::NotQueued));
+            return Ok(Reply::LeaveQueue(QueueExit::NotQueued));
         };
         let asked_again = c.last_request.is_some_and(|last| last != queue[position].last_request);
         let is_only_call = !asked_again && !queue[position].is_repeated;
         let gives_back = c.if_acquired && (c.last_request.is_none() || is_only_call);
         if let Some(fencing_token) = queue[position].fencing_token.filter(|_| !gives_back) {
             queue[position].is_repeated |= !c.if_acquired;
-            return Ok(Reply::LeftQueue(QueueExit::Holds { fencing_token }));
+            return Ok(Reply::LeaveQueue(QueueExit::Holds { fencing_token }));
         }
         if asked_again {
-            return Ok(Reply::LeftQueue(QueueExit::Kept));
+            return Ok(Reply::LeaveQueue(QueueExit::Kept));
         }
         queue.remove(position);
-        Ok(Reply::LeftQueue(QueueExit::Left))
+        Ok(Reply::LeaveQueue(QueueExit::Left))
     }
 
     fn release(&mut self, c: &ReleaseLock) -> Answer {
@@ -143,7 +144,7 @@ impl Model {
             0 => Err(No::Stale),
             1 => {
                 queue.retain(|lock_request| !is_target(lock_request));
-                Ok(Reply::LockReleased)
+                Ok(Reply::ReleaseLock(()))
             }
             _several => Err(No::Shared),
         }
@@ -161,7 +162,7 @@ impl Model {
         if broken.is_empty() {
             Err(No::Stale)
         } else {
-            Ok(Reply::LockBroken(broken.into_iter().map(Arc::new).collect()))
+            Ok(Reply::BreakLock(broken.into_iter().map(Arc::new).collect()))
         }
     }
 }

@@ -15,7 +15,8 @@ use roster_registry::catalog::{
     At, Catalog, CatalogBuilder, Record, ShardSetRecord, recomputed_hash,
 };
 use roster_registry::command::{
-    BatchItem, Command, EncodedCommand, LEVEL, Outcome, QueueExit, Refusal, Reply,
+    self, BatchItem, Command, EncodedCommand, LEVEL, Outcome, QueueExit, Refusal, Reply, RingPut,
+    SessionsChanged,
 };
 use roster_registry::events::Event;
 use roster_registry::names::{InstanceKey, Revision};
@@ -97,17 +98,22 @@ fn check_numbers(record: &Value, began_after: Revision) {
 /// Returns whether the answer says that nothing changed.
 fn refused(command: &Command, outcome: &Outcome) -> bool {
     match &outcome.result {
-        Err(_) | Ok(Reply::Done) => true,
-        Ok(Reply::Evicted { ended, .. }) => *ended == 0,
-        Ok(Reply::Suspected { changed, .. }) => *changed == 0,
-        Ok(Reply::Released(each)) => each.iter().all(Result::is_err),
-        Ok(Reply::LeftQueue(QueueExit::NotQueued)) => true,
+        Err(_)
+        | Ok(
+            Reply::Done
+            | Reply::SetSelfPreservation(command::Effect::Unchanged)
+            | Reply::ClearEvictionOverride(command::Effect::Unchanged),
+        ) => true,
+        Ok(Reply::Evict(SessionsChanged { changed: ended, .. })) => *ended == 0,
+        Ok(Reply::Suspect(SessionsChanged { changed, .. })) => *changed == 0,
+        Ok(Reply::Release(each)) => each.iter().all(Result::is_err),
+        Ok(Reply::LeaveQueue(QueueExit::NotQueued)) => true,
         // Without `if_acquired`, the answer tells the token, and the lock request records that.
-        Ok(Reply::LeftQueue(QueueExit::Holds { .. })) => {
+        Ok(Reply::LeaveQueue(QueueExit::Holds { .. })) => {
             matches!(command, Command::LeaveQueue(c) if c.if_acquired)
         }
-        Ok(Reply::Rebalanced { changed }) => *changed == 0,
-        Ok(Reply::RingPut { epoch, .. } | Reply::RingCompacted { epoch }) => {
+        Ok(Reply::Rebalance(changed)) => *changed == 0,
+        Ok(Reply::PutRing(RingPut { epoch, .. }) | Reply::CompactRing(epoch)) => {
             *epoch != outcome.revision
         }
         Ok(_) => false,
@@ -357,7 +363,7 @@ proptest! {
             let mut before = world.catalog.clone();
             before.apply(step.at, Command::Tick);
             let (outcome, _) = apply(&mut world.catalog, &step);
-            let (Command::Release(release), Ok(Reply::Released(each))) = (&step.command, &outcome.result)
+            let (Command::Release(release), Ok(Reply::Release(each))) = (&step.command, &outcome.result)
             else {
                 continue;
             };

@@ -5,7 +5,7 @@
 
 use roster_registry::catalog::{At, Catalog};
 use roster_registry::command::{
-    AcquireLock, Command, LeaveQueue, OpenSession, QueueExit, ReleaseLock, Reply,
+    AcquireLock, Acquisition, Command, LeaveQueue, OpenSession, QueueExit, ReleaseLock, Reply,
 };
 use roster_registry::lock::{LockOwner, Mode};
 use roster_registry::names::{LockKey, LockKind, Revision, SessionId};
@@ -92,8 +92,12 @@ impl World {
             Step::Ask(id, fate) => {
                 let reply = self.apply(acquire(owner(), id, fate != Fate::Tries));
                 self.is_listening |= fate == Fate::Listens;
-                if let (Fate::Tries, Some(Reply::LockRequested { fencing_token })) = (fate, reply) {
-                    told = fencing_token;
+                if let (
+                    Fate::Tries,
+                    Some(Reply::AcquireLock(Acquisition::Holds { fencing_token })),
+                ) = (fate, reply)
+                {
+                    told = Some(fencing_token);
                 }
             }
             Step::Withdraw(id, fate) => {
@@ -106,7 +110,7 @@ impl World {
                 }));
                 if let (
                     Fate::TimesOut,
-                    Some(Reply::LeftQueue(QueueExit::Holds { fencing_token })),
+                    Some(Reply::LeaveQueue(QueueExit::Holds { fencing_token })),
                 ) = (fate, reply)
                 {
                     told = Some(fencing_token);

@@ -4,7 +4,10 @@
 use std::fmt::Write;
 
 use roster_registry::catalog::{Catalog, Document, Instance, ShardSet, State};
-use roster_registry::command::{CoveredApps, Outcome, QueueExit, Refusal, Reply};
+use roster_registry::command::{
+    Acquisition, CoveredApps, Effect, ItemReply, Outcome, Put, QueueExit, Refusal, Removed, Reply,
+    RingPut, SessionOpened, SessionsChanged,
+};
 use roster_registry::events::{Event, Reason, ShardHolder};
 use roster_registry::eviction::SelfPreservation;
 use roster_registry::instance_profile::PackedProfile;
@@ -21,8 +24,8 @@ pub fn format_result(revision: Revision, outcome: &Outcome, events: &[Event]) ->
     }
     text.push('\n');
     let items: Vec<String> = match &outcome.result {
-        Ok(Reply::Batch(items)) => items.iter().map(answer).collect(),
-        Ok(Reply::Released(items)) => items.iter().map(format_release).collect(),
+        Ok(Reply::Batch(items)) => items.iter().map(format_item).collect(),
+        Ok(Reply::Release(items)) => items.iter().map(format_release).collect(),
         Ok(_) | Err(_) => Vec::new(),
     };
     for item in items {
@@ -41,69 +44,90 @@ pub fn format_result(revision: Revision, outcome: &Outcome, events: &[Event]) ->
 fn answer(result: &Result<Reply, Refusal>) -> String {
     match result {
         Err(refusal) => format!("refused: {refusal}"),
-        Ok(Reply::Done) => "done".into(),
-        Ok(Reply::AppPut { created: true }) => "app created".into(),
-        Ok(Reply::AppPut { created: false }) => "app changed".into(),
-        Ok(Reply::AppDeleted { instances }) => format!("app deleted with {instances} instances"),
-        Ok(Reply::Registered(r)) => format!(
+        Ok(
+            Reply::Done
+            | Reply::SetSelfPreservation(Effect::Unchanged)
+            | Reply::ClearEvictionOverride(Effect::Unchanged),
+        ) => "done".into(),
+        Ok(Reply::PutApp(Put { created: true })) => "app created".into(),
+        Ok(Reply::PutApp(Put { created: false })) => "app changed".into(),
+        Ok(Reply::DeleteApp(Removed { instances })) => {
+            format!("app deleted with {instances} instances")
+        }
+        Ok(Reply::Register(r)) => format!(
             "{} incarnation={} session={} ttl={}ms",
             if r.created { "registered" } else { "updated" },
             r.incarnation,
             r.session,
             r.ttl_ms
         ),
-        Ok(Reply::Patched { incarnation }) => format!("patched incarnation={incarnation}"),
-        Ok(Reply::Deregistered { incarnation }) => {
+        Ok(Reply::Patch(incarnation)) => format!("patched incarnation={incarnation}"),
+        Ok(Reply::Deregister(incarnation)) => {
             format!("deregistered incarnation={incarnation}")
         }
-        Ok(Reply::OverridePut) => "override put".into(),
-        Ok(Reply::OverrideCleared) => "override cleared".into(),
-        Ok(Reply::DocumentPut { created: true }) => "document created".into(),
-        Ok(Reply::DocumentPut { created: false }) => "document changed".into(),
-        Ok(Reply::DocumentDeleted) => "document deleted".into(),
-        Ok(Reply::RingPut { created: true, epoch }) => format!("ring created epoch={epoch}"),
-        Ok(Reply::RingPut { created: false, epoch }) => format!("ring put epoch={epoch}"),
-        Ok(Reply::RingDeleted) => "ring deleted".into(),
-        Ok(Reply::RingCompacted { epoch }) => format!("ring compacted epoch={epoch}"),
-        Ok(Reply::ShardSetPut { created: true }) => "shard set created".into(),
-        Ok(Reply::ShardSetPut { created: false }) => "shard set changed".into(),
-        Ok(Reply::ShardSetDeleted) => "shard set deleted".into(),
-        Ok(Reply::Released(items)) => format!("release of {}", items.len()),
-        Ok(Reply::Rebalanced { changed }) => format!("rebalanced changed={changed}"),
-        Ok(Reply::SessionOpened { session, ttl_ms }) => {
+        Ok(Reply::PutOverride(())) => "override put".into(),
+        Ok(Reply::ClearOverride(())) => "override cleared".into(),
+        Ok(Reply::PutDocument(Put { created: true })) => "document created".into(),
+        Ok(Reply::PutDocument(Put { created: false })) => "document changed".into(),
+        Ok(Reply::DeleteDocument(())) => "document deleted".into(),
+        Ok(Reply::PutRing(RingPut { created: true, epoch })) => {
+            format!("ring created epoch={epoch}")
+        }
+        Ok(Reply::PutRing(RingPut { created: false, epoch })) => format!("ring put epoch={epoch}"),
+        Ok(Reply::DeleteRing(())) => "ring deleted".into(),
+        Ok(Reply::CompactRing(epoch)) => format!("ring compacted epoch={epoch}"),
+        Ok(Reply::PutShardSet(Put { created: true })) => "shard set created".into(),
+        Ok(Reply::PutShardSet(Put { created: false })) => "shard set changed".into(),
+        Ok(Reply::DeleteShardSet(())) => "shard set deleted".into(),
+        Ok(Reply::Release(items)) => format!("release of {}", items.len()),
+        Ok(Reply::Rebalance(changed)) => format!("rebalanced changed={changed}"),
+        Ok(Reply::OpenSession(SessionOpened { session, ttl_ms })) => {
             format!("opened session={session} ttl={ttl_ms}ms")
         }
-        Ok(Reply::SessionClosed { instances }) => format!("closed with {instances} instances"),
-        Ok(Reply::LockRequested { fencing_token: Some(fencing_token) }) => {
+        Ok(Reply::CloseSession(Removed { instances })) => {
+            format!("closed with {instances} instances")
+        }
+        Ok(Reply::AcquireLock(Acquisition::Holds { fencing_token })) => {
             format!("holds token={fencing_token}")
         }
-        Ok(Reply::LockRequested { fencing_token: None }) => "waits".into(),
-        Ok(Reply::LeftQueue(QueueExit::Left)) => "left the queue".into(),
-        Ok(Reply::LeftQueue(QueueExit::Holds { fencing_token })) => {
+        Ok(Reply::AcquireLock(Acquisition::Waits)) => "waits".into(),
+        Ok(Reply::LeaveQueue(QueueExit::Left) | Reply::AcquireLock(Acquisition::GivenUp)) => {
+            "left the queue".into()
+        }
+        Ok(Reply::LeaveQueue(QueueExit::Holds { fencing_token })) => {
             format!("holds it already token={fencing_token}")
         }
-        Ok(Reply::LeftQueue(QueueExit::Kept)) => "requested again since, kept".into(),
-        Ok(Reply::LeftQueue(QueueExit::NotQueued)) => "not in the queue".into(),
-        Ok(Reply::LockReleased) => "lock released".into(),
-        Ok(Reply::LockBroken(lock_requests)) => {
+        Ok(Reply::LeaveQueue(QueueExit::Kept)) => "requested again since, kept".into(),
+        Ok(Reply::LeaveQueue(QueueExit::NotQueued)) => "not in the queue".into(),
+        Ok(Reply::ReleaseLock(())) => "lock released".into(),
+        Ok(Reply::BreakLock(lock_requests)) => {
             let held: Vec<_> =
                 lock_requests.iter().map(|lock_request| lock_requested(lock_request)).collect();
             format!("lock broken, was held by {}", held.join("; "))
         }
         Ok(Reply::Batch(items)) => format!("batch of {}", items.len()),
-        Ok(Reply::Evicted { ended, dropped }) => format!("expired ended={ended} dropped={dropped}"),
-        Ok(Reply::Suspected { changed, dropped }) => {
+        Ok(Reply::Evict(SessionsChanged { changed: ended, dropped })) => {
+            format!("expired ended={ended} dropped={dropped}")
+        }
+        Ok(Reply::Suspect(SessionsChanged { changed, dropped })) => {
             format!("suspected changed={changed} dropped={dropped}")
         }
-        Ok(Reply::SelfPreservationSet) => "self-preservation set".into(),
-        Ok(Reply::EvictionOverridePut) => "eviction override put".into(),
-        Ok(Reply::EvictionOverrideCleared) => "eviction override cleared".into(),
-        Ok(Reply::TokenPut { created: true }) => "token created".into(),
-        Ok(Reply::TokenPut { created: false }) => "token changed".into(),
-        Ok(Reply::TokenDeleted) => "token deleted".into(),
-        Ok(Reply::LevelRaised { level }) => format!("level={level}"),
-        Ok(Reply::VotersSet) => "number of voters set".into(),
+        Ok(Reply::SetSelfPreservation(Effect::Changed)) => "self-preservation set".into(),
+        Ok(Reply::PutEvictionOverride(())) => "eviction override put".into(),
+        Ok(Reply::ClearEvictionOverride(Effect::Changed)) => "eviction override cleared".into(),
+        Ok(Reply::PutToken(Put { created: true })) => "token created".into(),
+        Ok(Reply::PutToken(Put { created: false })) => "token changed".into(),
+        Ok(Reply::DeleteToken(())) => "token deleted".into(),
+        Ok(Reply::RaiseLevel(level)) => format!("level={level}"),
+        Ok(Reply::SetVoters(())) => "number of voters set".into(),
     }
+}
+
+fn format_item(item: &Result<ItemReply, Refusal>) -> String {
+    answer(&item.clone().map(|reply| match reply {
+        ItemReply::Registered(registered) => Reply::Register(registered),
+        ItemReply::Deregistered(incarnation) => Reply::Deregister(incarnation),
+    }))
 }
 
 fn format_release(item: &Result<(), Refusal>) -> String {
