@@ -39,7 +39,7 @@ pub struct Instance {
 #[derive(Debug, clap::Subcommand)]
 enum InstanceCommand {
     /// Show the instances of one app or of all apps
-    #[command(after_help = "Example: roster instance list pay --filter 'zone == \"a\"' --watch")]
+    #[command(after_help = "Example: roster instance list pay --filter zone=a --watch")]
     List(List),
     /// Show an instance's state and metadata; for a removed instance, when and why it was removed
     #[command(
@@ -149,9 +149,9 @@ impl InstanceRef {
 struct List {
     /// App whose instances are shown [default: all apps]
     app: Option<String>,
-    /// Only instances that match this CEL (Common Expression Language) expression, such as 'zone ==
-    /// "a"'. Fields: app, id, ip, port, hostname, version, zone, weight, metadata and state
-    #[arg(long, value_name = "EXPRESSION")]
+    /// Only instances that match this label selector, such as 'zone=a,version in (1,2),!canary'. Keys:
+    /// app, id, ip, port, hostname, version, zone, weight, state, and those of the metadata
+    #[arg(long, value_name = "SELECTOR")]
     filter: Option<String>,
     /// Only instances with this text in their id, address or metadata
     #[arg(short, long = "search", value_name = "TEXT")]

@@ -15,7 +15,7 @@ use crate::output::{CommandError, Output, Target, print, print_json, print_name}
 use crate::table::{Table, TableStyle, or_dash};
 
 /// Filter for the instances that the Nova driver registers.
-const NOVA_FILTER: &str = r#"metadata.servicegroup == "nova""#;
+const NOVA_FILTER: &str = "servicegroup=nova";
 
 #[derive(Debug, clap::Args)]
 pub struct Service {

@@ -26,10 +26,10 @@ pub struct Watch {
     /// began or ended); can be repeated
     #[arg(long, value_name = "KIND")]
     kind: Vec<String>,
-    /// Only instances that match this CEL (Common Expression Language) expression, such as 'zone ==
-    /// "a"'. Fields: app, id, ip, port, hostname, version, zone, weight, metadata and state. An
+    /// Only instances that match this label selector, such as 'zone=a,version in (1,2),!canary'. Keys:
+    /// app, id, ip, port, hostname, version, zone, weight, state, and those of the metadata. An
     /// instance that stops matching is shown as deleted. Implies --kind instance
-    #[arg(long, value_name = "EXPRESSION")]
+    #[arg(long, value_name = "SELECTOR")]
     filter: Option<String>,
     /// Skip the current state and show every change after this revision (the number in the REVISION
     /// column); fails if some of these changes are no longer stored

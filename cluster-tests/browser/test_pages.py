@@ -108,7 +108,7 @@ def test_an_apps_page_lists_its_instances_and_filters_them(cluster: Cluster, bro
         head.click()
     assert {row[6] for row in browser.rows("Instances of pay")[:6]} == {"2"}
     assert browser.figures()["maintenance"] == "1"
-    browser.find("main input[type=search]").send_keys('zone == "z1" && weight == 2')
+    browser.find("main input[type=search]").send_keys("zone=z1,weight=2")
     matching = [each["id"] for each in instances if each["zone"] == "z1" and each["weight"] == 2]
     browser.until("the filter is applied", lambda: [row[0] for row in browser.rows("Instances of pay")] == matching)
 
@@ -116,7 +116,7 @@ def test_an_apps_page_lists_its_instances_and_filters_them(cluster: Cluster, bro
 def test_an_invalid_filter_is_explained(cluster: Cluster, browser: Browser) -> None:
     browser.allow(r"/v1/apps/pay/instances\?.* status of 400")
     browser.open(cluster.base("1"), "apps", "pay")
-    browser.find("main input[type=search]").send_keys("zone ==")
+    browser.find("main input[type=search]").send_keys('zone == "a"')
     browser.until("the error is shown", lambda: browser.find("main .problem").is_displayed())
     assert "filter" in browser.text("main .problem")
 

@@ -46,8 +46,8 @@ const IN_FLIGHT_MIB: u64 = 64;
 /// idempotency keys, and the large bodies and lists of each core, which this test does not have.
 const MEMORY_MIB: u64 = 384 + 4 * STATE_MIB + 3 * IN_FLIGHT_MIB + (CONNECTIONS + WATCHERS) / 4;
 
-/// The costliest loop that a filter may have, percent-encoded.
-const FILTER: &str = "metadata.all(k,metadata%5Bk%5D!=k%26%26metadata%5Bk%5D!=id)";
+/// The costliest filter: each requirement goes through all metadata.
+const FILTER: &str = "!a,!b,!c,!d,!e,!f,!g,!h,!i,!j,!k,!l,!m,!n,!o,!p";
 
 /// The start of an HTTP/2 connection, with the head of a frame that never ends.
 const UNFINISHED_FRAME: &[u8] =
@@ -233,10 +233,10 @@ async fn a_team_works_undisturbed_beside_one_that_tries_to_use_up_everything() {
             let client = decent.reconnected();
             let (at, id) = (client.at(id), round.to_string());
             let new = at.register("b-new", &id, "1h").await.expect("registered");
-            let query = format!("app=b-new&filter=id!=%22%22&from={}", new.incarnation.0 - 1);
+            let query = format!("app=b-new&filter=id&from={}", new.incarnation.0 - 1);
             let mut watch = Stream::open(&at, &query, Form::Lines).await.expect("it begins");
             while !matches!(watch.next().await.expect("a line"), Line::Event(_)) {}
-            let list = at.get("/v1/apps/b-new/instances?filter=id!=%22%22").await.expect("listed");
+            let list = at.get("/v1/apps/b-new/instances?filter=id").await.expect("listed");
             assert_eq!(list.json()["instances"].as_array().map(Vec::len), Some(round + 1));
             let memory = at.get("/v1/node").await.expect("a status").json()["memory_bytes"].take();
             let mib = memory.as_u64().expect("a number") >> 20;

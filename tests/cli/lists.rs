@@ -83,10 +83,10 @@ async fn json_output_has_the_pages_as_the_node_sent_them() {
 #[tokio::test]
 async fn a_limit_ends_the_list_and_is_passed_to_the_node() {
     let node = Scripted::start(two_pages()).await;
-    let arguments = ["instance", "list", "--limit", "3", "-o", "name", "--filter", "weight > 0"];
+    let arguments = ["instance", "list", "--limit", "3", "-o", "name", "--filter", "weight!=0"];
     let names = out(&arguments, &endpoints(&[&node])).await;
     assert_eq!(names.lines().count(), 3);
-    let path = "GET /v1/instances?filter=weight+%3E+0&limit=";
+    let path = "GET /v1/instances?filter=weight%21%3D0&limit=";
     assert_eq!(node.lines(), [format!("{path}3"), format!("{path}1&cursor=c1")]);
 }
 

@@ -512,8 +512,8 @@ async fn services_are_listed_like_nova_manage_service_list() {
     assert_eq!(
         node.lines(),
         [
-            "GET /v1/instances?filter=metadata.servicegroup+%3D%3D+%22nova%22&heartbeats=true&limit=10000",
-            "GET /v1/instances?filter=metadata.servicegroup+%3D%3D+%22nova%22&heartbeats=true&limit=10000&cursor=c1"
+            "GET /v1/instances?filter=servicegroup%3Dnova&heartbeats=true&limit=10000",
+            "GET /v1/instances?filter=servicegroup%3Dnova&heartbeats=true&limit=10000&cursor=c1"
         ]
     );
 }

@@ -55,10 +55,10 @@ const COLUMNS = [
   { head: 'Metadata', kind: 'wide minor widest-only', cell: metadata },
 ];
 
-/** Returns the query for the text of the search field: a CEL expression if it looks like one, else a text search. */
+/** Returns the query for the text of the search field: a label selector if it looks like one, else a text search. */
 function searchQuery(text) {
-  const isExpression = /(==|!=|&&|\|\||<|>|\.(startsWith|endsWith|contains|matches)\(| in )/.test(text);
-  return isExpression ? { filter: text } : { q: text };
+  const isSelector = /[=!<>]|\s(in|notin)\s*\(|^metadata\./.test(text);
+  return isSelector ? { filter: text } : { q: text };
 }
 
 export async function open({ parts: [app], query, root, signal }) {
@@ -66,7 +66,7 @@ export async function open({ parts: [app], query, root, signal }) {
   const filterError = el('p', { class: 'problem', role: 'alert', hidden: true });
   const search = el('input', {
     type: 'search', class: 'long', value: query.get('q') ?? '', autocomplete: 'off', spellcheck: 'false',
-    placeholder: 'Text, or a filter: zone == "a" && weight > 1', 'aria-label': 'Search or filter instances',
+    placeholder: 'Text, or a filter: zone=a,!canary', 'aria-label': 'Search or filter instances',
   });
   const states = el('select', { 'aria-label': 'State' }, el('option', { value: '' }, 'any state'), STATES.map((each) => el('option', { value: each }, each)));
   const progress = el('span', { class: 'quiet', role: 'status' });
@@ -121,10 +121,9 @@ export async function open({ parts: [app], query, root, signal }) {
   async function find(condition, limit) {
     const current = newestSearch;
     const text = search.value.trim();
-    const { q, filter: expression } = text ? searchQuery(text) : {};
-    // If there is no `condition` to add, send the user's expression without parentheses, so that the positions in the
-    // node's error messages match what the user typed.
-    const filter = expression && condition ? `(${expression}) && ${condition}` : expression ?? condition;
+    const { q, filter: selector } = text ? searchQuery(text) : {};
+    // The user's selector comes first, so that the positions in the node's error messages match what the user typed.
+    const filter = [selector, condition].filter(Boolean).join(',') || undefined;
     let found = [];
     let cursor;
     do {
@@ -142,12 +141,12 @@ export async function open({ parts: [app], query, root, signal }) {
     const current = newestSearch;
     const startedAt = Date.now();
     try {
-      const inState = states.value && `state == "${states.value}"`;
+      const inState = states.value && `state=${states.value}`;
       const isPartial = !inState && counts.up > INSTANCES_MAX;
       // Read the instances that need attention first, so that they are shown even if the app is too large to be read
       // completely.
-      const others = isPartial && counts.up < STATES.reduce((sum, each) => sum + counts[each], 0) ? await find('state != "up"', INSTANCES_MAX / 2) : [];
-      const found = others.concat(await find(others.length > 0 ? 'state == "up"' : inState, INSTANCES_MAX - others.length));
+      const others = isPartial && counts.up < STATES.reduce((sum, each) => sum + counts[each], 0) ? await find('state!=up', INSTANCES_MAX / 2) : [];
+      const found = others.concat(await find(others.length > 0 ? 'state=up' : inState, INSTANCES_MAX - others.length));
       if (current !== newestSearch) return;
       rows = found.sort((one, other) => ORDER.indexOf(one.state) - ORDER.indexOf(other.state));
       filterError.hidden = true;

@@ -165,9 +165,9 @@ pub struct AfterParams {
 #[serde(default)]
 #[into_params(parameter_in = Query)]
 pub struct SearchParams {
-    /// Only instances that match this CEL expression over `app`, `id`, `ip`, `port`, `hostname`,
-    /// `version`, `zone`, `weight`, `metadata` and `state`, such as
-    /// `zone == "a" && metadata.build.startsWith("47")`.
+    /// Only instances that match this label selector, such as `zone=a,version in (1,2),!canary`. A
+    /// key is `app`, `id`, `ip`, `port`, `hostname`, `version`, `zone`, `weight`, `state`, or a key
+    /// of the metadata, with or without `metadata.` before it.
     pub filter: Option<String>,
     /// Only instances with this text in their app, id, ip, hostname, zone, version or metadata,
     /// ignoring case.
@@ -369,7 +369,7 @@ pub struct WatchParams {
     /// Only the assignments of workers in this shard set.
     #[param(value_type = Name)]
     pub set: Option<ShardSetName>,
-    /// Only instances that match this CEL expression, as in lists.
+    /// Only instances that match this label selector, as in lists.
     pub filter: Option<String>,
     /// Starts with the changes after this revision; without it, the initial state is sent first.
     #[param(value_type = Number)]

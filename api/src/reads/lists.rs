@@ -605,7 +605,7 @@ mod tests {
     #[tokio::test]
     async fn a_search_out_of_time_returns_a_short_page_and_continues_with_the_next() {
         const INSTANCES: usize = 3 * SEARCH_STEP + 7;
-        let wanted = Wanted::new(Some("id.endsWith('7')"), None).expect("it is understood");
+        let wanted = Wanted::new(Some("id notin (i0000,i0007)"), None).expect("it is understood");
         let mut page = page(INSTANCES, INSTANCES);
         let whole = page.matches(&wanted).await.unwrap_or_else(|_| panic!("it is found"));
         assert_eq!(whole.continue_after, None);

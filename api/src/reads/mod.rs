@@ -8,5 +8,6 @@ pub(crate) mod kept_versions;
 pub mod lists;
 pub mod long_poll;
 pub(crate) mod reused_addresses;
+pub(crate) mod selector;
 pub mod shared_answers;
 pub(crate) mod watch_stream;

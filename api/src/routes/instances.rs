@@ -309,15 +309,14 @@ struct ListQuery {
     wanted: Arc<Wanted>,
 }
 
-async fn query(
-    api: &Api,
+fn query(
     paging: PageParams,
     params: SearchParams,
     app: Option<AppName>,
 ) -> Result<ListQuery, ApiError> {
     let paging = Paging::new(paging)?;
     let SearchParams { filter, q: search, state, heartbeats } = params;
-    let wanted = Wanted::parse(api, filter.as_deref(), search.as_deref()).await?;
+    let wanted = Wanted::new(filter.as_deref(), search.as_deref())?;
     let wanted = Arc::new(wanted.in_states(state.as_deref())?);
     let listed = ListId { filter, search, state, ..ListId::new("instances", app) };
     Ok(ListQuery { paging, heartbeats, listed, wanted })
@@ -348,7 +347,7 @@ async fn list(
     )>,
 ) -> HandlerResult {
     let poll = Poll::asked(poll)?;
-    let mut query = query(&api, paging, params, Some(name.clone())).await?;
+    let mut query = query(paging, params, Some(name.clone()))?;
     let after = start.after.map(|id| cursor_of_key(&InstanceKey::new(name.clone(), id)));
     query.paging.start_after(after)?;
     let mut subscription = None;
@@ -436,8 +435,7 @@ async fn search(
     api: Api,
     Query((reading, paging, params)): Query<(ReadParams, PageParams, SearchParams)>,
 ) -> HandlerResult {
-    let ListQuery { paging, heartbeats, listed, wanted } =
-        query(&api, paging, params, None).await?;
+    let ListQuery { paging, heartbeats, listed, wanted } = query(paging, params, None)?;
     let page = api.page(listed, reading, paging).await?;
     render_in_background(&api, page, wanted, heartbeats).await
 }

@@ -65,7 +65,7 @@ async fn watch(
         SubscriberParams,
     )>,
 ) -> HandlerResult {
-    let options = options(&api, reading, events, params, of, &headers).await?;
+    let options = options(&api, reading, events, params, of, &headers)?;
     let format = options.format;
     let (watching, revision) = WatchStream::begin(api, options).await?;
     let pieces = unfold(watching, |mut watching| async move {
@@ -75,7 +75,7 @@ async fn watch(
     Ok(Answer::stream(format.content_type(), Body::from_stream(pieces)).at(revision))
 }
 
-async fn options(
+fn options(
     api: &Api,
     reading: ReadParams,
     events: EventFilterParams,
@@ -103,7 +103,7 @@ async fn options(
     }
     Ok(WatchOptions {
         interest: api.registry.narrowed(interest)?,
-        wanted: Wanted::parse(api, filter.as_deref(), None).await?,
+        wanted: Wanted::new(filter.as_deref(), None)?,
         set,
         format: format(headers),
         from,

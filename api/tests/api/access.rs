@@ -833,7 +833,7 @@ fn bodies() -> Vec<Value> {
 
 fn queries() -> Vec<String> {
     let names = ["app", "lock", "election", "set", "worker", "instance", "id", "session", "owner"];
-    let mut queries = vec![String::new(), "q=b".into(), "filter=version%20!=%20''".into()];
+    let mut queries = vec![String::new(), "q=b".into(), "filter=version".into()];
     queries.extend(names.map(|name| format!("{name}=b-app")));
     queries.extend(names.map(|name| format!("{name}=i")));
     queries.extend(

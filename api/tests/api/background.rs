@@ -44,9 +44,9 @@ async fn only_long_requests_run_in_the_background() {
         assert_eq!(server.get(long).await.status, StatusCode::OK, "{long}");
         assert_eq!(background_jobs(&server), [IfBusy::Refuse], "{long}");
     }
-    // A filter is parsed and run in the background, even for a short list.
-    assert_eq!(server.get("/v1/apps/few/instances?filter=zone=='z'").await.status, StatusCode::OK);
-    assert_eq!(background_jobs(&server), [IfBusy::Wait, IfBusy::Refuse]);
+    // A filter is run in the background, even for a short list.
+    assert_eq!(server.get("/v1/apps/few/instances?filter=zone=z").await.status, StatusCode::OK);
+    assert_eq!(background_jobs(&server), [IfBusy::Refuse]);
     // These requests take two jobs: one finds the instances, and the other renders them once the
     // leader has sent the times of their last heartbeats.
     for in_two_turns in [

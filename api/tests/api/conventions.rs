@@ -100,7 +100,7 @@ async fn invalid_input_names_the_field_and_writes_nothing() {
         ("GET /v1/apps?cursor=x", "".into(), 400, "invalid-cursor"),
         ("GET /v1/apps?consistency=maybe", "".into(), 400, "invalid-consistency"),
         ("GET /v1/apps?min_revision=x", "".into(), 400, "invalid-min_revision"),
-        ("GET /v1/instances?filter=zone%20=", "".into(), 400, "invalid-filter"),
+        ("GET /v1/instances?filter=zone%20in", "".into(), 400, "invalid-filter"),
         ("GET /v1/instances?q=%FF", "".into(), 400, "invalid-q"),
         ("GET /v1/instances?q=a&q=b", "".into(), 400, "invalid-q"),
         ("GET /v2/apps", "".into(), 404, "unknown-route"),
@@ -417,7 +417,7 @@ async fn a_cursor_pins_its_revision() {
     for (path, lines, wanted) in [
         ("/v1/apps/pay/instances?limit=2", "instances", 5),
         ("/v1/instances?limit=3", "instances", 10),
-        ("/v1/instances?limit=2&filter=zone=='z'", "instances", 5),
+        ("/v1/instances?limit=2&filter=zone=z", "instances", 5),
         ("/v1/instances?limit=2&q=SHOP", "instances", 5),
         ("/v1/apps?limit=1", "apps", 2),
         ("/v1/apps/pay/documents?limit=2", "documents", 5),
@@ -611,7 +611,7 @@ async fn a_list_can_begin_after_any_entry() {
     server.call("DELETE /v1/apps/pay/instances/b", "").await;
     server.call("PUT /v1/apps/pay/instances/bb", "{}").await;
     assert_eq!(ids(page, "instances", "id").await, ["bb", "c"]);
-    let filtered = "/v1/apps/pay/instances?after=bb&filter=id%20!=%20%22c%22";
+    let filtered = "/v1/apps/pay/instances?after=bb&filter=id!=c";
     assert_eq!(ids(filtered, "instances", "id").await, ["d"]);
     assert_eq!(ids("/v1/apps?after=b&limit=2", "apps", "app").await, ["c", "d"]);
     let first = server.get("/v1/apps?limit=1").await.json();

@@ -932,7 +932,7 @@ async fn an_invalid_watch_of_locks_is_refused() {
         ("election=%01", "invalid-election"),
         ("lock=a&kind=instance", "invalid-kind"),
         ("lock=a&set=main", "invalid-set"),
-        ("lock=a&filter=true", "invalid-filter"),
+        ("lock=a&filter=zone", "invalid-filter"),
         ("lock=a&id=b", "invalid-id"),
         ("queue=a", "unknown-field"),
     ] {

@@ -264,7 +264,7 @@ fn line(operation: &Operation<'_>, name: &str) -> String {
         "restart" => "initial-state",
         "create_app" | "takeover" | "cascade" | "deleted" | "standbys" | "heartbeats"
         | "shrink" | "force" => "true",
-        "filter" => "true",
+        "filter" => "id",
         "cursor" => "",
         _ => "1",
     };

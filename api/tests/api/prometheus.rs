@@ -66,7 +66,7 @@ async fn instances_that_cannot_be_reached_are_left_out_and_ipv6_has_brackets() {
 #[tokio::test(start_paused = true)]
 async fn an_unknown_app_and_an_empty_cluster_have_no_targets() {
     let server = Server::new();
-    for query in ["", "?app=pay", "?app=pay&filter=true"] {
+    for query in ["", "?app=pay", "?app=pay&filter=id"] {
         assert_eq!(server.get(&format!("{TARGETS}{query}")).await.text(), "[]", "{query}");
     }
 }
@@ -84,13 +84,13 @@ async fn targets_can_be_selected_by_app_and_filter_and_are_never_paged() {
     for (query, count) in [
         ("", 700),
         ("?app=pay", 350),
-        ("?filter=zone%3D%3D%22x%22", 350),
-        ("?app=pay&filter=zone%3D%3D%22x%22", 175),
-        ("?filter=state!%3D%22up%22", 0),
+        ("?filter=zone=x", 350),
+        ("?app=pay&filter=zone=x", 175),
+        ("?filter=state!=up", 0),
     ] {
         assert_eq!(targets(&server, query).await.len(), count, "{query}");
     }
-    let wrong = server.get(&format!("{TARGETS}?filter=zone%3D")).await;
+    let wrong = server.get(&format!("{TARGETS}?filter=zone%20in")).await;
     assert_eq!(wrong.problem(), (400, "invalid-filter".into()));
 }
 

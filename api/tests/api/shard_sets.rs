@@ -714,7 +714,7 @@ async fn a_watch_of_one_id_reports_nothing_else() {
         ("id=", "invalid-id"),
         ("kind=ring&set=main", "invalid-set"),
         ("set=", "invalid-set"),
-        ("set=main&filter=true", "invalid-set"),
+        ("set=main&filter=zone", "invalid-set"),
     ] {
         let reply = server.get(&format!("/v1/watch?{query}")).await;
         assert_eq!(reply.problem(), (400, code.into()), "{query}");

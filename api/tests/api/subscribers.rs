@@ -110,7 +110,7 @@ async fn nobody_is_waited_for_whom_the_change_does_not_concern() {
     server.get("/eureka/apps").await;
     tokio::select! {
         drained = drain(&server, "pay") => assert_eq!(drained, (complete(), 0)),
-        _ = server.get("/v1/apps/pay/instances?index=2&filter=zone==%222%22") => panic!("answered"),
+        _ = server.get("/v1/apps/pay/instances?index=2&filter=zone=2") => panic!("answered"),
     }
 }
 

@@ -112,8 +112,7 @@ async fn an_instance_that_no_longer_matches_the_filter_is_reported_as_deleted() 
     let server = Server::new();
     register(&server, "pay", "a", BODY).await;
     register(&server, "pay", "b", r#"{"zone":"b"}"#).await;
-    let mut stream =
-        server.lines("/v1/watch?app=pay&filter=zone+==+%22a%22+%26%26+state+==+%22up%22").await;
+    let mut stream = server.lines("/v1/watch?app=pay&filter=zone=a,state=up").await;
     assert_eq!(
         short_events(&mut stream, 3).await,
         ["initial-state-begin - - r2", "put instance a r1", "initial-state-end - - r2"]
@@ -211,8 +210,8 @@ async fn an_invalid_watch_is_refused_with_the_name_of_the_field() {
         ("restart=list", "invalid-restart"),
         ("wait=11m", "invalid-wait"),
         ("wait=5", "invalid-wait"),
-        ("filter=zone+==", "invalid-filter"),
-        ("filter=zone+==+%22a%22&kind=app", "invalid-filter"),
+        ("filter=zone+in", "invalid-filter"),
+        ("filter=zone=a&kind=app", "invalid-filter"),
         ("consistency=maybe", "invalid-consistency"),
         ("form=1", "unknown-field"),
     ] {
@@ -292,7 +291,7 @@ async fn a_long_poll_with_a_filter_ignores_instances_that_never_match() {
     let server = Server::new();
     register(&server, "pay", "a", BODY).await;
     register(&server, "pay", "b", r#"{"zone":"b"}"#).await;
-    let path = "/v1/apps/pay/instances?filter=zone==%22a%22&index=2";
+    let path = "/v1/apps/pay/instances?filter=zone=a&index=2";
     let unrelated = async { register(&server, "pay", "b", r#"{"zone":"c"}"#).await };
     let own = async { register(&server, "pay", "a", r#"{"zone":"b"}"#).await };
     assert_eq!(polled(&server, path, unrelated, own).await, (200, 4));

@@ -322,10 +322,10 @@ def test_a_list_contains_all_pages() -> None:
         )
 
     with ScriptedServer(pages) as node:
-        listed = client_of(node).instances("pay", states=["up", "suspect"], filter='zone == "a"')
+        listed = client_of(node).instances("pay", states=["up", "suspect"], filter="zone=a")
     assert [instance["id"] for instance in listed] == ["a", "b"]
     assert all(request.one("state") == "up,suspect" for request in node.requests)
-    assert all(request.one("filter") == 'zone == "a"' for request in node.requests)
+    assert all(request.one("filter") == "zone=a" for request in node.requests)
 
 
 def test_durations_use_the_format_of_the_api() -> None:

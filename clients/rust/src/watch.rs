@@ -47,7 +47,7 @@ pub struct WatchRequest {
     /// Only these kinds (`app`, `instance`, `shard`, `document`, `ring`, `worker`, `lock`,
     /// `election`); all if empty.
     pub kinds: Vec<String>,
-    /// Only instances that match this CEL expression.
+    /// Only instances that match this label selector, such as `zone=a,!canary`.
     pub filter: Option<String>,
     /// The revision after which the watch starts. With `None`, the initial state comes first.
     pub from: Option<Revision>,

@@ -120,9 +120,9 @@ fn searchers(client: &Client) -> LoadTasks {
     LoadTasks::of(SEARCHERS, move |number| {
         let client = client.clone();
         async move {
-            // Neither the text nor the expression matches any instance, so each search scans all of
+            // Neither the text nor the selector matches any instance, so each search scans all of
             // them.
-            let what = ["q=nowhere", "filter=hostname.endsWith(%22-none%22)"][number % 2];
+            let what = ["q=nowhere", "filter=hostname=none"][number % 2];
             let at = client.at(node_of(&client, number));
             succeeded(at.get(&format!("/v1/instances?limit=10000&{what}")).await).await
         }

@@ -243,7 +243,8 @@ impl ConsulQuery {
                     return Err(Invalid::new("dc", why));
                 }
                 ("filter", _) => {
-                    let why = "is not supported here; GET /v1/instances?filter= has one in CEL";
+                    let why =
+                        "is not supported here; GET /v1/instances?filter= takes a label selector";
                     return Err(Invalid::new("filter", why));
                 }
                 ("node-meta" | "ns" | "partition" | "peer" | "sameness-group", _) => {

@@ -36,7 +36,7 @@ struct TargetsParams {
     /// Only instances of this app [default: all apps].
     #[param(value_type = Name)]
     app: Option<AppName>,
-    /// Only instances that match this CEL expression, as in lists.
+    /// Only instances that match this label selector, as in lists.
     filter: Option<String>,
 }
 
@@ -60,7 +60,7 @@ async fn targets(
     compression: Compression,
     Query(TargetsParams { app, filter }): Query<TargetsParams>,
 ) -> HandlerResult {
-    let wanted = Wanted::parse(&api, filter.as_deref(), None).await?;
+    let wanted = Wanted::new(filter.as_deref(), None)?;
     let apps = app.map_or_else(|| Apps::readable(&api), |app| Ok(Apps::One(app)))?;
     let version = api.read_even_without_leader(apps.subject()).await?;
     let text = format!("prometheus {apps:?} {filter:?}");

@@ -197,7 +197,7 @@ class Client:
     ) -> List[Dict[str, Any]]:
         """Returns all instances of an app at one revision, as JSON objects of the API. ``states``
         selects instances by state; pass ``("up", "suspect")`` to get those that should receive
-        traffic. ``filter`` is a CEL expression over their fields; ``heartbeats`` adds
+        traffic. ``filter`` is a label selector such as ``zone=a``; ``heartbeats`` adds
         ``last_heartbeat``, the time at which the leader received the last heartbeat of each."""
         target = path("v1", "apps", app, "instances")
         flag = "true" if heartbeats else None
@@ -586,7 +586,7 @@ class Client:
         """Watches changes, see :class:`Watch`. Sends nothing before the first event is requested.
 
         - ``apps``, ``kinds``: only events of these; all if empty
-        - ``filter``: only instances that match this CEL expression
+        - ``filter``: only instances that match this label selector
         - ``from_revision``: changes after this revision; without it, the initial state comes first
         - ``restart``: starts over with the initial state if the next changes have been compacted or
           are too large to buffer; otherwise the watch ends with :class:`Compacted` or

@@ -294,7 +294,7 @@ async fn a_watch_sends_all_request_parameters() {
     let mut watch = client(&[&node]).watch(WatchRequest {
         apps: vec!["a&b".into(), "c d".into()],
         kinds: vec!["instance".into(), "shard".into()],
-        filter: Some("zone == \"a\"".into()),
+        filter: Some("zone=a".into()),
         wait: Some(Duration::from_millis(1_500)),
         stale: true,
         ..from(7)
@@ -302,7 +302,7 @@ async fn a_watch_sends_all_request_parameters() {
     items_until(&mut watch, "begin 4").await;
     assert_eq!(
         node.lines(),
-        ["GET /v1/watch?app=a%26b&app=c+d&kind=instance%2Cshard&filter=zone+%3D%3D+%22a%22\
+        ["GET /v1/watch?app=a%26b&app=c+d&kind=instance%2Cshard&filter=zone%3Da\
           &from=7&wait=1s500ms&consistency=stale"]
     );
     assert_eq!(node.received()[0].headers["accept"], "application/x-ndjson");

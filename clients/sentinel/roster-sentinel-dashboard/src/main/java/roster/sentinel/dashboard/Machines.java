@@ -27,7 +27,7 @@ import roster.client.Nodes;
  */
 class Machines extends SimpleMachineDiscovery {
     private static final Logger LOG = LoggerFactory.getLogger(Machines.class);
-    private static final String FILTER = "filter=" + Nodes.encode("\"app_type\" in metadata");
+    private static final String FILTER = "filter=metadata.app_type";
     private static final int TIMEOUT_MS = 3_000;
     private static final long SILENT_MS = 15_000;
 
