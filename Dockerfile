@@ -41,7 +41,7 @@ VOLUME /var/lib/roster
 # Nodes listen on loopback by default. To serve other machines, set ROSTER_LISTEN, ROSTER_PEER_LISTEN and ROSTER_CERTS when you
 # start the container. compose.yaml and deploy/helm show all settings that a node needs.
 #
-# Client commands such as `docker exec … roster top` and `kubectl exec … roster token create …` call this node over the admin
+# Client commands such as `docker exec … roster cluster show` and `kubectl exec … roster token create …` call this node over the admin
 # socket in this folder, with all rights.
 ENV ROSTER_DATA_DIR=/var/lib/roster
 

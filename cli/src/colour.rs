@@ -1,40 +1,32 @@
-//! The colours of states, and styled lines as text for output that is printed line by line.
+//! The colours of states, and text in a colour.
 
-use ratatui::style::{Color, Modifier, Style};
-use ratatui::text::{Line, Span};
+/// A colour of the terminal, with its ANSI code.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Colour {
+    Red = 31,
+    Green = 32,
+    Yellow = 33,
+    Blue = 34,
+}
 
-/// Returns the style of a state, role or result, chosen by its first word.
-pub(crate) fn state_style(text: &str) -> Style {
-    let plain = Style::new();
+/// Returns the colour of a state, role or result, chosen by its first word.
+pub(crate) fn state_colour(text: &str) -> Option<Colour> {
     match text.split([' ', ',', ':']).next().unwrap_or_default() {
         "up" | "ok" | "leader" | "held" | "registered" | "deregistered" | "released" => {
-            plain.green()
+            Some(Colour::Green)
         }
         "suspect" | "unhealthy" | "unassigned" | "unreachable" | "deleted" | "failed"
-        | "expired" => plain.red(),
-        "starting" | "draining" | "moving" | "candidate" | "standby" => plain.yellow(),
-        "maintenance" => plain.blue(),
-        _ => plain,
+        | "expired" => Some(Colour::Red),
+        "starting" | "draining" | "moving" | "candidate" | "standby" => Some(Colour::Yellow),
+        "maintenance" => Some(Colour::Blue),
+        _ => None,
     }
 }
 
-/// Returns the text of a line without spaces at its end. With `colours`, the styles of its spans
-/// are written as escape sequences.
-pub(crate) fn text_of(line: &Line<'_>, colours: bool) -> String {
-    let styled = |span: &Span<'_>| match ansi_code(span.style).filter(|_| colours) {
-        Some(code) => format!("\x1b[{code}m{span}\x1b[0m"),
-        None => span.to_string(),
-    };
-    line.iter().map(styled).collect::<String>().trim_end().to_owned()
-}
-
-/// Returns the ANSI code of one of the styles that the commands use.
-fn ansi_code(style: Style) -> Option<u8> {
-    match style.fg {
-        Some(Color::Red) => Some(31),
-        Some(Color::Green) => Some(32),
-        Some(Color::Yellow) => Some(33),
-        Some(Color::Blue) => Some(34),
-        _ => style.add_modifier.contains(Modifier::BOLD).then_some(1),
+/// Returns the text, between the escape sequences of its colour if it has one.
+pub(crate) fn painted(text: &str, colour: Option<Colour>) -> String {
+    match colour {
+        Some(colour) => format!("\x1b[{}m{text}\x1b[0m", colour as u8),
+        None => text.to_owned(),
     }
 }

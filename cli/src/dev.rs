@@ -511,8 +511,8 @@ fn print_welcome(LocalCluster { dev, nodes, folder }: &LocalCluster, agent: Opti
         "  Dashboard  {first}/ui/\n\n\
          To see live activity on the dashboard, run this in a second terminal:\n\n  \
          {program} demo{at}\n\n\
-         To watch the cluster in a terminal, run this in a third one:\n\n  \
-         {program} top{at}\n\n"
+         To watch the changes in a terminal, run this in a third one:\n\n  \
+         {program} watch{at}\n\n"
     );
     for (node, address) in nodes.iter().zip(&addresses) {
         let pid = node.process.id().unwrap_or_default();

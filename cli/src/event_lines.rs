@@ -3,8 +3,6 @@
 use std::borrow::Cow;
 use std::fmt::Write as _;
 
-use ratatui::style::Stylize;
-use ratatui::text::Line;
 use roster_client::{Action, Event, RingDescription};
 use roster_wire::app::AppView;
 use roster_wire::event::{AssignmentView, GrantedView};
@@ -13,6 +11,7 @@ use roster_wire::lock::{LockMode, LockRequestView};
 use roster_wire::shard::ShardView;
 use unicode_width::UnicodeWidthStr;
 
+use crate::colour::{Colour, painted};
 use crate::table::address;
 
 /// The header for the lines of [`row`].
@@ -23,20 +22,19 @@ const NAME_WIDTH: usize = 30;
 
 /// Formats an event as a table row. `is_listed` is true if the event is part of a watch's initial
 /// state rather than a change.
-pub(super) fn row(event: &Event, is_listed: bool) -> Line<'static> {
-    let action = match event.action {
-        _ if is_listed => "initial ".into(),
-        Action::Put => "put     ".green(),
-        Action::Delete => "delete  ".red(),
+pub(super) fn row(event: &Event, is_listed: bool, coloured: bool) -> String {
+    let (action, colour) = match event.action {
+        _ if is_listed => ("initial ", None),
+        Action::Put => ("put     ", Some(Colour::Green)),
+        Action::Delete => ("delete  ", Some(Colour::Red)),
     };
+    let action = painted(action, colour.filter(|_| coloured));
     let time = event.time.map_or_else(|| "-".into(), |time| time.to_string());
     let (kind, name) = (escaped(&event.kind), escaped(&name(event)));
     let space = " ".repeat(NAME_WIDTH.saturating_sub(name.width()));
-    Line::from(vec![
-        format!("{time:<24}  {:>16}  ", event.revision).into(),
-        action,
-        format!("  {kind:<8}  {name}{space}  {}", details(event)).into(),
-    ])
+    let (revision, details) = (event.revision, details(event));
+    let row = format!("{time:<24}  {revision:>16}  {action}  {kind:<8}  {name}{space}  {details}");
+    row.trim_end().to_owned()
 }
 
 /// The name of a changed object: the app for apps and rings; the id for shards, locks, elections

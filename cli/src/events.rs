@@ -3,7 +3,6 @@
 use clap::ValueEnum;
 use roster_client::{Client, EventsRequest, Order, Page, Revision};
 
-use crate::colour::text_of;
 use crate::event_lines::{HEADER, name, row};
 use crate::output::{CommandError, Output, Target, note, print, print_json, print_name};
 
@@ -113,7 +112,7 @@ impl Events {
 fn show(page: &Page, output: Output, coloured: bool) -> Result<(), CommandError> {
     for event in &page.events {
         match output {
-            Output::Table | Output::Wide => print(&text_of(&row(event, false), coloured))?,
+            Output::Table | Output::Wide => print(&row(event, false, coloured))?,
             Output::Name => print_name(&name(event))?,
             Output::Json => print_json(&event.line)?,
         }

@@ -42,7 +42,6 @@ mod subscribers;
 mod survey;
 mod table;
 mod token;
-mod top;
 mod watch;
 
 use std::process::ExitCode;
@@ -107,11 +106,6 @@ pub enum Command {
     /// notice to standard error. --app, --lock and --election add up: you get the changes of each
     /// one that you name.
     Watch(watch::Watch),
-    /// Show a live overview of nodes, instances, apps, shard sets and events
-    ///
-    /// Keys: q quits, p pauses, s changes the order of the apps, n switches to another node, Tab
-    /// selects a section and the arrow keys scroll it.
-    Top(top::Top),
     /// Show past changes and their reasons
     ///
     /// Each node keeps its own history of changes, by default for 7 days. So the oldest changes may
@@ -200,7 +194,6 @@ impl Command {
             Self::Instance(instance) => run(None, instance.run()),
             Self::Session(session) => run(None, session.run()),
             Self::Watch(watch) => run(None, watch.run()),
-            Self::Top(top) => run(None, top.run()),
             Self::Events(events) => run(None, events.run()),
             Self::Ring(ring) => run(None, ring.run()),
             Self::Shards(shards) => run(None, shards.run()),

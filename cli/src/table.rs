@@ -2,11 +2,9 @@
 
 use std::fmt::Display;
 
-use ratatui::style::Style;
-use ratatui::text::{Line, Span};
 use unicode_width::UnicodeWidthStr;
 
-use crate::colour::{state_style, text_of};
+use crate::colour::{Colour, painted, state_colour};
 use crate::event_lines::escaped;
 
 /// The style of a table.
@@ -48,10 +46,10 @@ impl Column {
         Self { name, right: signs.contains('>'), wide_only: signs.contains('+') }
     }
 
-    /// Returns the style of a cell in this column. Only states have colours.
-    fn style_of(&self, cell: &str) -> Style {
+    /// Returns the colour of a cell in this column. Only states have colours.
+    fn colour_of(&self, cell: &str) -> Option<Colour> {
         let has_states = ["STATE", "HEALTH", "ROLE", "RESULT"].contains(&self.name);
-        if has_states { state_style(cell) } else { Style::new() }
+        state_colour(cell).filter(|_| has_states)
     }
 }
 
@@ -94,16 +92,9 @@ impl Table {
         self.next_text().unwrap_or_default()
     }
 
-    /// Returns [`Self::next_lines`] as text; `None` if there is nothing to print.
-    pub fn next_text(&mut self) -> Option<String> {
-        let lines = self.next_lines();
-        let lines: Vec<_> = lines.iter().map(|line| text_of(line, self.style.colours)).collect();
-        (!lines.is_empty()).then(|| lines.join("\n"))
-    }
-
     /// Formats the rows added since the last call. The first call includes the header. Columns
-    /// never get narrower between calls.
-    pub fn next_lines(&mut self) -> Vec<Line<'static>> {
+    /// never get narrower between calls. Returns `None` if there is nothing to print.
+    pub fn next_text(&mut self) -> Option<String> {
         let mut rows = self.take_rows();
         if self.style.headers && !self.begun {
             rows.insert(0, self.header());
@@ -114,28 +105,25 @@ impl Table {
                 *width = cell.width().max(*width);
             }
         }
-        rows.into_iter().map(|row| self.line(row)).collect()
+        let lines: Vec<_> = rows.iter().map(|row| self.line(row)).collect();
+        (!lines.is_empty()).then(|| lines.join("\n"))
     }
 
     fn header(&self) -> Vec<String> {
         self.columns.iter().map(|column| column.name.to_owned()).collect()
     }
 
-    fn line(&self, row: Vec<String>) -> Line<'static> {
-        let mut spans = Vec::new();
-        for ((cell, width), column) in row.into_iter().zip(&self.widths).zip(&self.columns) {
+    fn line(&self, row: &[String]) -> String {
+        let mut cells = Vec::new();
+        for ((cell, width), column) in row.iter().zip(&self.widths).zip(&self.columns) {
             if column.wide_only && !self.style.wide {
                 continue;
             }
-            if !spans.is_empty() {
-                spans.push(Span::raw("  "));
-            }
-            let space = Span::raw(" ".repeat(width - cell.width()));
-            let style = column.style_of(&cell);
-            let cell = Span::styled(cell, style);
-            spans.extend(if column.right { [space, cell] } else { [cell, space] });
+            let space = " ".repeat(width - cell.width());
+            let cell = painted(cell, column.colour_of(cell).filter(|_| self.style.colours));
+            cells.push(if column.right { space + &cell } else { cell + &space });
         }
-        Line::from(spans)
+        cells.join("  ").trim_end().to_owned()
     }
 }
 

@@ -2,7 +2,6 @@
 
 use roster_client::{Item, Revision, WatchRequest};
 
-use crate::colour::text_of;
 use crate::event_lines::{HEADER, name, row};
 use crate::output::{
     CommandError, Output, Target, note, output_closed, print, print_json, print_name,
@@ -91,11 +90,11 @@ fn show(item: &Item, output: Output, coloured: bool) -> Result<(), CommandError>
         (_, Item::InitialStateBegin { revision, .. }) => {
             print(&format!("# state at revision {revision}"))
         }
-        (_, Item::Listed(event)) => print(&text_of(&row(event, true), coloured)),
+        (_, Item::Listed(event)) => print(&row(event, true, coloured)),
         (_, Item::InitialStateEnd { revision, .. }) => {
             print(&format!("# changes after revision {revision}"))
         }
-        (_, Item::Changed(event)) => print(&text_of(&row(event, false), coloured)),
+        (_, Item::Changed(event)) => print(&row(event, false, coloured)),
         _ => Ok(()),
     }
 }

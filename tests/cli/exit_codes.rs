@@ -76,7 +76,6 @@ const COMMANDS: &[&str] = &[
     "watch",
     "events",
     "health",
-    "top --once",
 ];
 
 /// Checks that all commands end with this code and print something; `more` is appended to each.
@@ -141,7 +140,6 @@ async fn all_commands_end_with_2_for_invalid_arguments() {
         "instance deregister --file /not/there.ndjson",
         "app document put pay flow /not/there.json",
         "cluster evictions --endpoint 127.0.0.1:1 suspend",
-        "top",
         "list",
     ];
     for command in wrong {

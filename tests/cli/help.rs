@@ -24,7 +24,7 @@ async fn all_commands() -> Vec<Vec<String>> {
 async fn every_command_has_a_manual_page_a_completion_and_a_short_description() {
     let all = all_commands().await;
     for expected in
-        ["app list", "instance register", "session keep-alive", "top", "app document put"]
+        ["app list", "instance register", "session keep-alive", "watch", "app document put"]
     {
         let expected: Vec<String> = expected.split(' ').map(str::to_owned).collect();
         assert!(all.contains(&expected), "{expected:?} in {all:?}");

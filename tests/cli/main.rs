@@ -21,4 +21,3 @@ mod run;
 mod secured;
 mod sessions;
 mod settings;
-mod top;

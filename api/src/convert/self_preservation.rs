@@ -127,7 +127,7 @@ pub(crate) fn alarms(catalog: &Catalog) -> Vec<Alarm> {
             catalog.preserved_scopes().map(|(_, on)| on.since_ms).min().unwrap_or_default();
         let detail = format!(
             "{more} more apps or nodes with fewer expired instances are in self-preservation (`roster \
-             top` shows which apps have suspect instances)"
+             app list` shows which apps have suspect instances)"
         );
         alarms.push(Alarm::new(SELF_PRESERVATION, since_ms, detail));
     }

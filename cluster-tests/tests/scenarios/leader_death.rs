@@ -60,14 +60,13 @@ async fn a_cluster_whose_leaders_keep_crashing_is_not_called_healthy() {
         // This makes the restarted node ask the others, as it does by itself twice a second.
         cluster.client().at(leader).get("/v1/cluster").await.expect("an answer");
     }
-    for (command, word) in [(["top", "--once"], "Degraded"), (["cluster", "show"], "ALARM")] {
-        until(&format!("{command:?} reports the elections"), READY_WITHIN, async || {
-            let text = String::from_utf8(cluster.run(&command).await.stdout).expect("a text");
-            let is_reported = text.contains(word) && text.contains("5 times within 5 minutes");
-            if is_reported { Ok(()) } else { Err(text) }
-        })
-        .await;
-    }
+    until("`roster cluster show` reports the elections", READY_WITHIN, async || {
+        let shown = cluster.run(&["cluster", "show"]).await;
+        let text = String::from_utf8(shown.stdout).expect("a text");
+        let is_reported = text.contains("ALARM") && text.contains("5 times within 5 minutes");
+        if is_reported { Ok(()) } else { Err(text) }
+    })
+    .await;
 }
 
 /// Waits for `more` further writes and as many heartbeats.
