@@ -24,6 +24,7 @@ mod lock;
 mod login;
 mod node;
 pub mod nodes;
+mod nova;
 pub mod output;
 mod process;
 mod program;
@@ -34,7 +35,6 @@ mod run_locked;
 mod run_service;
 #[cfg(test)]
 mod samples;
-mod service;
 mod session;
 mod shards;
 pub mod shutdown;
@@ -46,7 +46,11 @@ mod watch;
 
 use std::process::ExitCode;
 
-use crate::output::{CommandError, exit};
+use crate::output::{CommandError, USAGE, exit, fail};
+
+const SERVICES_ARE_APPS: &str = "a service is called an app here. `roster app list` shows them, \
+    `roster instance list APP` shows the instances of one, and `roster instance register` or \
+    `roster run` adds an instance";
 
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
@@ -153,9 +157,13 @@ pub enum Command {
     /// Show the name and the grants (permissions) of the access token in use
     Whoami(token::Whoami),
     /// Show the services of OpenStack Nova
-    ///
-    /// For other services, see `roster app list` and `roster instance list`.
-    Service(service::Service),
+    Nova(nova::Nova),
+    /// Say where services are, to those who look for them under this name
+    #[command(hide = true, alias = "services", disable_help_flag = true)]
+    Service {
+        #[arg(allow_hyphen_values = true)]
+        ignored: Vec<String>,
+    },
     /// Diagnose a cluster, and write a file for a bug report
     ///
     /// Queries all nodes and prints the most likely problems, each with what to do next. The file
@@ -206,7 +214,8 @@ impl Command {
             Self::Login(login) => run(None, login.run()),
             Self::Logout => exit(login::log_out()),
             Self::Whoami(whoami) => run(None, whoami.run()),
-            Self::Service(service) => run(None, service.run()),
+            Self::Nova(nova) => run(None, nova.run()),
+            Self::Service { .. } => fail(USAGE, &SERVICES_ARE_APPS),
         }
     }
 }

@@ -72,7 +72,7 @@ const COMMANDS: &[&str] = &[
     "token rotate ci",
     "token revoke ci",
     "whoami",
-    "service list",
+    "nova list",
     "watch",
     "events",
     "health",
@@ -250,7 +250,7 @@ async fn without_a_leader_commands_that_only_read_show_old_data_and_say_so() {
         ("cluster evictions show", "self-preservation"),
         ("token list", "ci"),
         ("token show ci", "ci"),
-        ("service list", "Binary"),
+        ("nova list", "Binary"),
         ("events", "old"),
     ];
     let reads = join_all(reads.map(async |(command, shown)| {

@@ -60,3 +60,12 @@ async fn completions_and_man_pages_cover_the_commands() {
         assert!(printed.contains(hidden) && printed.contains("roster help"), "{printed}");
     }
 }
+
+#[tokio::test]
+async fn the_word_service_leads_to_apps_and_instances() {
+    for arguments in [&["service"][..], &["service", "--help"], &["services", "register", "-x"]] {
+        let (code, _, printed) = roster(arguments).await;
+        assert_eq!(code, 2, "{arguments:?}");
+        assert!(printed.contains("`roster app list`"), "{arguments:?}: {printed}");
+    }
+}

@@ -500,7 +500,7 @@ async fn services_are_listed_like_nova_manage_service_list() {
     };
     let pages = [page(&instances[0], json!("c1")), page(&instances[1], Value::Null)];
     let node = Scripted::start(pages).await;
-    let list = ["service", "list", "--prefix", "nova.c"];
+    let list = ["nova", "list", "--prefix", "nova.c"];
     let (code, out, error) = output(&list, &[&node]).await;
     assert_eq!(code, Some(0), "{error}");
     let lines = [

@@ -1,4 +1,4 @@
-//! `roster service`: the OpenStack services that are registered.
+//! `roster nova`: the OpenStack services that are registered.
 
 use std::collections::BTreeMap;
 
@@ -18,19 +18,19 @@ use crate::table::{Table, TableStyle, or_dash};
 const NOVA_FILTER: &str = "servicegroup=nova";
 
 #[derive(Debug, clap::Args)]
-pub struct Service {
+pub struct Nova {
     #[command(subcommand)]
-    what: ServiceCommand,
+    what: NovaCommand,
 }
 
 #[derive(Debug, clap::Subcommand)]
-enum ServiceCommand {
+enum NovaCommand {
     /// Show Nova services in the format of `nova-manage service list`, one row per binary and host
     ///
     /// Only services with running processes are registered, so the State column always shows ":-)"
     /// (up), even for a service that is draining or in maintenance. The Status column always shows
     /// "-", because only Nova's database knows which services are disabled.
-    #[command(after_help = "Example: roster service list --prefix nova.comp")]
+    #[command(after_help = "Example: roster nova list --prefix nova.comp")]
     List(List),
 }
 
@@ -51,10 +51,10 @@ struct Row {
     processes: usize,
 }
 
-impl Service {
+impl Nova {
     pub async fn run(self) -> Result<(), CommandError> {
         match self.what {
-            ServiceCommand::List(list) => list.run().await,
+            NovaCommand::List(list) => list.run().await,
         }
     }
 }
