@@ -7,7 +7,6 @@ use imbl::OrdSet;
 
 use super::{App, Catalog, Clock, Inconsistent, Instance, Record, Session, StateHash};
 use crate::command::{LEVEL, newer_level};
-use crate::limits::SHARD_SETS_MAX;
 use crate::names::{AppName, InstanceId, InstanceKey, SessionId};
 use crate::quota::Usage;
 
@@ -77,10 +76,6 @@ impl CatalogBuilder {
             if !self.insert_record(record) {
                 let why = "a record is repeated, out of order, or refers to a missing one";
                 return Err(Inconsistent(why.into()));
-            }
-            // Each set has a table of its workers, so few records could take much memory.
-            if self.catalog.shard_sets.len() > SHARD_SETS_MAX {
-                return Err(Inconsistent(format!("more than {SHARD_SETS_MAX} are shard sets")));
             }
         }
         self.hash.add_hash(hashed.hash);

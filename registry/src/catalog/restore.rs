@@ -19,7 +19,7 @@ use super::{
 };
 use crate::access::{SessionKey, Token};
 use crate::command::Reply;
-use crate::limits::{GRACE_MS_MIN, TTL_MS_MAX};
+use crate::limits::GRACE_MS_MIN;
 use crate::names::{Incarnation, Revision, SessionId};
 use crate::ring::Ring;
 use crate::shards::Shard;
@@ -139,7 +139,7 @@ impl Restorer {
         let mut catalog = self.builder.finish();
         let grace_ms = grace_ms.unwrap_or_else(|| {
             let ttl_ms = catalog.longest_worker_ttl_ms().unwrap_or(0).max(self.longest_lock_ttl_ms);
-            let earlier_grace_ms = catalog.grace_left_ms().unwrap_or(0).min(TTL_MS_MAX);
+            let earlier_grace_ms = catalog.grace_left_ms().unwrap_or(0);
             ttl_ms.max(earlier_grace_ms).max(GRACE_MS_MIN)
         });
         catalog.clock.grace_until_ms =

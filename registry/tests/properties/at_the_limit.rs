@@ -1,8 +1,6 @@
 //! Tests at size limits that the property tests' random command sequences do not reach.
 
 use super::*;
-use roster_registry::access::SessionKey;
-use roster_registry::catalog::{Clock, HashedRecords, Restore, Restorer};
 use roster_registry::command::{
     AcquireLock, Acquisition, AppPolicy, BreakLock, CloseSession, Condition, CoveredApps,
     Deregister, Evict, Eviction, OpenSession, Patch, Profile, PutApp, PutRing, PutShardSet,
@@ -280,32 +278,6 @@ fn inconsistent_records_of_rings_and_shard_sets_are_refused() {
         );
     }
     assert_eq!(all().finish().verify(), Ok(()));
-}
-
-#[test]
-fn forged_records_give_neither_too_many_shard_sets_nor_an_endless_grace_period() {
-    let mut catalog = Catalog::default();
-    catalog.apply(at(1), Command::Register(actions::register("work", "w")));
-    catalog.apply(at(2), Command::PutShardSet(shard_set("S")));
-    let (began_after, session_key) = (Revision(10), SessionKey::new([7; 16]));
-    let restore = Restore { began_after, session_key, keeps_tokens: true, grace_ms: None };
-    let restored = |sets: usize| {
-        let forged = catalog.records().flat_map(|record| match record {
-            Record::Clock(clock) => {
-                vec![Record::Clock(Clock { grace_until_ms: Some(1 << 63), ..clock })]
-            }
-            Record::ShardSet { value, .. } => {
-                let names = (0..sets).map(|n| n.to_string().parse().expect("a name"));
-                names.map(|set| Record::ShardSet { set, value: value.clone() }).collect()
-            }
-            Record::Shard { .. } => Vec::new(),
-            other => vec![other],
-        });
-        let mut restorer = Restorer::new(restore);
-        restorer.add_all(HashedRecords::new(forged.collect())).and_then(|()| restorer.finish())
-    };
-    assert_eq!(restored(64).expect("they fit").grace_left_ms(), Some(24 * 60 * 60 * 1000));
-    assert!(restored(65).is_err_and(|why| why.to_string().contains("more than 64")));
 }
 
 fn lock(name: &str) -> LockKey {

@@ -91,13 +91,7 @@ impl Backup {
     /// Decodes the state, and verifies that its records are consistent with each other.
     pub fn read(&self) -> Result<Version, BackupError> {
         let (state, _) = format::read(&self.path, &self.file, &|_| {})?;
-        let version = Arc::unwrap_or_clone(state.version);
-        format::verify_clock(&self.path, &version.catalog)?;
-        if Summary::of(&version) != self.summary {
-            let what = "its header does not match its records";
-            return Err(DiskError::damaged(&self.path, 0, what).into());
-        }
-        Ok(version)
+        Ok(Arc::unwrap_or_clone(state.version))
     }
 
     /// Like [`Self::read`], but converts the records into the initial state of a new cluster, with

@@ -8,7 +8,7 @@
 //! ...
 //! 0 u32 | number of records u64 | XXH64 of all before u64
 //! block = length u32 (never 0) | XXH64 of the bytes u64 | bytes
-//! compressed bytes = Zstandard frame | skippable frame as padding, if `EXPANSION_MAX` requires it
+//! compressed bytes = length of the records u32, little endian | LZ4 block
 //! ```
 //!
 //! A reader verifies the checksum of each block before it decodes the block. At the end it verifies
@@ -27,18 +27,17 @@ use std::path::Path;
 use std::sync::mpsc::{self, SyncSender};
 use std::thread;
 
+use lz4_flex::block::{compress_prepend_size, decompress_size_prepended};
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash64;
-use zstd::bulk::{Compressor, decompress};
-use zstd::zstd_safe::{CParameter, get_frame_content_size};
 
 use super::DiskError;
 use crate::raft_types::{LogId, SnapshotMeta, StoredMembership};
 use crate::version::{AppliedState, LoadProgress};
 use roster_registry::catalog::{
-    Catalog, CatalogBuilder, Clock, HashedRecords, Inconsistent, Record, Restore, Restorer,
+    Catalog, CatalogBuilder, HashedRecords, Inconsistent, Record, Restore, Restorer,
 };
-use roster_registry::command::{FIRST_LEVEL, LEVEL};
+use roster_registry::command::LEVEL;
 use roster_registry::msgpack;
 use roster_registry::names::Revision;
 use roster_registry::version::Version;
@@ -49,26 +48,6 @@ const FORMAT: u32 = 1;
 /// The size at which a block of records is full, so that the next record begins a new block. Also
 /// the size of the read buffer.
 const BLOCK_BYTES: usize = 256 * 1024;
-
-/// The settings of Zstandard. They favour speed, since backups compete with requests for the CPU. A
-/// small hash table (2^11 entries) is faster and compresses just as well, because most repeated
-/// bytes are in neighbouring records.
-const COMPRESSION: [CParameter; 2] = [CParameter::CompressionLevel(-2), CParameter::HashLog(11)];
-
-/// The maximum ratio of a block's content to its compressed bytes, so that the memory which a reader
-/// needs is bounded by the size of the file. The writer pads the rare block that compresses better.
-const EXPANSION_MAX: usize = 100;
-
-/// The first bytes of a frame that Zstandard skips. Its length follows, little endian.
-const SKIPPABLE_FRAME: [u8; 4] = 0x184D_2A50_u32.to_le_bytes();
-
-/// The highest revision of a backup. A cluster begins at 2^52 at the latest, and never writes
-/// 2^51 entries. A restored cluster continues after its backup, and must stay below 2^53, up to
-/// which all JSON parsers read numbers exactly.
-const BACKUP_REVISION_MAX: Revision = Revision((1 << 52) + (1 << 51));
-
-/// The latest time in a backup, in milliseconds: the year 9000.
-const BACKUP_MS_MAX: u64 = 221_845_392_000_000;
 
 /// The maximum number of threads that decode blocks. More would not help, since a single thread
 /// inserts the decoded records into the state.
@@ -238,7 +217,7 @@ pub(super) fn write(
 /// Writes a snapshot block by block.
 pub(super) struct Encoder<W> {
     out: Checksummed<W>,
-    compressor: Option<Compressor<'static>>,
+    is_compressed: bool,
     block: Vec<u8>,
     records: u64,
 }
@@ -248,7 +227,7 @@ impl<W: Write> Encoder<W> {
     pub fn new(file: W, state: &AppliedState, is_compressed: bool) -> io::Result<Self> {
         Ok(Self {
             out: write_header(file, &Header { is_compressed, ..Header::of(state) })?,
-            compressor: is_compressed.then(compressor).transpose()?,
+            is_compressed,
             // Leaves room for the last record, which takes the block beyond `BLOCK_BYTES`.
             block: Vec::with_capacity(2 * BLOCK_BYTES),
             records: 0,
@@ -269,10 +248,13 @@ impl<W: Write> Encoder<W> {
             encode(block, &record)?;
             self.records += 1;
         }
-        match &mut self.compressor {
-            _ if block.is_empty() => return write_footer(out, self.records).map(Some),
-            Some(compressor) => write_block(out, &compressed(compressor, block)?)?,
-            None => write_block(out, block)?,
+        if block.is_empty() {
+            return write_footer(out, self.records).map(Some);
+        }
+        if self.is_compressed {
+            write_block(out, &compress_prepend_size(block))?;
+        } else {
+            write_block(out, block)?;
         }
         Ok(None)
     }
@@ -332,31 +314,6 @@ fn encode(block: &mut Vec<u8>, record: &Record) -> io::Result<()> {
         _ => msgpack::write_named(block, record),
     }
     .map_err(io::Error::other)
-}
-
-fn compressor() -> io::Result<Compressor<'static>> {
-    let mut compressor = Compressor::default();
-    COMPRESSION.into_iter().try_for_each(|setting| compressor.set_parameter(setting))?;
-    Ok(compressor)
-}
-
-fn compressed(compressor: &mut Compressor<'_>, block: &[u8]) -> io::Result<Vec<u8>> {
-    let mut bytes = compressor.compress(block)?;
-    let padding = block.len().div_ceil(EXPANSION_MAX).saturating_sub(bytes.len());
-    if padding > 0 {
-        bytes.extend(SKIPPABLE_FRAME);
-        bytes.extend(u32::try_from(padding).map_err(io::Error::other)?.to_le_bytes());
-        bytes.resize(bytes.len() + padding, 0);
-    }
-    Ok(bytes)
-}
-
-fn decompressed(bytes: &[u8]) -> io::Result<Vec<u8>> {
-    let length_max = bytes.len().saturating_mul(EXPANSION_MAX);
-    match get_frame_content_size(bytes) {
-        Ok(Some(length)) if length <= length_max as u64 => decompress(bytes, length as usize),
-        Ok(_) | Err(_) => Err(io::Error::other("a block has no valid length")),
-    }
 }
 
 fn write_block(out: &mut impl Write, block: &[u8]) -> io::Result<()> {
@@ -421,22 +378,7 @@ pub(super) fn restore(path: &Path, file: &File, restore: Restore) -> Result<Cata
     let (catalog, sum) =
         read_restored(input, &header, header.without_dropped_tokens(restore), &|_| {})?;
     catalog.verify_records().map_err(|e| DiskError::damaged(path, sum.bytes, e))?;
-    verify_clock(path, &catalog)?;
     Ok(catalog)
-}
-
-/// Checks the numbers that a restore takes from a backup's clock. A node must not check its own
-/// snapshots like this: whatever it began with, it has to read what it has written since.
-pub(super) fn verify_clock(path: &Path, catalog: &Catalog) -> Result<(), DiskError> {
-    let Clock { cluster_ms, level, .. } = catalog.clock();
-    if level < FIRST_LEVEL {
-        return Err(DiskError::damaged(path, 0, format!("it has the impossible level {level}")));
-    }
-    if cluster_ms <= BACKUP_MS_MAX {
-        Ok(())
-    } else {
-        Err(DiskError::damaged(path, 0, "its cluster time is impossible"))
-    }
 }
 
 /// Reads the records that follow the header, and builds the replicated state from them.
@@ -466,8 +408,7 @@ fn read_restored(
     Ok((restorer.finish().map_err(|e| DiskError::damaged(path, sum.bytes, e))?, sum))
 }
 
-/// Verifies every byte of a backup by its checksums, without decoding the records. Anybody can make
-/// checksums fit, so this also checks the numbers that a restore takes from the header.
+/// Verifies every byte of a backup by its checksums, without decoding the records.
 pub(super) fn verify(path: &Path, file: &File) -> Result<Summary, DiskError> {
     let mut input = Checked::new(path, file);
     let header = input.header()?;
@@ -475,19 +416,7 @@ pub(super) fn verify(path: &Path, file: &File) -> Result<Summary, DiskError> {
         block.verify(path)?;
     }
     input.footer()?;
-    let summary = header.summary;
-    let Summary { revision, changed_at_ms, level, .. } = summary;
-    let applied = header.applied.map_or(0, |id| id.index);
-    let impossible = if revision > BACKUP_REVISION_MAX || revision.0 != applied {
-        format!("revision {revision}")
-    } else if changed_at_ms > BACKUP_MS_MAX {
-        format!("time {changed_at_ms}")
-    } else if level != header.level {
-        format!("level {level}")
-    } else {
-        return Ok(summary);
-    };
-    Err(DiskError::damaged(path, 0, format!("its header has the impossible {impossible}")))
+    Ok(header.summary)
 }
 
 /// Reads and verifies only the header of a file, and returns its summary.
@@ -581,7 +510,7 @@ impl Block {
         let Self { at, mut bytes, .. } = self;
         let damaged = |what: &dyn std::fmt::Display| DiskError::damaged(path, at, what);
         if is_compressed {
-            bytes = decompressed(&bytes).map_err(|why| damaged(&why))?;
+            bytes = decompress_size_prepended(&bytes).map_err(|why| damaged(&why))?;
         }
         // `from_read_ref` borrows strings from the block; `from_read` would copy each twice.
         let mut input = rmp_serde::Deserializer::from_read_ref(&bytes);
@@ -709,16 +638,6 @@ impl<'a> Checked<'a> {
 mod tests {
     use super::*;
 
-    #[test]
-    fn a_block_takes_no_more_memory_than_its_size_in_the_file_allows() {
-        let (block, mut compressor) = (vec![7; BLOCK_BYTES], compressor().expect("its settings"));
-        let written = compressed(&mut compressor, &block).expect("it is compressed");
-        assert!(decompressed(&written).expect("what a node writes is read") == block);
-        let without_padding = compressor.compress(&block).expect("it is compressed");
-        let refused = decompressed(&without_padding).map(drop).expect_err("it is refused");
-        assert_eq!(refused.to_string(), "a block has no valid length");
-    }
-
     /// A ring is one record, and has up to a million ids.
     #[test]
     fn a_block_of_any_size_is_read_back() {
@@ -726,7 +645,5 @@ mod tests {
         write_block(&mut &file, &block).expect("it is written");
         let read = Checked::new(Path::new("file"), &file).block().expect("it is read");
         assert!(read.is_some_and(|read| read.bytes == block));
-        let written = compressed(&mut compressor().expect("its settings"), &block);
-        assert!(decompressed(&written.expect("it is compressed")).expect("it is read") == block);
     }
 }

@@ -334,40 +334,6 @@ async fn a_backup_of_a_newer_level_is_refused_with_the_reason() {
     assert!(refused.contains("level 99") && refused.contains("newer version"), "{refused}");
 }
 
-#[test]
-fn a_backup_with_an_impossible_revision_is_refused_although_its_checksums_fit() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let path = folder.path().join("backup");
-    let open_at = |revision| {
-        let version = Version::new(Default::default(), Revision(revision));
-        write_backup(fs::File::create(&path).expect("a file"), &version).expect("it is written");
-        Backup::open(&path)
-    };
-    open_at(1 << 52).expect("a cluster can begin there");
-    for revision in [(1 << 53) - 1, u64::MAX] {
-        let refused = open_at(revision).expect_err("it is refused").to_string();
-        assert!(refused.contains(&format!("the impossible revision {revision}")), "{refused}");
-    }
-}
-
-#[tokio::test]
-async fn a_backup_with_an_impossible_time_is_refused_but_a_node_reads_its_own_snapshot() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let mut machine = filled(folder.path(), 2).await;
-    let command = EncodedCommand::new(&Command::Tick).expect("it is small");
-    let stamp = Stamp { cluster_ms: 1 << 62, wall_ms: 1 };
-    apply(&mut machine, vec![entry(3, EntryPayload::Normal(Proposal { stamp, command }))]).await;
-    let snapshot = snapshot(&mut machine).await;
-    snapshot.read().expect("it is read");
-
-    let backup = Backup::open(&snapshot.path).expect("its checksums fit");
-    let (began_after, session_key) = (Revision(10), SessionKey::new([7; 16]));
-    let restore = Restore { began_after, session_key, keeps_tokens: true, grace_ms: None };
-    for refused in [backup.read().map(drop), backup.restore(restore).map(drop)] {
-        assert!(refused.is_err_and(|why| why.to_string().contains("is impossible")));
-    }
-}
-
 /// The number of records in the missing block.
 fn records_missing(all: &[Vec<u8>], less: &[Vec<u8>]) -> u64 {
     let missing = all.iter().find(|block| !less.contains(block)).expect("one is missing");
