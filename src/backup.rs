@@ -59,7 +59,7 @@ struct Create {
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     keep: Option<u32>,
     /// Make the backup from this data folder of a stopped node, not from a running cluster. Run the
-    /// command as root or as the node's user
+    /// command as the folder's owner
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
     /// With --data-dir: leave out the log entry of this revision and all later ones, if nodes stop

@@ -117,8 +117,8 @@ fn settings(serve: Serve) -> Result<Config, ExitCode> {
 
 /// Runs a node on its own threads.
 fn serve_node(config: Config) -> ExitCode {
-    if let Err(e) = owner::become_owner(&config.data_dir) {
-        return fail(FAILED, &e);
+    if let Err(e) = owner::require_owner(&config.data_dir) {
+        return fail(USAGE, &e);
     }
     process::make_files_private();
     match Threads::start(config.threads) {

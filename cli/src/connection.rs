@@ -6,7 +6,6 @@ use std::path::PathBuf;
 
 use roster_client::{Client, Error, Options, Token};
 
-use crate::files::trusted_metadata;
 use crate::login::Login;
 
 /// The API addresses of the nodes that `roster dev` starts by default.
@@ -65,8 +64,7 @@ impl ConnectionOptions {
     /// help of `--endpoint` gives their order of precedence.
     ///
     /// # Errors
-    /// The file of `roster login` cannot be read, or another user may have planted the admin
-    /// socket.
+    /// The file of `roster login` cannot be read.
     pub fn connection(&self) -> Result<Connection, Error> {
         let token = match (variable(TOKEN_FILE), variable(TOKEN)) {
             (Some(file), _) => Some(Token::File(file.into())),
@@ -75,7 +73,7 @@ impl ConnectionOptions {
         };
         if self.endpoint.is_none()
             && token.is_none()
-            && let Some(socket) = admin_socket().map_err(Error::Invalid)?
+            && let Some(socket) = admin_socket()
         {
             return Ok(Connection::open(format!("unix://{}", socket.display())));
         }
@@ -100,19 +98,10 @@ impl ConnectionOptions {
 
 /// Returns the path of a local node's admin socket, if the environment names one that exists. A
 /// path that this user may not inspect counts as existing, so that connecting reports the error.
-///
-/// Fails if another user may have planted the socket at `ROSTER_ADMIN_SOCKET` to pose as the node.
-fn admin_socket() -> Result<Option<PathBuf>, String> {
-    if let Some(socket) = variable("ROSTER_ADMIN_SOCKET").map(PathBuf::from) {
-        let may_exist = trusted_metadata(&socket)?.is_some() || socket.try_exists().is_err();
-        return Ok(may_exist.then_some(socket));
-    }
-    let in_data = variable("ROSTER_DATA_DIR").map(|data| PathBuf::from(data).join("admin.sock"));
-    if let Some(link) = in_data.as_ref().filter(|socket| socket.is_symlink()) {
-        let link = link.display();
-        return Err(format!("{link} is a link, which may lead to another cluster; remove it"));
-    }
-    Ok(in_data.filter(|socket| socket.try_exists().unwrap_or(true)))
+fn admin_socket() -> Option<PathBuf> {
+    let in_data = || variable("ROSTER_DATA_DIR").map(|data| PathBuf::from(data).join("admin.sock"));
+    let socket = variable("ROSTER_ADMIN_SOCKET").map(PathBuf::from).or_else(in_data);
+    socket.filter(|socket| socket.try_exists().unwrap_or(true))
 }
 
 /// The addresses of nodes, with the CA file and token for requests to them.

@@ -64,7 +64,7 @@ impl<'a> StagedFile<'a> {
 /// Returns the metadata of a file, or `None` if there is no such file. Fails if another user may
 /// have planted the file: others can write to its folder, and the file is a link, or belongs
 /// neither to the caller nor to the folder's owner.
-pub(crate) fn trusted_metadata(path: &Path) -> Result<Option<Metadata>, String> {
+fn trusted_metadata(path: &Path) -> Result<Option<Metadata>, String> {
     let Ok(folder) = fs::metadata(folder_of(path)) else { return Ok(None) };
     if folder.mode() & WRITABLE_BY_OTHERS == 0 {
         return Ok(fs::metadata(path).ok());

@@ -299,19 +299,3 @@ async fn escape_sequences_in_an_answer_do_not_reach_the_terminal() {
     assert_exit(&renewed, 1, "must be a duration");
     assert!(!renewed.error.contains('\x1b') && renewed.out.is_empty(), "{renewed:?}");
 }
-
-#[tokio::test]
-async fn an_admin_socket_that_another_user_may_have_planted_is_refused() {
-    let cluster = Secured::start().await;
-    let link = cluster.folder.path().join("admin.sock");
-    std::os::unix::fs::symlink(cluster.data().join("node-1/admin.sock"), &link).expect("a link");
-    for (mode, code) in [(0o700, 0), (0o1777, 2)] {
-        let mode = std::os::unix::fs::PermissionsExt::from_mode(mode);
-        std::fs::set_permissions(cluster.folder.path(), mode).expect("a mode");
-        let ended = end(roster(&["whoami"], "").env("ROSTER_ADMIN_SOCKET", &link)).await;
-        assert_eq!(ended.code, Some(code), "{}", ended.error);
-    }
-    let in_data = end(roster(&["whoami"], "").env("ROSTER_DATA_DIR", cluster.folder.path())).await;
-    assert_exit(&in_data, 2, "is a link");
-    cluster.stop().await;
-}

@@ -20,10 +20,10 @@ use parking_lot::Mutex;
 use rustls::RootCertStore;
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::UnixStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
+use crate::admin_socket;
 use crate::credentials::{read_cas, trusting};
 use crate::error::Error;
 
@@ -114,7 +114,7 @@ impl Connector {
 
     async fn connect(self, uri: Uri) -> io::Result<Box<dyn Stream>> {
         if let Some(path) = &self.socket {
-            return Ok(Box::new(UnixStream::connect(path).await?));
+            return Ok(Box::new(admin_socket::connect(path).await?));
         }
         let address = uri.authority().ok_or(io::ErrorKind::InvalidInput)?;
         let addresses = roster_world::look_up(address.to_string()).await?;

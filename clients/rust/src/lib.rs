@@ -46,6 +46,7 @@
 //! a watch and keeps its position, `shard_assignment` says which shards a worker starts, stops
 //! and releases.
 
+mod admin_socket;
 mod backoff;
 mod connections;
 mod credentials;

@@ -15,7 +15,7 @@ use roster_storage::disk::{self, Backup, BackupError};
 
 use crate::config::{Config, ConfigError};
 use crate::disk::identity::{DataDir, Identity};
-use crate::disk::owner::as_owner;
+use crate::disk::owner::require_owner;
 use crate::node::start_error::StartError;
 use crate::runtime::process::make_files_private;
 
@@ -77,17 +77,16 @@ fn unusable(cause: &BackupError, problem: String) -> StartError {
 /// before the revision `before`. The last entries may never have been committed.
 ///
 /// # Errors
-/// The node runs, or the folder has no data, has a symbolic link or is damaged.
+/// The node runs, or the folder is another user's, has no data, has a symbolic link or is damaged.
 pub fn read_stopped_node(folder: &Path, before: Option<Revision>) -> Result<Version, String> {
     make_files_private();
-    as_owner(folder, |folder| {
+    require_owner(folder)?;
         if !Identity::read_unlocked(folder).is_some_and(|identity| identity.log_begun) {
             let problem = format!("{} has no data of a node", folder.display());
             return Err(ConfigError { setting: "--data-dir".into(), problem }.to_string());
         }
         let _locked = DataDir::open(folder).map_err(|e| e.to_string())?;
         disk::read_stopped_node(folder, before).map_err(|e| e.to_string())
-    })
 }
 
 /// Returns the state with which a new cluster begins, and logs which data was restored.

@@ -1,0 +1,81 @@
+//! Connects to the admin socket of a node, and checks who answers. The path does not say that: who
+//! can write to its folder can put a socket there, or a link to that of another cluster.
+
+use std::ops::RangeInclusive;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::{fs, io};
+
+use rustix::process::geteuid;
+use tokio::net::UnixStream;
+
+/// Mode bits that let the group or everyone write.
+const WRITABLE_BY_OTHERS: u32 = 0o022;
+
+/// The users of systemd's `DynamicUser`. Since systemd 257 their folders belong to [`NOBODY`], and
+/// only the service sees them as its own.
+const DYNAMIC_USERS: RangeInclusive<u32> = 61_184..=65_519;
+const NOBODY: u32 = 65_534;
+
+pub(super) async fn connect(path: &Path) -> io::Result<UnixStream> {
+    let stream = UnixStream::connect(path).await?;
+    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
+    let folder = fs::metadata(folder.unwrap_or(Path::new(".")))?;
+    let (peer, owner) = (stream.peer_cred()?.uid(), folder.uid());
+    if is_expected(peer, (owner, folder.mode()), geteuid().as_raw()) {
+        return Ok(stream);
+    }
+    let why = format!(
+        "a process of user {peer} answers at this socket, but its folder belongs to user {owner}; \
+         name the socket in a folder of the node's user"
+    );
+    Err(io::Error::new(io::ErrorKind::PermissionDenied, why))
+}
+
+/// Returns whether `caller` may take a process of the user `peer` for the node of a folder.
+fn is_expected(peer: u32, (owner, mode): (u32, u32), caller: u32) -> bool {
+    match owner {
+        // The top folder of a volume, `/run` or `/tmp`.
+        0 => mode & WRITABLE_BY_OTHERS == 0 || peer == caller,
+        NOBODY => peer == owner || DYNAMIC_USERS.contains(&peer),
+        _ => peer == owner,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::UnixListener;
+
+    use super::*;
+
+    #[test]
+    fn only_the_user_of_a_folder_may_answer_in_it() {
+        for (peer, folder, caller, expected) in [
+            (1, (1, 0o700), 0, true),
+            (2, (1, 0o700), 0, false),
+            (0, (1, 0o700), 0, false),
+            (1, (0, 0o755), 0, true),
+            (1, (0, 0o2775), 1, true),
+            (2, (0, 0o1777), 1, false),
+            (61_200, (NOBODY, 0o700), 0, true),
+            (0, (NOBODY, 0o700), 0, false),
+        ] {
+            assert_eq!(is_expected(peer, folder, caller), expected, "{peer} in {folder:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_link_to_the_socket_of_another_user_is_refused() {
+        let [own, other] = [(); 2].map(|()| tempfile::tempdir().expect("a folder"));
+        let [socket, link] = [&own, &other].map(|folder| folder.path().join("admin.sock"));
+        let _listener = UnixListener::bind(&socket).expect("a socket");
+        std::os::unix::fs::symlink(&socket, &link).expect("a link");
+        connect(&link).await.expect("both folders are this user's");
+        // Only root can change the owner of a file.
+        if geteuid().is_root() {
+            std::os::unix::fs::chown(other.path(), Some(1), None).expect("another owner");
+            let refused = connect(&link).await.expect_err("it is refused").to_string();
+            assert!(refused.contains("belongs to user 1"), "{refused}");
+        }
+    }
+}
