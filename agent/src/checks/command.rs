@@ -23,7 +23,6 @@ impl Drop for Group {
 pub(super) async fn run(command: &[String]) -> Outcome {
     let mut child = Command::new(&command[0])
         .args(&command[1..])
-        .env_remove("ROSTER_TOKEN")
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
