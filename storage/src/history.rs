@@ -6,6 +6,9 @@
 //! **Loss is never silent**: a reader gets every change of a range, or an error that names the
 //! missing revisions and the reason.
 //!
+//! A node has several histories, each with its own limits, in one database (`section.rs`). They are
+//! opened, disabled and set aside together.
+//!
 //! # How this is ensured
 //!
 //! - Each block states the range of revisions that it covers, and has a checksum. It begins where
@@ -36,6 +39,7 @@ mod block;
 mod folder;
 mod keys;
 mod ranges;
+mod section;
 mod sled_store;
 mod store;
 
@@ -53,6 +57,7 @@ use keys::{GapRecord, Key, Mark, Row, after, before};
 use ranges::{Coverage, Lookup};
 use roster_registry::events::{Change, EventFilter, Kinds};
 use roster_registry::names::Revision;
+use section::Section;
 
 pub use folder::{OPENINGS_MAX, SET_ASIDE_MAX};
 pub(crate) use sled_store::Sled;
@@ -246,26 +251,18 @@ pub enum HistoryError {
 /// matching change between the start of the read and that revision is left out.
 pub type ChangesRead = Result<(Vec<Arc<Change>>, Revision), Gap>;
 
-/// The event history of one node. One thread appends and syncs; any number of threads read.
+/// An event history of one node. One thread appends and syncs; any number of threads read.
 pub struct History {
     folder: PathBuf,
     limits: HistoryLimits,
     sizes: Sizes,
-    /// The sled database. `None` only while the history is being dropped.
-    store: Option<Box<dyn Store>>,
+    store: Section,
     /// The changes that the next sync writes. A sync holds this lock while it writes. Readers take
-    /// it only after a failed read. Lock order: `pending`, then `state`.
+    /// it only after a failed read. Lock order: `pending`, then `coverage`.
     pending: Mutex<Pending>,
-    state: RwLock<State>,
+    coverage: RwLock<Coverage>,
     decoded: Mutex<VecDeque<Decoded>>,
     notes: Mutex<Vec<String>>,
-}
-
-/// The state that readers use.
-#[derive(Debug, Default)]
-struct State {
-    coverage: Coverage,
-    failed: Option<HistoryError>,
 }
 
 /// The state that is not on disk yet.
@@ -293,43 +290,40 @@ struct Decoded {
 }
 
 impl History {
-    /// Opens the history in this folder, or creates it. May take long. If the folder is damaged,
-    /// renames it and starts an empty history; [`Self::take_log_messages`] reports that.
+    /// Opens the histories in this folder, one for each of `limits`, or creates them. The position in
+    /// `limits` identifies a history on disk. May take long. If the folder is damaged, renames it and
+    /// starts empty histories; [`Self::take_log_messages`] of the first one reports that.
+    ///
+    /// An existing folder must be opened with the sizes that it was created with.
     pub fn open(
         volume: &dyn Volume,
         folder: &Path,
-        limits: HistoryLimits,
-    ) -> Result<Self, HistoryError> {
-        Self::open_with(volume, folder, limits, Sizes::default())
-    }
-
-    /// Like [`Self::open`], with custom sizes. An existing folder must be opened with the sizes
-    /// that it was created with.
-    pub fn open_with(
-        volume: &dyn Volume,
-        folder: &Path,
-        limits: HistoryLimits,
+        limits: &[HistoryLimits],
         sizes: Sizes,
-    ) -> Result<Self, HistoryError> {
-        match Self::opened(volume, folder, limits, sizes) {
+    ) -> Result<Vec<Self>, HistoryError> {
+        let open = || {
+            let mut notes = Vec::new();
+            let all = folder::open(volume, folder, sizes, limits.len(), &mut notes)?;
+            let opened = |(contents, limits): (_, &_)| {
+                Self::opened(folder, contents, *limits, sizes, std::mem::take(&mut notes))
+            };
+            all.into_iter().zip(limits).map(opened).collect()
+        };
+        match open() {
             // The first attempt found damage and marked the folder; the second one sets the folder
             // aside and starts an empty history.
-            Err(HistoryError::Failed { .. }) if folder::is_marked_broken(folder) => {
-                Self::opened(volume, folder, limits, sizes)
-            }
+            Err(HistoryError::Failed { .. }) if folder::is_marked_broken(folder) => open(),
             opened => opened,
         }
     }
 
     fn opened(
-        volume: &dyn Volume,
         folder: &Path,
+        Contents { store, rows, gap_records, lost }: Contents,
         limits: HistoryLimits,
         sizes: Sizes,
+        mut notes: Vec<String>,
     ) -> Result<Self, HistoryError> {
-        let mut notes = Vec::new();
-        let Contents { store, rows, gap_records, lost } =
-            folder::open(volume, folder, sizes, &mut notes)?;
         let mut pending = Pending { lost, ..Pending::default() };
         let mut coverage = Coverage::default();
         for row in rows {
@@ -349,9 +343,9 @@ impl History {
             folder: folder.to_owned(),
             limits,
             sizes,
-            store: Some(store),
+            store,
             pending: Mutex::new(pending),
-            state: RwLock::new(State { coverage, failed: None }),
+            coverage: RwLock::new(coverage),
             decoded: Mutex::default(),
             notes: Mutex::new(notes),
         };
@@ -367,7 +361,7 @@ impl History {
     /// the node still has them in memory.
     fn check_newest(&self) {
         let rows: Vec<_> =
-            self.state.read().coverage.rows().rev().take(CHECKED_AT_OPEN).cloned().collect();
+            self.coverage.read().rows().rev().take(CHECKED_AT_OPEN).cloned().collect();
         for row in rows {
             // Ignore the result: a failed read marks the block as a gap, which readers then see.
             let _ = self.changes(&row);
@@ -384,7 +378,7 @@ impl History {
     /// Returns the highest wall time in the newest block, in milliseconds since 1970, or 0 if that
     /// block has no changes.
     pub fn newest_ms(&self) -> Option<u64> {
-        self.state.read().coverage.rows().next_back().map(|row| row.newest_ms)
+        self.coverage.read().rows().next_back().map(|row| row.newest_ms)
     }
 
     /// Buffers changes in memory until the next sync. The caller must pass all changes after `from`
@@ -446,7 +440,7 @@ impl History {
         let record = GapRecord { upto, reason };
         gap_records.push((after(end), record));
         // Readers need the reason now; the next sync, which writes it to disk, may come much later.
-        self.state.write().coverage.insert_gap_record(after(end), record);
+        self.coverage.write().insert_gap_record(after(end), record);
         let gap = Gap { after: end, upto, reason };
         self.note(format!("the history has a gap: {gap}"));
     }
@@ -495,7 +489,7 @@ impl History {
     /// Returns the index rows of the oldest blocks that exceed the retention limits once the
     /// `coming` blocks are added.
     fn beyond_limits(&self, coming: &[Block], now_ms: u64) -> Vec<Arc<Row>> {
-        let coverage = &self.state.read().coverage;
+        let coverage = self.coverage.read();
         let cutoff_ms = now_ms.saturating_sub(self.limits.age_max_ms);
         let coming_from = coming.first().map(|block| block.row.from);
         // Never remove the newest block or any block in `coming`. The first block in `coming` may
@@ -538,7 +532,7 @@ impl History {
             // lost their index row.
             self.remove(&mut batch, Revision(0)..=last.first())?;
             removed.iter().for_each(|row| batch.remove(row.key()));
-            expired_gaps = self.state.read().coverage.gap_records_before(last.upto);
+            expired_gaps = self.coverage.read().gap_records_before(last.upto);
         }
         for first in &expired_gaps {
             batch.remove(Key::GapRecord { first: *first }.bytes());
@@ -551,13 +545,13 @@ impl History {
         for block in blocks {
             self.insert(&mut batch, block);
         }
-        self.store()?.write(batch)?;
+        self.store.write(batch)?;
         Ok(expired_gaps)
     }
 
     fn insert(&self, batch: &mut Batch, block: &Block) {
         let row = &block.row;
-        let earlier = self.state.read().coverage.at(row.from).map_or(0, |earlier| earlier.parts);
+        let earlier = self.coverage.read().at(row.from).map_or(0, |earlier| earlier.parts);
         for part in row.parts..earlier {
             batch.remove(Key::Part { first: row.first(), part }.bytes());
         }
@@ -574,7 +568,7 @@ impl History {
         batch: &mut Batch,
         first: std::ops::RangeInclusive<Revision>,
     ) -> Result<(), StoreError> {
-        let keys = self.store()?.keys(Key::parts(first))?;
+        let keys = self.store.keys(Key::parts(first))?;
         keys.into_iter().for_each(|key| batch.remove(key));
         Ok(())
     }
@@ -587,7 +581,7 @@ impl History {
         removed: &[Arc<Row>],
         expired_gaps: &[Revision],
     ) {
-        let coverage = &mut self.state.write().coverage;
+        let mut coverage = self.coverage.write();
         for row in removed {
             coverage.remove(row.from);
         }
@@ -607,17 +601,13 @@ impl History {
 
     /// Returns the newest revision that has been synced to disk.
     pub fn newest(&self) -> Option<Revision> {
-        self.state.read().coverage.end()
+        self.coverage.read().end()
     }
 
     /// Returns the ranges of revisions that are stored on disk, oldest first, as pairs of first and
     /// last revision. Empty if an error disabled the history, since nothing can be read then.
     pub fn covered_ranges(&self) -> Vec<(Revision, Revision)> {
-        let state = self.state.read();
-        match state.failed {
-            Some(_) => Vec::new(),
-            None => state.coverage.ranges(),
-        }
+        if self.has_failed() { Vec::new() } else { self.coverage.read().ranges() }
     }
 
     /// Returns whether the history has all revisions from `after` (exclusive) to `upto`, or will
@@ -645,7 +635,7 @@ impl History {
     /// Returns the ranges of revisions that are missing between the oldest and the newest stored
     /// one.
     pub fn gaps(&self) -> Vec<Gap> {
-        self.state.read().coverage.gaps()
+        self.coverage.read().gaps()
     }
 
     /// Returns the changes after `revision` that match `interest`, oldest first, and the revision
@@ -730,8 +720,8 @@ impl History {
         let mut since = Since::new(wall_ms, now_ms);
         let plausible_ms = since.plausible_ms;
         let rows: Vec<_> = {
-            let state = self.state.read();
-            let rows = state.coverage.rows().filter(|row| row.oldest_ms <= plausible_ms);
+            let coverage = self.coverage.read();
+            let rows = coverage.rows().filter(|row| row.oldest_ms <= plausible_ms);
             rows.filter(|row| !row.marks.is_empty()).cloned().collect()
         };
         let has_wrong_times = |row: &Row| row.newest_ms > plausible_ms;
@@ -759,8 +749,8 @@ impl History {
     /// wall clocks may go back.
     pub fn last_revision_before(&self, wall_ms: u64) -> Option<Revision> {
         let rows: Vec<_> = {
-            let state = self.state.read();
-            let rows = state.coverage.rows().rev();
+            let coverage = self.coverage.read();
+            let rows = coverage.rows().rev();
             rows.filter(|row| !row.marks.is_empty() && row.oldest_ms < wall_ms).cloned().collect()
         };
         rows.iter().find_map(|row| {
@@ -774,8 +764,8 @@ impl History {
     /// `None` after the last block.
     pub fn check(&self, revision: Revision, count: usize) -> Option<Revision> {
         let rows: Vec<_> = {
-            let state = self.state.read();
-            let rows = state.coverage.rows().filter(|row| row.from >= revision);
+            let coverage = self.coverage.read();
+            let rows = coverage.rows().filter(|row| row.from >= revision);
             rows.take(count).cloned().collect()
         };
         for row in &rows {
@@ -787,15 +777,15 @@ impl History {
         rows.last().map(|row| row.upto)
     }
 
-    /// The size of all files in bytes.
+    /// The size of all files in bytes, which the histories share.
     pub fn bytes_on_disk(&self) -> Result<u64, HistoryError> {
         self.check_enabled()?;
-        self.store().and_then(Store::bytes_on_disk).map_err(|e| self.fail(e))
+        self.store.bytes_on_disk().map_err(|e| self.fail(e))
     }
 
     /// The size of all blocks in bytes, compressed.
     pub fn bytes_kept(&self) -> u64 {
-        self.state.read().coverage.bytes()
+        self.coverage.read().bytes()
     }
 
     /// Takes the log messages that accumulated since the last call.
@@ -831,11 +821,8 @@ impl History {
     /// still unreadable, it becomes a gap.
     fn read_again(&self, row: &Row) -> Result<Vec<Arc<Change>>, Gap> {
         let mut pending = self.pending.lock();
-        let current = {
-            let state = self.state.read();
-            let gap = state.gap(row.from, row.upto);
-            state.coverage.at(row.from).cloned().filter(|r| r.upto >= row.upto).ok_or(gap)?
-        };
+        let current = self.coverage.read().at(row.from).cloned().filter(|r| r.upto >= row.upto);
+        let current = current.ok_or_else(|| self.gap(row.from, row.upto))?;
         match self.load(&current, |block| block.changes()) {
             Ok(mut changes) => {
                 changes.retain(|change| change.at.revision <= row.upto);
@@ -846,12 +833,13 @@ impl History {
     }
 
     fn mark_damaged(&self, pending: &mut Pending, row: &Row, why: &str) -> Gap {
-        let mut state = self.state.write();
+        let mut coverage = self.coverage.write();
         let record = GapRecord { upto: row.upto, reason: GapReason::Damaged };
-        state.coverage.remove(row.from);
-        state.coverage.insert_gap_record(row.first(), record);
-        let gap = state.gap(row.from, row.upto);
-        if state.failed.is_none() {
+        coverage.remove(row.from);
+        coverage.insert_gap_record(row.first(), record);
+        drop(coverage);
+        let gap = self.gap(row.from, row.upto);
+        if !self.has_failed() {
             pending.lost.push(row.first());
             pending.gap_records.push((row.first(), record));
             let folder = self.folder.display();
@@ -880,7 +868,7 @@ impl History {
         for part in 0..row.parts {
             let key = Key::Part { first: row.first(), part }.bytes();
             let missing = || StoreError::Damaged(format!("part {part} of it is missing"));
-            bytes.extend_from_slice(&self.store()?.get(&key)?.ok_or_else(missing)?);
+            bytes.extend_from_slice(&self.store.get(&key)?.ok_or_else(missing)?);
         }
         Ok(bytes)
     }
@@ -889,81 +877,55 @@ impl History {
 
     /// Fails if an error disabled the history.
     pub fn check_enabled(&self) -> Result<(), HistoryError> {
-        match &self.state.read().failed {
-            Some(error) => Err(error.clone()),
-            None => Ok(()),
-        }
+        self.store.failed().get().cloned().map_or(Ok(()), Err)
     }
 
-    fn store(&self) -> Result<&dyn Store, StoreError> {
-        match (&self.store, &self.state.read().failed) {
-            (Some(store), None) => Ok(&**store),
-            (_, Some(error)) => Err(StoreError::Io(error.to_string())),
-            (None, None) => Err(StoreError::Io("it is closed".into())),
-        }
+    fn has_failed(&self) -> bool {
+        self.store.failed().get().is_some()
     }
 
-    /// Disables the history. Only the first error is kept.
+    /// Disables all histories of the folder. Only the first error is kept.
     fn fail(&self, error: StoreError) -> HistoryError {
-        let mut state = self.state.write();
-        if let Some(earlier) = &state.failed {
-            return earlier.clone();
-        }
-        let mut why = error.to_string();
-        if folder::is_damage(&error) {
-            why += "; the next start sets the folder aside";
-            if let Err(e) = folder::mark_broken(&self.folder, &error.to_string()) {
-                why += &format!(", but recording that failed: {e}");
+        let first = self.store.failed().get_or_init(|| {
+            let mut why = error.to_string();
+            if folder::is_damage(&error) {
+                why += "; the next start sets the folder aside";
+                if let Err(e) = folder::mark_broken(&self.folder, &error.to_string()) {
+                    why += &format!(", but recording that failed: {e}");
+                }
             }
-        }
-        let error = HistoryError::Failed { folder: self.folder.clone(), why };
-        self.note(error.to_string());
-        state.failed = Some(error.clone());
-        error
+            let error = HistoryError::Failed { folder: self.folder.clone(), why };
+            self.note(error.to_string());
+            error
+        });
+        first.clone()
     }
 
     fn following(&self, revision: Revision) -> Lookup {
-        let state = self.state.read();
-        match state.failed {
-            Some(_) => Lookup::Missing(state.gap(revision, Revision(u64::MAX))),
-            None => state.coverage.following(revision),
+        if self.has_failed() {
+            return Lookup::Missing(self.gap(revision, Revision(u64::MAX)));
         }
+        self.coverage.read().following(revision)
     }
 
     fn leading_to(&self, revision: Revision) -> Lookup {
-        let state = self.state.read();
-        match state.failed {
-            Some(_) => Lookup::Missing(state.gap(Revision(0), revision)),
-            None => state.coverage.leading_to(revision),
+        if self.has_failed() {
+            return Lookup::Missing(self.gap(Revision(0), revision));
         }
+        self.coverage.read().leading_to(revision)
+    }
+
+    fn gap(&self, after: Revision, upto: Revision) -> Gap {
+        if self.has_failed() {
+            return Gap { after, upto, reason: GapReason::Failed };
+        }
+        self.coverage.read().gap(after, upto)
     }
 
     fn note(&self, note: String) {
         let mut notes = self.notes.lock();
         if notes.len() < NOTES_MAX {
             notes.push(note);
-        }
-    }
-}
-
-impl State {
-    fn gap(&self, after: Revision, upto: Revision) -> Gap {
-        match self.failed {
-            Some(_) => Gap { after, upto, reason: GapReason::Failed },
-            None => self.coverage.gap(after, upto),
-        }
-    }
-}
-
-impl Drop for History {
-    /// Closes sled, and discards the changes that were not synced. If an error has disabled the
-    /// history, leaves sled open, since closing it could hang.
-    fn drop(&mut self) {
-        if self.state.get_mut().failed.is_none()
-            && let Some(store) = self.store.take()
-        {
-            // An error cannot be returned from here; the next start checks the folder.
-            let _ = store.close();
         }
     }
 }

@@ -75,7 +75,7 @@ async fn a_node_that_has_not_got_the_state_yet_gives_readers_no_empty_lists() {
     cluster.kill_all();
     // Node 2 becomes a node that has joined, but lost its leader before the state arrived.
     let folder = cluster.data_dir(2);
-    for part in [LOG_DIR, SNAPSHOTS_DIR, "history", "token-history", "audit-history"] {
+    for part in [LOG_DIR, SNAPSHOTS_DIR, "history"] {
         fs::remove_dir_all(folder.join(part)).expect("it is removed");
     }
     let file = folder.join("identity.json");

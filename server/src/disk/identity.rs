@@ -24,16 +24,12 @@ const FORMAT: u32 = 1;
 /// Name of the folder for the event history, within the data folder.
 pub const HISTORY_DIR: &str = "history";
 
-/// Names of the folders for the histories of administrative events, within the data folder.
-pub const TOKEN_HISTORY_DIR: &str = "token-history";
-pub const AUDIT_HISTORY_DIR: &str = "audit-history";
-
 /// Name of the folder for the files of the last unfit disk, within the data folder.
 const SET_ASIDE_DIR: &str = "set-aside";
 
 /// The folders with the data of the present disk.
-const DISK_DIRS: [&str; 5] =
-    [LOG_DIR, SNAPSHOTS_DIR, HISTORY_DIR, TOKEN_HISTORY_DIR, AUDIT_HISTORY_DIR];
+const DISK_DIRS: [&str; 3] =
+    [LOG_DIR, SNAPSHOTS_DIR, HISTORY_DIR];
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {

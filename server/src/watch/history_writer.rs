@@ -1,5 +1,5 @@
 //! Writes the event history to disk. A dedicated thread copies changes from the watch cache, so
-//! that applying entries need not wait for the disk.
+//! that applying entries need not wait for the disk. The writers of all histories take turns on it.
 //!
 //! A Raft snapshot does wait for this thread, because a restart cannot replay the changes before
 //! the newest snapshot. Changes that leave the cache before they are written are recorded as a gap.
@@ -10,13 +10,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use futures::future::join_all;
 use parking_lot::Mutex;
 use roster_registry::events::{Compacted, WatchCache};
 use roster_registry::names::Revision;
-use roster_storage::history::{GapReason, History, HistoryError, HistoryLimits};
+use roster_storage::history::{GapReason, History, HistoryError, HistoryLimits, Sizes};
 use roster_storage::volume::Volume;
 use roster_world::wall_ms;
 use tokio::sync::{Notify, watch};
+use tokio::task::yield_now;
 use tokio::time::{Instant, sleep, timeout};
 
 /// Maximum time until a change is written to the on-disk event history. If a crash loses unwritten
@@ -61,23 +63,24 @@ const BUSY_WAIT_MAX: Duration = Duration::from_secs(10);
 /// the history's writer.
 pub type SharedWatchCache = Arc<Mutex<WatchCache>>;
 
-/// Spawns the writer thread, which opens the history in `folder` and keeps copying new changes into
-/// it from `cache`, the recent changes in memory.
+/// Spawns the writer thread, which opens the histories in `folder`, one for each of `sources`, and
+/// keeps copying new changes into each from its cache, the recent changes in memory.
 pub fn start(
     volume: Arc<dyn Volume>,
     folder: PathBuf,
-    cache: SharedWatchCache,
-    limits: HistoryLimits,
-) -> HistoryHandle {
-    let shared = Arc::new(Shared::default());
-    let handle = HistoryHandle { shared: shared.clone() };
-    // A guard that wakes all who wait when the writer thread exits or panics.
-    let ending = WakeOnExit(shared.clone());
-    let clock = AgeClock::new(wall_ms());
-    let writer = Writer { shared, cache, began: false, unwritten_since: None, clock };
+    sources: Vec<(SharedWatchCache, HistoryLimits)>,
+) -> Vec<HistoryHandle> {
+    let (caches, limits): (Vec<_>, Vec<_>) = sources.into_iter().unzip();
+    let writers: Vec<_> = caches.into_iter().map(Writer::new).collect();
+    let handles = writers.iter().map(|it| HistoryHandle { shared: it.shared.clone() }).collect();
     let started = roster_world::thread("history", 0, async move {
-        let _ending = ending;
-        writer.run(&*volume, folder, limits).await;
+        let is_stopping = || writers.iter().any(|it| it.shared.state.borrow().stopping);
+        match open(&*volume, &folder, &limits, is_stopping).await {
+            Ok(histories) => {
+                join_all(writers.into_iter().zip(histories).map(|(it, of)| it.run(of))).await;
+            }
+            Err(error) => tracing::error!("{error}"),
+        }
     });
     if let Err(e) = started {
         tracing::error!(
@@ -85,7 +88,25 @@ pub fn start(
              The registry keeps running"
         );
     }
-    handle
+    handles
+}
+
+/// Opens the histories, as soon as an earlier process has released their folder.
+async fn open(
+    volume: &dyn Volume,
+    folder: &Path,
+    limits: &[HistoryLimits],
+    is_stopping: impl Fn() -> bool,
+) -> Result<Vec<History>, HistoryError> {
+    let deadline = Instant::now() + BUSY_WAIT_MAX;
+    loop {
+        match History::open(volume, folder, limits, Sizes::default()) {
+            Err(HistoryError::Busy { .. }) if Instant::now() < deadline && !is_stopping() => {
+                sleep(SHORT_PAUSE).await;
+            }
+            opened => return opened,
+        }
+    }
 }
 
 /// Gives access to a node's history and controls its writer. Clones share it.
@@ -207,15 +228,6 @@ impl Shared {
     }
 }
 
-/// Guard that marks the history as off when the writer's thread ends, and wakes those who wait.
-struct WakeOnExit(Arc<Shared>);
-
-impl Drop for WakeOnExit {
-    fn drop(&mut self) {
-        self.0.state.send_modify(|state| state.stage = Stage::Off);
-    }
-}
-
 struct Writer {
     shared: Arc<Shared>,
     cache: SharedWatchCache,
@@ -227,9 +239,21 @@ struct Writer {
     clock: AgeClock,
 }
 
+impl Drop for Writer {
+    /// Marks the history as off, also after a panic, and wakes those who wait.
+    fn drop(&mut self) {
+        self.shared.state.send_modify(|state| state.stage = Stage::Off);
+    }
+}
+
 impl Writer {
-    async fn run(mut self, volume: &dyn Volume, folder: PathBuf, limits: HistoryLimits) {
-        let Some(history) = self.open(volume, &folder, limits).await else { return };
+    fn new(cache: SharedWatchCache) -> Self {
+        let clock = AgeClock::new(wall_ms());
+        Self { shared: Arc::default(), cache, began: false, unwritten_since: None, clock }
+    }
+
+    async fn run(mut self, history: History) {
+        log_history_messages(&history);
         let history = Arc::new(history);
         // Sets the clock that expires old changes to the time of the newest stored change, so that
         // it also detects a clock jump from while the node was down.
@@ -238,32 +262,6 @@ impl Writer {
         // The result can be ignored, because the next line logs any error.
         let _ = self.follow(&history).await;
         log_history_messages(&history);
-    }
-
-    async fn open(
-        &self,
-        volume: &dyn Volume,
-        folder: &Path,
-        limits: HistoryLimits,
-    ) -> Option<History> {
-        let deadline = Instant::now() + BUSY_WAIT_MAX;
-        loop {
-            match History::open(volume, folder, limits) {
-                Ok(history) => {
-                    log_history_messages(&history);
-                    return Some(history);
-                }
-                Err(HistoryError::Busy { .. })
-                    if Instant::now() < deadline && !self.shared.state.borrow().stopping =>
-                {
-                    sleep(SHORT_PAUSE).await;
-                }
-                Err(error) => {
-                    tracing::error!("{error}");
-                    return None;
-                }
-            }
-        }
     }
 
     /// Copies changes from the watch cache to the history until the node stops or the history
@@ -276,7 +274,7 @@ impl Writer {
                 let state = self.shared.state.borrow();
                 (state.stopping, state.wanted > state.durable_upto, state.durable_upto)
             };
-            self.take(history)?;
+            self.take(history).await?;
             let more = history.appended().is_some_and(|appended| appended > durable_upto);
             let due = (more && (stopping || asked)) || self.is_due();
             let due = due || history.has_expired_blocks(self.clock.now_ms(wall_ms()));
@@ -292,6 +290,7 @@ impl Writer {
             if due {
                 // Checks the cache again instead of sleeping, because changes that arrived during
                 // the sync may not have caused a wake-up.
+                yield_now().await;
                 continue;
             }
             self.shared.idle.store(self.unwritten_since.is_none(), Ordering::Relaxed);
@@ -303,7 +302,7 @@ impl Writer {
     }
 
     /// Appends all new changes from the in-memory [`WatchCache`] to the history.
-    fn take(&mut self, history: &History) -> Result<(), HistoryError> {
+    async fn take(&mut self, history: &History) -> Result<(), HistoryError> {
         loop {
             let more = self.take_some(history);
             self.began = true;
@@ -313,6 +312,7 @@ impl Writer {
             if !more {
                 return Ok(());
             }
+            yield_now().await;
         }
     }
 
@@ -423,11 +423,14 @@ mod tests {
     use roster_storage::history::Gap;
     use roster_storage::volume::FileSystem;
     use simulator::{apply, simulated};
-    use tokio::task::yield_now;
 
     use super::*;
 
     const LIMITS: HistoryLimits = HistoryLimits { bytes_max: u64::MAX, age_max_ms: u64::MAX };
+
+    fn start_one(folder: PathBuf, cache: SharedWatchCache) -> HistoryHandle {
+        start(Arc::new(FileSystem), folder, vec![(cache, LIMITS)]).remove(0)
+    }
 
     fn new_cache(after: u64, changes_max: usize) -> SharedWatchCache {
         let limits = WatchCacheLimits { changes_max, bytes_max: u64::MAX };
@@ -473,7 +476,7 @@ mod tests {
         let temp_dir = tempfile::tempdir().expect("a folder");
         let folder = temp_dir.path().join("history");
         let shared = new_cache(10, 100);
-        let handle = start(Arc::new(FileSystem), folder.clone(), shared.clone(), LIMITS);
+        let handle = start_one(folder.clone(), shared.clone());
         push(&shared, 11..=30);
         handle.wake();
         handle.before_snapshot(Revision(30)).await;
@@ -484,7 +487,7 @@ mod tests {
         // The node starts again from a snapshot at revision 30 and replays the log after it.
         let shared = new_cache(30, 100);
         push(&shared, 31..=50);
-        let handle = start(Arc::new(FileSystem), folder, shared, LIMITS);
+        let handle = start_one(folder, shared);
         handle.before_snapshot(Revision(50)).await;
         let history = reader(&handle).await;
         assert_eq!(history.covered_ranges(), [(Revision(11), Revision(50))]);
@@ -496,11 +499,11 @@ mod tests {
         let temp_dir = tempfile::tempdir().expect("a folder");
         let folder = temp_dir.path().join("history");
         let shared = new_cache(10, 100);
-        let handle = start(Arc::new(FileSystem), folder.clone(), shared.clone(), LIMITS);
+        let handle = start_one(folder.clone(), shared.clone());
         push(&shared, 11..=30);
         handle.stop().await;
         // The node starts again from a snapshot at revision 60, and there are no changes after it.
-        let handle = start(Arc::new(FileSystem), folder, new_cache(60, 100), LIMITS);
+        let handle = start_one(folder, new_cache(60, 100));
         let history = reader(&handle).await;
         while history.appended() < Some(Revision(60)) {
             yield_now().await;
@@ -518,7 +521,7 @@ mod tests {
         let temp_dir = tempfile::tempdir().expect("a folder");
         let shared = new_cache(0, 100);
         let handle =
-            start(Arc::new(FileSystem), temp_dir.path().join("history"), shared.clone(), LIMITS);
+            start_one(temp_dir.path().join("history"), shared.clone());
         let history = reader(&handle).await;
         let waiting = {
             let handle = handle.clone();
@@ -540,12 +543,12 @@ mod tests {
         let temp_dir = tempfile::tempdir().expect("a folder");
         let folder = temp_dir.path().join("history");
         let shared = new_cache(0, 100);
-        let handle = start(Arc::new(FileSystem), folder.clone(), shared.clone(), LIMITS);
+        let handle = start_one(folder.clone(), shared.clone());
         // Waits until the history is open, so that `stop` can write to it.
         drop(reader(&handle).await);
         push(&shared, 1..=40);
         handle.stop().await;
-        let handle = start(Arc::new(FileSystem), folder, new_cache(40, 100), LIMITS);
+        let handle = start_one(folder, new_cache(40, 100));
         assert_eq!(reader(&handle).await.covered_ranges(), [(Revision(1), Revision(40))]);
     }
 
@@ -554,7 +557,7 @@ mod tests {
         let temp_dir = tempfile::tempdir().expect("a folder");
         let shared = new_cache(0, 100);
         let handle =
-            start(Arc::new(FileSystem), temp_dir.path().join("history"), shared.clone(), LIMITS);
+            start_one(temp_dir.path().join("history"), shared.clone());
         let history = reader(&handle).await;
         for revision in 1..=3 {
             push(&shared, revision..=revision);
@@ -570,7 +573,7 @@ mod tests {
         let temp_dir = tempfile::tempdir().expect("a folder");
         let shared = new_cache(0, 100);
         let handle =
-            start(Arc::new(FileSystem), temp_dir.path().join("history"), shared.clone(), LIMITS);
+            start_one(temp_dir.path().join("history"), shared.clone());
         push(&shared, 1..=10);
         handle.before_snapshot(Revision(10)).await;
         {
@@ -601,7 +604,7 @@ mod tests {
         let temp_dir = tempfile::tempdir().expect("a folder");
         let folder = temp_dir.path().join("history");
         std::fs::write(&folder, "not a folder").expect("it is written");
-        let handle = start(Arc::new(FileSystem), folder, new_cache(0, 100), LIMITS);
+        let handle = start_one(folder, new_cache(0, 100));
         handle.before_snapshot(Revision(5)).await;
         assert!(handle.reader().is_none());
         handle.wake();

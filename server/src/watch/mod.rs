@@ -44,7 +44,7 @@ use tokio::time::{Instant, Sleep, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::WatchLimits;
-use crate::disk::identity::{AUDIT_HISTORY_DIR, HISTORY_DIR, TOKEN_HISTORY_DIR};
+use crate::disk::identity::HISTORY_DIR;
 use crate::watch::cursor::{Cursor, STEP, Step};
 use crate::watch::history_writer::HistoryHandle;
 use crate::watch::trail::Trail;
@@ -74,10 +74,9 @@ const HISTORY_WAIT_MAX: Duration = Duration::from_secs(5);
 /// changes that the reader needs.
 const HISTORY_PAUSE: Duration = Duration::from_millis(20);
 
-/// The administrative kinds of events, each with the folder of its history. They are kept apart from
+/// The administrative kinds of events, each with a history of its own. They are kept apart from
 /// each other, too: the grant `operate` is enough to cause events of [`Kind::Audit`].
-const ADMINISTRATIVE: [(Kind, &str); 2] =
-    [(Kind::Token, TOKEN_HISTORY_DIR), (Kind::Audit, AUDIT_HISTORY_DIR)];
+const ADMINISTRATIVE: [Kind; 2] = [Kind::Token, Kind::Audit];
 
 /// Limits of one administrative kind of events in memory, and their size on disk.
 const ADMINISTRATIVE_CACHE: WatchCacheLimits =
@@ -302,16 +301,16 @@ impl Watches {
 
     /// Starts writing the on-disk event history, in the node's data folder.
     pub fn keep_history(&self, volume: &Arc<dyn Volume>, data: &Path, limits: HistoryLimits) {
-        self.all.keep_history(volume.clone(), data.join(HISTORY_DIR), limits);
-        let limits = HistoryLimits { bytes_max: ADMINISTRATIVE_DISK_BYTES, ..limits };
-        for (trail, (_, folder)) in self.administrative.iter().zip(ADMINISTRATIVE) {
-            trail.keep_history(volume.clone(), data.join(folder), limits);
-        }
+        let small = HistoryLimits { bytes_max: ADMINISTRATIVE_DISK_BYTES, ..limits };
+        let [tokens, audit] = &self.administrative;
+        // The order is part of the format on disk.
+        let trails = [(&self.all, limits), (tokens, small), (audit, small)];
+        Trail::keep_histories(volume.clone(), data.join(HISTORY_DIR), &trails);
     }
 
     /// Returns the trail from which past events of these kinds are read.
     pub fn trail(&self, kinds: Kinds) -> &Trail {
-        let own = ADMINISTRATIVE.iter().position(|(kind, _)| kinds == Kinds::from(*kind));
+        let own = ADMINISTRATIVE.iter().position(|kind| kinds == Kinds::from(*kind));
         own.map_or(&self.all, |at| &self.administrative[at])
     }
 
@@ -519,7 +518,7 @@ impl Observer for Watches {
         }
         cache.advance_to(version.revision());
         drop(cache);
-        for (trail, (kind, _)) in self.administrative.iter().zip(ADMINISTRATIVE) {
+        for (trail, kind) in self.administrative.iter().zip(ADMINISTRATIVE) {
             trail.copy(kind, changes, version.revision());
         }
         self.notify_of_changed_tokens(version);

@@ -46,10 +46,17 @@ impl Trail {
         &self.cache
     }
 
-    /// Starts writing changes to the on-disk event history in `folder`.
-    pub fn keep_history(&self, volume: Arc<dyn Volume>, folder: PathBuf, limits: HistoryLimits) {
-        // Cannot fail, since this function is called only once, at startup.
-        drop(self.history.set(history_writer::start(volume, folder, self.cache.clone(), limits)));
+    /// Starts writing the changes of each trail to its on-disk event history in `folder`.
+    pub fn keep_histories(
+        volume: Arc<dyn Volume>,
+        folder: PathBuf,
+        trails: &[(&Self, HistoryLimits)],
+    ) {
+        let sources = trails.iter().map(|(trail, limits)| (trail.cache.clone(), *limits)).collect();
+        for ((trail, _), handle) in trails.iter().zip(history_writer::start(volume, folder, sources)) {
+            // Cannot fail, since this function is called only once, at startup.
+            drop(trail.history.set(handle));
+        }
     }
 
     /// Adds the events of one kind among `changes`, which reach to `upto`.

@@ -13,7 +13,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use super::keys::{GapRecord, Key, Row, UNKNOWN_FORMAT};
-use super::store::{Store, StoreError};
+use super::section::Section;
+use super::store::StoreError;
 use super::{HistoryError, Sizes};
 use crate::disk::fsync_dir;
 use crate::volume::Volume;
@@ -26,9 +27,9 @@ pub const OPENINGS_MAX: u32 = 5;
 /// The number of damaged folders to keep. Older ones are deleted.
 pub const SET_ASIDE_MAX: usize = 2;
 
-/// The data that [`open`] loads from the folder of the event history.
+/// The data that [`open`] loads from the folder for one history.
 pub(super) struct Contents {
-    pub store: Box<dyn Store>,
+    pub store: Section,
     pub rows: Vec<Row>,
     pub gap_records: Vec<(Revision, GapRecord)>,
     /// The first revision of each block whose row is unreadable. The next [`super::History::sync`]
@@ -42,17 +43,18 @@ pub(super) fn open(
     volume: &dyn Volume,
     folder: &Path,
     sizes: Sizes,
+    histories: usize,
     notes: &mut Vec<String>,
-) -> Result<Contents, HistoryError> {
+) -> Result<Vec<Contents>, HistoryError> {
     let failed = |e: String| HistoryError::Failed { folder: folder.to_owned(), why: e };
     if let Some(why) = damage_marker(folder) {
         notes.push(set_aside(folder, &why).map_err(|e| failed(e.to_string()))?);
     }
-    match opened(volume, folder, sizes, notes) {
+    match opened(volume, folder, sizes, histories, notes) {
         Ok(contents) => Ok(contents),
         Err(e) if is_damage(&e) => {
             notes.push(set_aside(folder, &e.to_string()).map_err(|e| failed(e.to_string()))?);
-            opened(volume, folder, sizes, notes).map_err(|e| failed(e.to_string()))
+            opened(volume, folder, sizes, histories, notes).map_err(|e| failed(e.to_string()))
         }
         Err(StoreError::Busy(why)) => Err(HistoryError::Busy { folder: folder.to_owned(), why }),
         Err(e) => Err(failed(e.to_string())),
@@ -81,22 +83,23 @@ fn opened(
     volume: &dyn Volume,
     folder: &Path,
     sizes: Sizes,
+    histories: usize,
     notes: &mut Vec<String>,
-) -> Result<Contents, StoreError> {
+) -> Result<Vec<Contents>, StoreError> {
     let opening = sibling_path(folder, "opening");
     let tries = tries(&opening) + 1;
     // Counts the attempt on disk, so that repeated crashes while opening are noticed. A failure to
     // write the count is harmless.
     let _ = fs::write(&opening, tries.to_string());
     let store = volume.open_store(folder, sizes.segment_bytes);
-    let read = store.and_then(|store| read(folder, store, notes));
+    let read = store.and_then(|store| Section::all_of(store).take(histories).map(|one| read(folder, one, notes)).collect());
     let _ = fs::remove_file(&opening);
     read
 }
 
 fn read(
     folder: &Path,
-    store: Box<dyn Store>,
+    store: Section,
     notes: &mut Vec<String>,
 ) -> Result<Contents, StoreError> {
     let (mut rows, mut gap_records, mut lost) = (Vec::new(), Vec::new(), Vec::new());

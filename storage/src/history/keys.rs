@@ -1,6 +1,6 @@
 //! The records that the history stores in sled. All are in one tree and numbers are big endian. The
 //! first byte of a key is the kind of record, so records of one kind are adjacent, in the order of
-//! revisions.
+//! revisions. On disk, each key has the number of its history before that (`section.rs`).
 //!
 //! | record | key | value |
 //! |---|---|---|

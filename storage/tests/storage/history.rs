@@ -13,7 +13,7 @@ use roster_registry::names::{LockKey, Revision};
 use roster_storage::history::{Gap, GapReason, History, HistoryError, HistoryLimits, Sizes};
 use roster_storage::volume::FileSystem;
 
-use crate::model::{SMALL, UNLIMITED, assert_right, at, changes, covered, interest, open, wall_ms};
+use crate::model::{SMALL, UNLIMITED, assert_right, at, changes, covered, interest, open, open_all, wall_ms};
 
 fn append(history: &History, from: u64, upto: u64) {
     history.append(Revision(from), Revision(upto), &changes(from, upto));
@@ -173,6 +173,25 @@ fn a_lower_limit_is_reached_in_several_syncs() {
 }
 
 /// sled's background thread, which would reclaim space, is off. So the writes themselves must do it.
+#[test]
+fn histories_in_one_folder_have_their_own_changes_and_limits() {
+    let temp_dir = tempfile::tempdir().expect("a folder");
+    let folder = temp_dir.path().join("history");
+    let limits = [UNLIMITED, HistoryLimits { bytes_max: 20_000, ..UNLIMITED }, UNLIMITED];
+    let all = open_all(&folder, &limits, SMALL);
+    for (history, upto) in all.iter().zip([300, 600, 100]) {
+        for from in (0..upto).step_by(20) {
+            append(history, from, from + 20);
+            history.sync(0).expect("it works");
+        }
+    }
+    drop(all);
+    let all = open_all(&folder, &limits, SMALL);
+    assert_eq!(assert_right(&all[0], 300, 50), [(0, 300)]);
+    assert!(matches!(assert_right(&all[1], 600, 50)[..], [(1.., 600)]), "it is trimmed");
+    assert_eq!(assert_right(&all[2], 100, 50), [(0, 100)]);
+}
+
 #[test]
 fn the_space_of_removed_blocks_is_used_again() {
     const BYTES_MAX: u64 = 200_000;
@@ -356,7 +375,7 @@ fn a_folder_in_use_is_not_mistaken_for_a_damaged_one() {
     append(&history, 0, 10);
     history.sync(0).expect("it works");
     let second =
-        History::open_with(&FileSystem, &folder, UNLIMITED, SMALL).expect_err("it is in use");
+        History::open(&FileSystem, &folder, &[UNLIMITED], SMALL).expect_err("it is in use");
     assert!(matches!(second, HistoryError::Busy { .. }), "{second}");
     drop(history);
     assert_eq!(covered(&open(&folder, UNLIMITED, SMALL)), [(0, 10)]);

@@ -173,7 +173,7 @@ fn a_history_with_another_format_is_set_aside_unchanged() {
     let sled = open_sled(&folder);
     let (key, format) = ([b"R".as_slice(), &7_u64.to_be_bytes()].concat(), [3]);
     let sum = twox_hash::XxHash64::oneshot(0, &[key.as_slice(), &format].concat());
-    sled.insert(key, [&format[..], &sum.to_be_bytes()].concat()).expect("it works");
+    sled.insert([&[0], &key[..]].concat(), [&format[..], &sum.to_be_bytes()].concat()).expect("it works");
     sled.flush().expect("it works");
     drop(sled);
     let history = open(&folder, UNLIMITED, SMALL);
@@ -189,8 +189,8 @@ fn a_block_that_lacks_a_part_becomes_a_gap_and_the_next_sync_deletes_it() {
     let (_temp_dir, folder) = temp_folder();
     let (floor, newest) = filled(&folder);
     let sled = open_sled(&folder);
-    let rows: Vec<_> = sled.scan_prefix(b"R").keys().map(|key| key.expect("a key")).collect();
-    let parts = [b"B", &rows[rows.len() / 2][1..]].concat();
+    let rows: Vec<_> = sled.scan_prefix(b"\0R").keys().map(|key| key.expect("a key")).collect();
+    let parts = [b"\0B", &rows[rows.len() / 2][2..]].concat();
     let first_part = sled.remove([&parts[..], &[0; 4]].concat()).expect("it works");
     assert!(first_part.is_some() && sled.scan_prefix(&parts).count() > 0);
     sled.flush().expect("it works");

@@ -178,9 +178,14 @@ pub fn visible(from: u64, upto: u64, interest: &EventFilter) -> Vec<Arc<Change>>
 
 /// Opens a history. Waits until the previous user of the folder has closed it.
 pub fn open(folder: &Path, limits: HistoryLimits, sizes: Sizes) -> History {
+    open_all(folder, &[limits], sizes).remove(0)
+}
+
+/// Like [`open`], for several histories in one folder.
+pub fn open_all(folder: &Path, limits: &[HistoryLimits], sizes: Sizes) -> Vec<History> {
     loop {
-        match History::open_with(&FileSystem, folder, limits, sizes) {
-            Ok(history) => return history,
+        match History::open(&FileSystem, folder, limits, sizes) {
+            Ok(histories) => return histories,
             Err(HistoryError::Busy { .. }) => std::thread::yield_now(),
             Err(e @ HistoryError::Failed { .. }) => panic!("{e}"),
         }
