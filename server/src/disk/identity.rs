@@ -28,8 +28,7 @@ pub const HISTORY_DIR: &str = "history";
 const SET_ASIDE_DIR: &str = "set-aside";
 
 /// The folders with the data of the present disk.
-const DISK_DIRS: [&str; 3] =
-    [LOG_DIR, SNAPSHOTS_DIR, HISTORY_DIR];
+const DISK_DIRS: [&str; 3] = [LOG_DIR, SNAPSHOTS_DIR, HISTORY_DIR];
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {

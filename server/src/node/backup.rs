@@ -81,12 +81,12 @@ fn unusable(cause: &BackupError, problem: String) -> StartError {
 pub fn read_stopped_node(folder: &Path, before: Option<Revision>) -> Result<Version, String> {
     make_files_private();
     require_owner(folder)?;
-        if !Identity::read_unlocked(folder).is_some_and(|identity| identity.log_begun) {
-            let problem = format!("{} has no data of a node", folder.display());
-            return Err(ConfigError { setting: "--data-dir".into(), problem }.to_string());
-        }
-        let _locked = DataDir::open(folder).map_err(|e| e.to_string())?;
-        disk::read_stopped_node(folder, before).map_err(|e| e.to_string())
+    if !Identity::read_unlocked(folder).is_some_and(|identity| identity.log_begun) {
+        let problem = format!("{} has no data of a node", folder.display());
+        return Err(ConfigError { setting: "--data-dir".into(), problem }.to_string());
+    }
+    let _locked = DataDir::open(folder).map_err(|e| e.to_string())?;
+    disk::read_stopped_node(folder, before).map_err(|e| e.to_string())
 }
 
 /// Returns the state with which a new cluster begins, and logs which data was restored.

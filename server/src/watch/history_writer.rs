@@ -520,8 +520,7 @@ mod tests {
     async fn a_snapshot_waits_for_changes_that_are_not_yet_in_the_watch_cache() {
         let temp_dir = tempfile::tempdir().expect("a folder");
         let shared = new_cache(0, 100);
-        let handle =
-            start_one(temp_dir.path().join("history"), shared.clone());
+        let handle = start_one(temp_dir.path().join("history"), shared.clone());
         let history = reader(&handle).await;
         let waiting = {
             let handle = handle.clone();
@@ -556,8 +555,7 @@ mod tests {
     async fn a_change_is_written_soon_without_a_request() {
         let temp_dir = tempfile::tempdir().expect("a folder");
         let shared = new_cache(0, 100);
-        let handle =
-            start_one(temp_dir.path().join("history"), shared.clone());
+        let handle = start_one(temp_dir.path().join("history"), shared.clone());
         let history = reader(&handle).await;
         for revision in 1..=3 {
             push(&shared, revision..=revision);
@@ -572,8 +570,7 @@ mod tests {
     async fn changes_dropped_from_the_watch_cache_become_a_gap_with_a_reason() {
         let temp_dir = tempfile::tempdir().expect("a folder");
         let shared = new_cache(0, 100);
-        let handle =
-            start_one(temp_dir.path().join("history"), shared.clone());
+        let handle = start_one(temp_dir.path().join("history"), shared.clone());
         push(&shared, 1..=10);
         handle.before_snapshot(Revision(10)).await;
         {

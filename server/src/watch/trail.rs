@@ -53,7 +53,9 @@ impl Trail {
         trails: &[(&Self, HistoryLimits)],
     ) {
         let sources = trails.iter().map(|(trail, limits)| (trail.cache.clone(), *limits)).collect();
-        for ((trail, _), handle) in trails.iter().zip(history_writer::start(volume, folder, sources)) {
+        for ((trail, _), handle) in
+            trails.iter().zip(history_writer::start(volume, folder, sources))
+        {
             // Cannot fail, since this function is called only once, at startup.
             drop(trail.history.set(handle));
         }

@@ -92,16 +92,14 @@ fn opened(
     // write the count is harmless.
     let _ = fs::write(&opening, tries.to_string());
     let store = volume.open_store(folder, sizes.segment_bytes);
-    let read = store.and_then(|store| Section::all_of(store).take(histories).map(|one| read(folder, one, notes)).collect());
+    let read = store.and_then(|store| {
+        Section::all_of(store).take(histories).map(|one| read(folder, one, notes)).collect()
+    });
     let _ = fs::remove_file(&opening);
     read
 }
 
-fn read(
-    folder: &Path,
-    store: Section,
-    notes: &mut Vec<String>,
-) -> Result<Contents, StoreError> {
+fn read(folder: &Path, store: Section, notes: &mut Vec<String>) -> Result<Contents, StoreError> {
     let (mut rows, mut gap_records, mut lost) = (Vec::new(), Vec::new(), Vec::new());
     let mut unreadable = |what: &str, key: &[u8], why: &str| {
         notes.push(format!("{what} {key:02x?} of the history in {} {why}", folder.display()));

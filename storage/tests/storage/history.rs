@@ -13,7 +13,9 @@ use roster_registry::names::{LockKey, Revision};
 use roster_storage::history::{Gap, GapReason, History, HistoryError, HistoryLimits, Sizes};
 use roster_storage::volume::FileSystem;
 
-use crate::model::{SMALL, UNLIMITED, assert_right, at, changes, covered, interest, open, open_all, wall_ms};
+use crate::model::{
+    SMALL, UNLIMITED, assert_right, at, changes, covered, interest, open, open_all, wall_ms,
+};
 
 fn append(history: &History, from: u64, upto: u64) {
     history.append(Revision(from), Revision(upto), &changes(from, upto));

@@ -173,7 +173,8 @@ fn a_history_with_another_format_is_set_aside_unchanged() {
     let sled = open_sled(&folder);
     let (key, format) = ([b"R".as_slice(), &7_u64.to_be_bytes()].concat(), [3]);
     let sum = twox_hash::XxHash64::oneshot(0, &[key.as_slice(), &format].concat());
-    sled.insert([&[0], &key[..]].concat(), [&format[..], &sum.to_be_bytes()].concat()).expect("it works");
+    sled.insert([&[0], &key[..]].concat(), [&format[..], &sum.to_be_bytes()].concat())
+        .expect("it works");
     sled.flush().expect("it works");
     drop(sled);
     let history = open(&folder, UNLIMITED, SMALL);
