@@ -2,7 +2,8 @@
 //!
 //! hyper keeps two buffers of 8 KiB and its state for as long as it has a connection, and nearly all
 //! connections of a fleet wait for their next heartbeat. So it gets a client's connection when a request
-//! begins to arrive, and gives it back after the response.
+//! begins to arrive, and gives it back after the response. A client must not notice: a property test
+//! compares the requests and responses with those of hyper alone.
 
 use std::convert::Infallible;
 use std::io::{self, IoSlice};
@@ -354,6 +355,212 @@ mod tests {
         for (pieces, count) in [(&["GET /a HTTP/1.1\r\n\r\n"][..], 1), (&["GET", " /", "a"], 0)] {
             let (bodies, closed_after) = exchange(pieces).await;
             assert_eq!((bodies.len(), closed_after.as_secs()), (count, IDLE_MAX.as_secs()));
+        }
+    }
+}
+
+/// Gives [`Http1`] and plain hyper the same bytes at the same times.
+#[cfg(test)]
+mod like_hyper {
+    use std::fmt::Write as _;
+
+    use futures::{StreamExt, stream};
+    use hyper::service::service_fn;
+    use parking_lot::Mutex;
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+    use proptest::sample::{Index, select};
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
+
+    use super::*;
+
+    /// Longer than any exchange. The timeouts differ on purpose, see [`Http1::new`].
+    const IDLE_MAX: Duration = Duration::from_secs(3_600);
+
+    /// The time of a slow handler's steps, in which a connection could begin to rest.
+    const SLOW: Duration = Duration::from_millis(133);
+
+    /// The bytes that the connection holds in each direction. Not more than [`FIRST_READ_BYTES`]:
+    /// hyper skips a body that nobody reads if one read gets all of it, and else closes.
+    const CAPACITIES: [usize; 3] = [64, 700, FIRST_READ_BYTES];
+
+    /// A body that would show up as a request if it were taken for one.
+    const SMUGGLED: &str = "GET /smuggled HTTP/1.1\r\n\r\n";
+
+    /// Returns a request, whose path tells [`handle`] what to do.
+    fn request() -> impl Strategy<Value = String> {
+        let method = select(&["GET", "PUT", "PUT", "HEAD"]);
+        let reading = select(&["read", "read", "read-late", "read-part", "ignore", "hold"]);
+        let answer = select(&["empty", "short", "short", "long", "slow", "stream"]);
+        let ending = prop_oneof![
+            20 => Just("1.1\r\n"),
+            6 => Just("1.1\r\nexpect: 100-continue\r\n"),
+            2 => Just("1.0\r\nconnection: keep-alive\r\n"),
+            1 => select(&["1.0\r\n", "1.1\r\nconnection: close\r\n", "1.1\r\nupgrade: x\r\n"]),
+        ];
+        let chunk = select(&[1, 1, 2, 200]).prop_map(|times| SMUGGLED.repeat(times));
+        let body = prop_oneof![
+            Just("\r\n".to_owned()),
+            chunk.clone().prop_map(|it| format!("content-length: {}\r\n\r\n{it}", it.len())),
+            (vec(chunk, 0..3), select(&["", "trailer: 1\r\n"])).prop_map(|(chunks, trailer)| {
+                let mut text = "transfer-encoding: chunked\r\n\r\n".to_owned();
+                chunks.iter().for_each(|it| _ = write!(text, "{:x}\r\n{it}\r\n", it.len()));
+                text + "0\r\n" + trailer + "\r\n"
+            }),
+        ];
+        (method, reading, answer, ending, body).prop_map(|(method, reading, answer, end, body)| {
+            format!("{method} /{reading}/{answer} HTTP/{end}{body}")
+        })
+    }
+
+    /// What the client does next.
+    #[derive(Clone, Debug)]
+    struct Step {
+        pause_ms: u64,
+        /// The most bytes that it sends; `None` for the rest of the current request.
+        sends: Option<usize>,
+        reads: bool,
+    }
+
+    fn step() -> impl Strategy<Value = Step> {
+        let pause_ms = select(&[10, 10, 50, 100, 110, 500]);
+        let sends =
+            prop::option::weighted(0.7, prop_oneof![0..20_usize, 0..200_usize, Just(9_999)]);
+        (pause_ms, sends, prop::bool::weighted(0.7)).prop_map(|(pause_ms, sends, reads)| Step {
+            pause_ms,
+            sends,
+            reads,
+        })
+    }
+
+    #[derive(Clone, Debug)]
+    struct Script {
+        requests: Vec<String>,
+        /// A byte that is overwritten.
+        damage: Option<(Index, u8)>,
+        steps: Vec<Step>,
+        capacity: usize,
+        /// True if the client closes its side after its last byte.
+        shuts_down: bool,
+    }
+
+    fn script() -> impl Strategy<Value = Script> {
+        let requests = prop_oneof![9 => vec(request(), 1..6), 1 => vec(request(), 17..24)];
+        let damage = prop::option::weighted(0.1, any::<(Index, u8)>());
+        let shuts_down = prop::bool::weighted(0.2);
+        (requests, damage, vec(step(), 0..24), select(&CAPACITIES), shuts_down).prop_map(
+            |(requests, damage, steps, capacity, shuts_down)| Script {
+                requests,
+                damage,
+                steps,
+                capacity,
+                shuts_down,
+            },
+        )
+    }
+
+    /// The heads and bodies that the handler has got.
+    type Log = Arc<Mutex<Vec<String>>>;
+
+    async fn handle(request: Request, log: Log) -> Result<Response, Infallible> {
+        let (head, mut body) = request.into_parts();
+        log.lock().push(format!("{head:?}"));
+        let read = async move |body: Body| {
+            let read = body.collect().await.map(|all| all.to_bytes());
+            log.lock().push(format!("{read:?}"));
+        };
+        let (reading, answer) = head.uri.path().rsplit_once('/').unwrap_or_default();
+        match reading {
+            "/read" => read(body).await,
+            "/read-late" => drop(tokio::spawn(sleep(SLOW).then(move |()| read(body)))),
+            "/read-part" => drop((body.frame().await, body)),
+            "/hold" => drop(tokio::spawn(sleep(SLOW).map(|()| drop(body)))),
+            _ => drop(body),
+        }
+        let slowly = |text| sleep(SLOW).map(move |()| Ok::<_, Infallible>(text));
+        Ok(Response::new(match answer {
+            "empty" => Body::empty(),
+            "long" => "long".repeat(1_500).into(),
+            "slow" => slowly("slow").await?.into(),
+            "stream" => Body::from_stream(stream::iter(["one", "two"]).then(slowly)),
+            _ => "short".into(),
+        }))
+    }
+
+    struct Client {
+        stream: DuplexStream,
+        unsent: Bytes,
+        shuts_down: bool,
+        received: Vec<u8>,
+        is_closed: bool,
+    }
+
+    impl Client {
+        /// Sends and reads what it can without waiting. Returns whether that was anything.
+        fn act(&mut self, sends: usize, reads: bool) -> bool {
+            let piece = &self.unsent[..sends.min(self.unsent.len())];
+            let sent = self.stream.write(piece).now_or_never().and_then(Result::ok).unwrap_or(0);
+            self.unsent.advance(sent);
+            if self.shuts_down && self.unsent.is_empty() {
+                drop(self.stream.shutdown().now_or_never());
+            }
+            let before = self.received.len();
+            if reads {
+                let end = self.stream.read_to_end(&mut self.received).now_or_never();
+                self.is_closed = end.is_some();
+            }
+            sent > 0 || self.received.len() > before
+        }
+    }
+
+    /// Returns the requests that arrived, the lines of the responses, and whether the server closed.
+    #[tokio::main(flavor = "current_thread", start_paused = true)]
+    async fn play(script: &Script, is_plain: bool) -> (Vec<String>, Vec<String>, bool) {
+        let ((stream, server), log) = (duplex(script.capacity), Log::default());
+        let written = log.clone();
+        let call = move |request| handle(request, written.clone());
+        if is_plain {
+            let service = service_fn(move |it: Request<Incoming>| call(it.map(Body::new)));
+            let mut builder = Builder::new();
+            builder.max_buf_size(BUFFER_BYTES);
+            tokio::spawn(builder.serve_connection(TokioIo::new(server), service));
+        } else {
+            tokio::spawn(Http1::new(server, Some(IDLE_MAX), call));
+        }
+        let mut bytes = script.requests.concat().into_bytes();
+        if let Some((at, byte)) = script.damage {
+            *at.get_mut(&mut bytes) = byte;
+        }
+        let (unsent, shuts_down) = (bytes.into(), script.shuts_down);
+        let mut client = Client { stream, unsent, shuts_down, received: vec![], is_closed: false };
+        for Step { pause_ms, sends, reads } in &script.steps {
+            sleep(Duration::from_millis(*pause_ms)).await;
+            let mut rest_of_request = client.unsent.len();
+            for later in script.requests.iter().rev() {
+                if later.len() >= rest_of_request {
+                    break;
+                }
+                rest_of_request -= later.len();
+            }
+            client.act(sends.unwrap_or(rest_of_request), *reads);
+        }
+        loop {
+            sleep(Duration::from_secs(1)).await;
+            if !client.act(usize::MAX, true) {
+                break;
+            }
+        }
+        let received = String::from_utf8_lossy(&client.received);
+        let lines = received.lines().filter(|line| !line.starts_with("date: "));
+        (log.lock().clone(), lines.map(str::to_owned).collect(), client.is_closed)
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(1_000))]
+
+        #[test]
+        fn the_same_bytes_give_the_same_requests_and_responses(script in script()) {
+            prop_assert_eq!(play(&script, false), play(&script, true));
         }
     }
 }
