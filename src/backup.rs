@@ -6,10 +6,10 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use roster_cli::connection::{Connection, ConnectionOptions};
-use roster_cli::event_lines::escaped;
-use roster_cli::nodes::{client_without_retries, find_followers};
-use roster_cli::output::{CommandError, note, print};
+use roster_cli::connect::connection::{Connection, ConnectionOptions};
+use roster_cli::connect::nodes::{client_without_retries, find_followers};
+use roster_cli::show::escape::escaped;
+use roster_cli::show::output::{CommandError, note, print};
 use roster_client::Revision;
 use roster_server::node::backup::read_stopped_node;
 use roster_storage::disk::{self, BackupError, Summary, fsync_dir, write_backup};

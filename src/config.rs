@@ -4,8 +4,8 @@ use clap::ArgMatches;
 use clap::parser::ValueSource;
 use serde_json::{Value, json};
 
-use roster_cli::event_lines::escaped;
-use roster_cli::output::{CommandError, note, print};
+use roster_cli::show::escape::escaped;
+use roster_cli::show::output::{CommandError, note, print};
 use roster_server::config::variables::{own_names, unknown_variables};
 use roster_server::config::{ConfigError, Settings, flag, variable};
 

@@ -10,9 +10,9 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
-use roster_cli::completion::{Completion, Manual};
-use roster_cli::output::{FAILED, USAGE, exit, fail};
-use roster_cli::shutdown;
+use roster_cli::commands::completion::{Completion, Manual};
+use roster_cli::show::output::{FAILED, USAGE, exit, fail};
+use roster_cli::supervise::shutdown;
 use roster_server::config::variables::{own_names, unknown_variables};
 use roster_server::config::{Config, ConfigError, Settings};
 use roster_server::disk::owner;

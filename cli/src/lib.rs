@@ -1,52 +1,26 @@
 //! The client commands of `roster`, the local test cluster (`roster dev`) and `roster demo`.
 //!
 //! The package `roster` joins them with `roster serve` into one program.
+//!
+//! The folders depend one way: `demo` on `dev`, that on `commands`, those on `connect` and
+//! `supervise`, and all on `show`.
 
-mod agent;
-mod app;
-pub mod cert;
-pub mod child_guard;
-mod cluster;
-mod colour;
-pub mod completion;
-pub mod connection;
+pub mod commands;
+pub mod connect;
 mod demo;
 pub mod dev;
-mod diagnose;
-mod election;
-pub mod event_lines;
-mod events;
 mod files;
-mod health;
-mod instance;
-mod lists;
-mod lock;
-mod login;
-mod node;
-pub mod nodes;
-mod nova;
-pub mod output;
-mod process;
-mod program;
-pub mod progress;
-mod quotas;
-mod ring;
-mod run_locked;
-mod run_service;
-#[cfg(test)]
-mod samples;
-mod session;
-mod shards;
-pub mod shutdown;
-mod subscribers;
-mod survey;
-mod table;
-mod token;
-mod watch;
+pub mod show;
+pub mod supervise;
 
 use std::process::ExitCode;
 
-use crate::output::{CommandError, USAGE, exit, fail};
+use crate::commands::{
+    agent, app, cert, cluster, diagnose, election, events, health, instance, lock, login, node,
+    nova, ring, run_service, session, shards, token, watch,
+};
+use crate::show::output::{CommandError, USAGE, exit, fail};
+use crate::supervise::child_guard;
 
 const SERVICES_ARE_APPS: &str = "a service is called an app here. `roster app list` shows them, \
     `roster instance list APP` shows the instances of one, and `roster instance register` or \

@@ -13,8 +13,8 @@ use roster_wire::scalar::Integer;
 use tokio::time::sleep;
 
 use crate::demo::fleet::{Fleet, Service, TTL};
-use crate::event_lines::escaped;
-use crate::output::{CommandError, print};
+use crate::show::escape::escaped;
+use crate::show::output::{CommandError, print};
 
 /// Amplitude with which the number of instances oscillates, as a fraction of `--instances`.
 const WAVE: f64 = 0.4;

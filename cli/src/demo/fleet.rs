@@ -20,9 +20,9 @@ use roster_wire::ring::RingBody;
 use roster_wire::scalar::{Integer, Millis};
 use roster_wire::shard_set::{ScalingBody, ScalingView, ShardSetBody};
 
-use crate::connection::Connection;
+use crate::connect::connection::Connection;
 use crate::demo::assignment_diff::Holders;
-use crate::progress;
+use crate::show::progress;
 
 /// Asks for as much of a list as one page can have.
 const LARGEST_PAGE: PageParams = PageParams { limit: Some(LIMIT_MAX as u64), cursor: None };

@@ -9,9 +9,9 @@ use tokio::time::sleep;
 
 use crate::demo::assignment_diff::{AssignmentDiff, Holders};
 use crate::demo::fleet::{Fleet, TTL};
-use crate::event_lines::escaped;
-use crate::output::{CommandError, print};
-use crate::table::Table;
+use crate::show::escape::escaped;
+use crate::show::output::{CommandError, print};
+use crate::show::table::Table;
 
 /// Maximum time that the demo waits for the cluster to reach an expected state.
 const WAIT_MAX: Duration = Duration::from_secs(60);

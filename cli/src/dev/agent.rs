@@ -4,7 +4,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 
 use roster_agent::{Agent, Settings, consul, dns};
 
-use crate::connection::Connection;
+use crate::connect::connection::Connection;
 
 /// The ports that Consul has for its API and for DNS.
 const CONSUL_PORT: u16 = 8500;

@@ -7,7 +7,7 @@ use std::net::{Ipv4Addr, TcpListener};
 use std::ops::{Range, RangeInclusive};
 use std::path::Path;
 
-use crate::output::CommandError;
+use crate::show::output::CommandError;
 
 /// Range in which to search for free ports. It lies below the ephemeral ports that the OS assigns
 /// to outgoing connections.

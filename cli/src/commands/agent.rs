@@ -1,0 +1,172 @@
+//! `roster agent`: checks and registers the services of a host, serves Consul's agent API, and
+//! answers DNS.
+
+use std::io::{self, IsTerminal};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
+use std::path::{Path, PathBuf};
+
+use roster_agent::{Agent, Settings, consul, dns, file};
+use roster_registry::duration::Span;
+use rustix::process::Signal;
+
+use crate::connect::connection::{Connection, ConnectionOptions};
+use crate::show::output::{CommandError, print};
+use crate::supervise::shutdown::Signals;
+
+#[derive(Debug, clap::Args)]
+pub struct AgentCommand {
+    /// TOML file with services and their checks; read again on SIGHUP
+    #[arg(long, value_name = "FILE")]
+    file: Option<PathBuf>,
+    /// Only check the file, and exit
+    #[arg(long, requires = "file")]
+    validate: bool,
+    #[command(flatten)]
+    host: HostOptions,
+    /// Directory in which the registrations of Consul's clients outlast a restart [default: none,
+    /// they are forgotten]
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+    /// Loopback address for Consul's agent API
+    #[arg(long, default_value = "127.0.0.1:8500", value_name = "ADDRESS")]
+    listen: SocketAddr,
+    /// Do not serve Consul's agent API
+    #[arg(long, conflicts_with = "listen")]
+    no_listen: bool,
+    /// Answer DNS at this address, by UDP and TCP, such as 127.0.0.1:8600 [default: off]
+    #[arg(long, value_name = "ADDRESS", requires = "dns_app")]
+    dns: Option<SocketAddr>,
+    /// App that DNS shows to everybody who asks: a name, a beginning such as 'pay-*', or '*'; can be
+    /// repeated
+    #[arg(long, value_name = "APP", requires = "dns")]
+    dns_app: Vec<String>,
+    /// Domain of the names APP.service.ZONE; use consul to replace Consul
+    #[arg(long, default_value = "roster", value_name = "ZONE", requires = "dns")]
+    dns_zone: String,
+    /// Time for which resolvers may keep an answer
+    #[arg(long, default_value = "0s", value_name = "DURATION", requires = "dns")]
+    dns_ttl: Span,
+    /// Do not mark an answer that is too long for UDP as truncated, for resolvers without TCP such
+    /// as HAProxy's. Each then gets a part of the instances, always the same
+    #[arg(long, requires = "dns")]
+    dns_no_truncate: bool,
+}
+
+/// The options of a command that runs an agent.
+#[derive(Debug, clap::Args)]
+pub(crate) struct HostOptions {
+    /// Name of this host, unique in the cluster. A service with the id ID becomes the instance
+    /// ID@NAME [default: the system's host name]
+    #[arg(long, value_name = "NAME")]
+    hostname: Option<String>,
+    /// Address at which others reach this host [default: the one with which it reaches the nodes]
+    #[arg(long, value_name = "ADDRESS")]
+    ip: Option<String>,
+    /// Time after which the services of this host are evicted if it dies. Three heartbeats are sent
+    /// in it [default: 15s]
+    #[arg(long, value_name = "DURATION")]
+    ttl: Option<Span>,
+    #[command(flatten)]
+    connection: ConnectionOptions,
+}
+
+impl HostOptions {
+    /// Starts an agent that logs to standard error.
+    pub fn start(&self, data_dir: Option<PathBuf>) -> Result<Agent, CommandError> {
+        let connection = self.connection.connection()?;
+        let name = match &self.hostname {
+            Some(name) => name.clone(),
+            None => hostname::get()
+                .map(|name| name.to_string_lossy().into_owned())
+                .map_err(|e| format!("cannot read the name of this host: {e}; give --hostname"))?,
+        };
+        let ip = self.ip.clone().or_else(|| Some(own_address(&connection)?.to_string()));
+        let ip = ip.ok_or_else(|| {
+            format!(
+                "found no route to {}, which would tell this host's address; give --ip",
+                connection.endpoints
+            )
+        })?;
+        let log =
+            tracing_subscriber::fmt().with_writer(io::stderr).with_ansi(io::stderr().is_terminal());
+        drop(log.with_target(false).log_internal_errors(false).try_init());
+        let settings = Settings {
+            name: name.clone(),
+            ip: ip.clone(),
+            ttl: self.ttl.map(|Span(ttl)| ttl),
+            data_dir,
+        };
+        let agent = Agent::start(connection.client()?, settings).map_err(CommandError::Usage)?;
+        tracing::info!("this host is {name} at {ip}");
+        Ok(agent)
+    }
+}
+
+/// Returns the address from which this host reaches the nodes. One that other hosts can reach is
+/// preferred, since a node may run here, too.
+fn own_address(connection: &Connection) -> Option<IpAddr> {
+    let towards = |node: SocketAddr| {
+        let any: IpAddr = if node.is_ipv4() {
+            Ipv4Addr::UNSPECIFIED.into()
+        } else {
+            Ipv6Addr::UNSPECIFIED.into()
+        };
+        // Connecting a UDP socket only chooses the route, and sends nothing.
+        let socket = UdpSocket::bind((any, 0)).ok()?;
+        socket.connect(node).and_then(|()| socket.local_addr()).ok().map(|own| own.ip())
+    };
+    let nodes = connection.nodes();
+    let nodes = nodes
+        .iter()
+        .filter_map(|node| node.trim_end_matches('/').rsplit('/').next()?.to_socket_addrs().ok());
+    nodes.flatten().filter_map(towards).min_by_key(|ip| (ip.is_loopback(), ip.is_ipv6()))
+}
+
+impl AgentCommand {
+    pub async fn run(self) -> Result<(), CommandError> {
+        let services =
+            self.file.as_deref().map(file::read).transpose().map_err(CommandError::Usage)?;
+        let services = services.unwrap_or_default();
+        if self.validate {
+            return print(&format!("the file is valid; services: {}", services.len()));
+        }
+        let mut signals = Signals::to_stop_or_reload()?;
+        let agent = self.host.start(self.data_dir.clone())?;
+        let listening = self.listen(&agent).await;
+        if listening.is_ok() {
+            agent.set_services(services);
+            while signals.next().await == Signal::HUP {
+                self.file.iter().for_each(|file| reload(&agent, file));
+            }
+        }
+        agent.stop().await;
+        Ok(listening?)
+    }
+
+    async fn listen(&self, agent: &Agent) -> Result<(), String> {
+        if !self.no_listen {
+            let address = consul::serve(agent, self.listen)?;
+            tracing::info!("serving Consul's agent API on {address}");
+        }
+        if let Some(address) = self.dns {
+            let settings = dns::Settings {
+                zone: self.dns_zone.clone(),
+                apps: self.dns_app.clone(),
+                ttl: self.dns_ttl.0,
+                truncates: !self.dns_no_truncate,
+            };
+            dns::serve(agent, address, settings).await?;
+        }
+        Ok(())
+    }
+}
+
+fn reload(agent: &Agent, path: &Path) {
+    match file::read(path) {
+        Ok(services) => {
+            tracing::info!("read {} again; services: {}", path.display(), services.len());
+            agent.set_services(services);
+        }
+        Err(why) => tracing::error!("{why}; the services stay as they were"),
+    }
+}

@@ -1,0 +1,487 @@
+//! `roster app`: apps, their policies and their documents.
+
+use std::io::{self, IsTerminal, Read};
+use std::path::{Path, PathBuf};
+
+use roster_client::{Call, Error, Revision, WatchRequest, path};
+use roster_registry::duration::Span;
+use roster_wire::app::{AppDeleted, AppLine, AppView, CountsView, PolicyBody, dns_label};
+use roster_wire::document::{DocumentChanged, DocumentView};
+use roster_wire::list::{AppList, DocumentList};
+use roster_wire::query::{AuthorParams, DeleteAppParams, ListAppsParams};
+use roster_wire::scalar::Integer;
+use serde_json::value::RawValue;
+
+use crate::commands::lists::{Follow, Paging, Source, changes_of};
+use crate::commands::subscribers::Subscribers;
+use crate::commands::target::Target;
+use crate::show::escape::{escaped, escaped_json};
+use crate::show::output::{CommandError, confirm, print_answer};
+use crate::show::table::{Table, or_dash};
+
+#[derive(Debug, clap::Args)]
+pub struct App {
+    #[command(subcommand)]
+    what: AppCommand,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum AppCommand {
+    /// Show all apps and their number of instances by state
+    #[command(after_help = "Example: roster app list --state suspect --watch")]
+    List(List),
+    /// Show an app, its policy (settings such as TTLs) and its number of instances by state
+    #[command(visible_alias = "get", after_help = "Example: roster app show pay -o wide")]
+    Show(Show),
+    /// Create an app or replace its policy (its settings); omitted options are reset to their
+    /// defaults
+    #[command(
+        visible_alias = "create",
+        after_help = "Example: roster app put pay --ttl 30s --remove-when-empty-after 1h"
+    )]
+    Put(Put),
+    /// Delete an app and its ring; fails if it has instances or documents, unless you give
+    /// --cascade
+    ///
+    /// An app whose instances are the workers of a shard set cannot be deleted.
+    #[command(after_help = "Example: roster app delete pay --cascade --yes")]
+    Delete(Delete),
+    /// Show the clients that follow the instances of an app, and that a drain waits for
+    #[command(after_help = "Example: roster app subscribers pay --graph")]
+    Subscribers(Subscribers),
+    /// List the documents (named JSON values) of an app
+    #[command(after_help = "Example: roster app documents pay")]
+    Documents(Documents),
+    /// Show, write or delete one document (a named JSON value) of an app
+    #[command(visible_alias = "doc")]
+    Document(Document),
+}
+
+#[derive(Debug, clap::Args)]
+struct List {
+    /// Only apps whose names contain this text
+    #[arg(short, long = "search", value_name = "TEXT")]
+    q: Option<String>,
+    /// Only apps with an instance in this state: up, draining, maintenance or suspect (its
+    /// heartbeats have stopped, but its removal is delayed)
+    #[arg(long, value_name = "STATE")]
+    state: Option<String>,
+    #[command(flatten)]
+    paging: Paging,
+    #[command(flatten)]
+    target: Target,
+}
+
+#[derive(Debug, clap::Args)]
+struct Show {
+    /// Name of the app
+    app: String,
+    #[command(flatten)]
+    follow: Follow,
+    #[command(flatten)]
+    target: Target,
+}
+
+#[derive(Debug, clap::Args)]
+struct Put {
+    /// Name of the app
+    app: String,
+    /// Only for Alibaba Sentinel: the app type that its agents report, such as 1 for a gateway
+    #[arg(long, default_value_t = 0, value_name = "NUMBER", allow_negative_numbers = true)]
+    kind: i32,
+    /// Default TTL of instances: the time without heartbeats after which they are removed [default:
+    /// 15s]
+    #[arg(long, value_name = "DURATION")]
+    ttl: Option<Span>,
+    /// Refuse registrations with a shorter TTL than this [default: 1s]
+    #[arg(long, value_name = "DURATION")]
+    ttl_min: Option<Span>,
+    /// Refuse registrations with a longer TTL than this [default: 24h]
+    #[arg(long, value_name = "DURATION")]
+    ttl_max: Option<Span>,
+    /// Delete the app after it has had no instances for this long, unless it has documents or a
+    /// ring, or provides the workers of a shard set [default: never]
+    #[arg(long, value_name = "DURATION")]
+    remove_when_empty_after: Option<Span>,
+    /// Export the app's instance count in /metrics on every node, for use in alerts
+    #[arg(long)]
+    metrics: bool,
+    /// Whether to remove instances slowly when many expire at once [default: true, except for
+    /// workers of shard sets, and for holders of locks and those who wait for one]
+    #[arg(long, value_name = "BOOL")]
+    self_preservation: Option<bool>,
+    /// Time in which clients raise the weight of an instance that has come into service, from a tenth
+    /// to the whole [default: none]
+    #[arg(long, value_name = "DURATION")]
+    warm_up: Option<Span>,
+    /// Fail if the app exists already
+    #[arg(long, conflicts_with = "if_revision")]
+    create_only: bool,
+    /// Fail unless the policy was last changed at this revision, as shown by
+    /// `roster app show -o wide`
+    #[arg(long, value_name = "REVISION")]
+    if_revision: Option<Revision>,
+    #[command(flatten)]
+    target: Target,
+}
+
+#[derive(Debug, clap::Args)]
+struct Delete {
+    /// Name of the app
+    app: String,
+    /// Also delete the app's instances and documents
+    #[arg(long)]
+    cascade: bool,
+    /// With --cascade, do not ask for confirmation
+    #[arg(short, long)]
+    yes: bool,
+    #[command(flatten)]
+    target: Target,
+}
+
+#[derive(Debug, clap::Args)]
+struct Documents {
+    /// Name of the app
+    app: String,
+    #[command(flatten)]
+    paging: Paging,
+    #[command(flatten)]
+    target: Target,
+}
+
+#[derive(Debug, clap::Args)]
+struct Document {
+    #[command(subcommand)]
+    what: DocumentCommand,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum DocumentCommand {
+    /// Print a document
+    #[command(visible_alias = "get", after_help = "Example: roster app document show pay flow")]
+    Show(DocumentName),
+    /// Write a document from a file or from standard input
+    #[command(after_help = "Example: echo '{\"qps\":10}' | roster app document put pay flow -")]
+    Put(DocumentPut),
+    /// Delete a document
+    #[command(after_help = "Example: roster app document delete pay flow")]
+    Delete(DocumentDelete),
+}
+
+#[derive(Debug, clap::Args)]
+struct DocumentName {
+    /// Name of the app
+    app: String,
+    /// Name of the document
+    name: String,
+    #[command(flatten)]
+    target: Target,
+}
+
+#[derive(Debug, clap::Args)]
+struct DocumentPut {
+    #[command(flatten)]
+    of: DocumentName,
+    /// JSON file, at most 128 KiB; - for standard input
+    file: PathBuf,
+    /// Fail if the document exists already
+    #[arg(long, conflicts_with = "if_revision")]
+    create_only: bool,
+    /// Fail unless the document was last changed at this revision, as shown by
+    /// `roster app documents`
+    #[arg(long, value_name = "REVISION")]
+    if_revision: Option<Revision>,
+    /// Author of the change, shown by `roster app documents`
+    #[arg(long, value_name = "TEXT")]
+    by: Option<String>,
+}
+
+#[derive(Debug, clap::Args)]
+struct DocumentDelete {
+    #[command(flatten)]
+    of: DocumentName,
+    /// Fail unless the document was last changed at this revision, as shown by
+    /// `roster app documents`
+    #[arg(long, value_name = "REVISION")]
+    if_revision: Option<Revision>,
+}
+
+impl App {
+    pub async fn run(self) -> Result<(), CommandError> {
+        match self.what {
+            AppCommand::List(list) => list.run().await,
+            AppCommand::Show(show) => show.run().await,
+            AppCommand::Put(put) => put.run().await,
+            AppCommand::Delete(delete) => delete.run().await,
+            AppCommand::Subscribers(subscribers) => subscribers.run().await,
+            AppCommand::Documents(documents) => documents.run().await,
+            AppCommand::Document(document) => match document.what {
+                DocumentCommand::Show(name) => name.show().await,
+                DocumentCommand::Put(put) => put.run().await,
+                DocumentCommand::Delete(delete) => delete.run().await,
+            },
+        }
+    }
+}
+
+const COLUMNS: [&str; 18] = [
+    "APP",
+    ">INSTANCES",
+    ">UP",
+    ">SUSPECT",
+    ">STARTING",
+    ">UNHEALTHY",
+    ">DRAINING",
+    ">MAINTENANCE",
+    "DNS LABEL",
+    "+>KIND",
+    "+TTL",
+    "+TTL MIN",
+    "+TTL MAX",
+    "+REMOVE WHEN EMPTY AFTER",
+    "+METRICS",
+    "+SELF-PRESERVATION",
+    "+WARM-UP",
+    "+>REVISION",
+];
+
+/// Columns of `app list`. Policy settings such as the TTL are omitted, because the API's list of
+/// apps does not include them.
+const LISTED: [&str; 11] = [
+    "APP",
+    ">INSTANCES",
+    ">UP",
+    ">SUSPECT",
+    ">STARTING",
+    ">UNHEALTHY",
+    ">DRAINING",
+    ">MAINTENANCE",
+    "+DNS LABEL",
+    "+>KIND",
+    "+>REVISION",
+];
+
+/// Stands for the label of an app whose name cannot be one.
+const NO_LABEL: &str = "(not-a-label)";
+
+fn listed_row(table: &mut Table, line: &AppLine) {
+    let AppLine { app, kind, counts, revision } = line;
+    let CountsView { up, suspect, starting, unhealthy, draining, maintenance } = counts;
+    let (all, label) = (counts.total(), dns_label(app).unwrap_or_else(|| NO_LABEL.into()));
+    table.row(&[
+        app,
+        &all,
+        up,
+        suspect,
+        starting,
+        unhealthy,
+        draining,
+        maintenance,
+        &label,
+        kind,
+        revision,
+    ]);
+}
+
+fn row(table: &mut Table, app: &AppView) {
+    let counts = app.counts.unwrap_or_default();
+    table.row(&[
+        &app.app,
+        &counts.total(),
+        &counts.up,
+        &counts.suspect,
+        &counts.starting,
+        &counts.unhealthy,
+        &counts.draining,
+        &counts.maintenance,
+        &app.dns_label.as_deref().unwrap_or(NO_LABEL),
+        &app.kind,
+        &or_dash(app.ttl),
+        &or_dash(app.ttl_min),
+        &or_dash(app.ttl_max),
+        &or_dash(app.remove_when_empty_after),
+        &app.metrics,
+        &or_dash(app.self_preservation),
+        &or_dash(app.warm_up),
+        &app.revision,
+    ]);
+}
+
+/// Returns a watch request for the apps and their instances. Changes of instances matter because an
+/// app's row shows instance counts.
+fn of_apps(apps: Vec<String>) -> WatchRequest {
+    WatchRequest { apps, ..changes_of(&["app", "instance"]) }
+}
+
+impl List {
+    async fn run(self) -> Result<(), CommandError> {
+        let params = ListAppsParams { q: self.q, state: self.state, after: None };
+        let call = Call::get("/v1/apps".into()).params(&params)?;
+        let name = |app: &AppLine| app.app.clone();
+        let source = Source { target: &self.target, call, columns: &LISTED, row: listed_row, name };
+        source.show_list::<AppList>(self.paging, of_apps(Vec::new())).await
+    }
+}
+
+fn app_path(app: &str, more: &[&str]) -> Result<String, Error> {
+    path(&[&["v1", "apps", app], more].concat())
+}
+
+impl Show {
+    async fn run(self) -> Result<(), CommandError> {
+        let call = Call::get(app_path(&self.app, &[])?);
+        let name = |app: &AppView| app.app.clone();
+        let source = Source { target: &self.target, call, columns: &COLUMNS, row, name };
+        source.show_object(self.follow, of_apps(vec![self.app])).await
+    }
+}
+
+/// Makes a write conditional: with `create_only` the object must not exist yet, and with
+/// `if_revision` it must not have changed since that revision.
+fn conditional(call: Call, create_only: bool, if_revision: Option<Revision>) -> Call {
+    match (create_only, if_revision) {
+        (true, _) => call.if_absent(),
+        (false, Some(revision)) => call.if_unchanged_since(revision),
+        (false, None) => call,
+    }
+}
+
+impl Put {
+    async fn run(self) -> Result<(), CommandError> {
+        let millis = |span: Option<Span>| span.map(|Span(span)| span.into());
+        let policy = PolicyBody {
+            kind: Some(Integer(self.kind)),
+            ttl: millis(self.ttl),
+            ttl_min: millis(self.ttl_min),
+            ttl_max: millis(self.ttl_max),
+            remove_when_empty_after: millis(self.remove_when_empty_after),
+            metrics: Some(self.metrics),
+            self_preservation: self.self_preservation,
+            warm_up: millis(self.warm_up),
+        };
+        let call = Call::put(app_path(&self.app, &[])?).json(&policy)?;
+        let call = conditional(call, self.create_only, self.if_revision);
+        let answer = self.target.client()?.send(call).await?;
+        print_answer(self.target.output, &answer, &self.app, || {
+            let was = if answer.status == 201 { "created" } else { "updated" };
+            let AppView { revision, .. } = answer.json()?;
+            Ok(format!("app {} was {was} at revision {revision}", escaped(&self.app)))
+        })
+    }
+}
+
+impl Delete {
+    async fn run(self) -> Result<(), CommandError> {
+        let client = self.target.client()?;
+        let params = DeleteAppParams { cascade: self.cascade };
+        let call = Call::delete(app_path(&self.app, &[])?).params(&params)?;
+        if self.cascade && !self.yes {
+            let there: AppView = client.send(Call::get(app_path(&self.app, &[])?)).await?.json()?;
+            let instances = there.counts.unwrap_or_default().total();
+            let app = escaped(&self.app);
+            confirm(self.yes, &format!("delete app {app} and its {instances} instances"))?;
+        }
+        let answer = client.send(call).await.map_err(by_flag)?;
+        print_answer(self.target.output, &answer, &self.app, || {
+            let AppDeleted { instances, revision, .. } = answer.json()?;
+            let app = escaped(&self.app);
+            Ok(format!("app {app} and {instances} instances were deleted at revision {revision}"))
+        })
+    }
+}
+
+/// Rewrites `?cascade=true` in the API's error message to `--cascade`, which is what the user has
+/// to type.
+fn by_flag(mut error: Error) -> Error {
+    if let Error::Refused(problem) = &mut error {
+        problem.detail = problem.detail.replace("?cascade=true", "--cascade");
+    }
+    error
+}
+
+impl Documents {
+    async fn run(self) -> Result<(), CommandError> {
+        let source = Source {
+            target: &self.target,
+            call: Call::get(app_path(&self.app, &["documents"])?),
+            columns: &["DOCUMENT", ">BYTES", "CHANGED AT", "CHANGED BY", ">REVISION"],
+            row: document_row,
+            name: |document| document.name.clone(),
+        };
+        let request = WatchRequest { apps: vec![self.app], ..changes_of(&["document"]) };
+        source.show_list::<DocumentList>(self.paging, request).await
+    }
+}
+
+fn document_row(table: &mut Table, document: &DocumentView) {
+    let DocumentView { name, value, changed_at, by, revision, .. } = document;
+    table.row(&[name, &value.get().len(), changed_at, by, revision]);
+}
+
+impl DocumentName {
+    fn path(&self) -> Result<String, Error> {
+        app_path(&self.app, &["documents", &self.name])
+    }
+
+    /// Prints the document. With `-o table` or `-o wide`, prints only its JSON value, as it was
+    /// written.
+    async fn show(self) -> Result<(), CommandError> {
+        let text = |DocumentView { value, .. }| {
+            if io::stdout().is_terminal() {
+                escaped_json(value.get())
+            } else {
+                value.get().to_owned()
+            }
+        };
+        self.target.show(Call::get(self.path()?), &self.name, text).await
+    }
+}
+
+/// Size limit of a document. The nodes enforce the same limit; checking it here avoids sending a
+/// document that they would refuse.
+const DOCUMENT_BYTES_MAX: u64 = 128 * 1024;
+
+/// Reads a document from a file, or from standard input for `-`.
+fn read_document(file: &Path) -> Result<Box<RawValue>, Error> {
+    let problem = |why: &dyn std::fmt::Display| {
+        Error::Invalid(format!("cannot read the document from {}: {why}", file.display()))
+    };
+    let mut text = String::new();
+    let most = DOCUMENT_BYTES_MAX + 1;
+    let read = if file.as_os_str() == "-" {
+        io::stdin().lock().take(most).read_to_string(&mut text)
+    } else {
+        std::fs::File::open(file).and_then(|opened| opened.take(most).read_to_string(&mut text))
+    };
+    read.map_err(|e| problem(&e))?;
+    if text.len() as u64 > DOCUMENT_BYTES_MAX {
+        return Err(problem(&format!("it is over the limit of {DOCUMENT_BYTES_MAX} bytes")));
+    }
+    serde_json::from_str(&text).map_err(|e| problem(&format!("it is not JSON: {e}")))
+}
+
+impl DocumentPut {
+    async fn run(self) -> Result<(), CommandError> {
+        let document = read_document(&self.file)?;
+        let author = AuthorParams { by: self.by.map(Into::into) };
+        let call = Call::put(self.of.path()?).params(&author)?.json(&document)?;
+        let call = conditional(call, self.create_only, self.if_revision);
+        let answer = self.of.target.client()?.send(call).await?;
+        print_answer(self.of.target.output, &answer, &self.of.name, || {
+            let was = if answer.status == 201 { "created" } else { "replaced" };
+            let DocumentChanged { revision, .. } = answer.json()?;
+            Ok(format!("document {} was {was} at revision {revision}", escaped(&self.of.name)))
+        })
+    }
+}
+
+impl DocumentDelete {
+    async fn run(self) -> Result<(), CommandError> {
+        let call = conditional(Call::delete(self.of.path()?), false, self.if_revision);
+        let DocumentName { name, target, .. } = &self.of;
+        let text = |DocumentChanged { revision, .. }| {
+            format!("document {} was deleted at revision {revision}", escaped(name))
+        };
+        target.send(call, name, text).await
+    }
+}

@@ -1,0 +1,277 @@
+//! `roster cert`: certificates for clusters without a PKI of their own.
+
+mod show;
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+use std::time::Duration;
+
+use rcgen::string::Ia5String;
+use rcgen::{
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
+    Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PublicKeyData, SanType,
+};
+use roster_registry::names::NodeId;
+use rustix::process::geteuid;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, ServerName};
+use time::OffsetDateTime;
+use x509_parser::certificate::X509Certificate;
+use x509_parser::prelude::FromDer;
+
+use crate::files::{PRIVATE, create_folder, write};
+use crate::show::output::{CommandError, print};
+
+/// The name that nodes expect in each other's certificates, whatever their addresses are.
+pub const NODE_NAME: &str = "node.roster";
+
+/// Host names and addresses that every node's certificate includes, so that programs on the node's
+/// own machine can connect over the loopback interface.
+const LOCAL_NAMES: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
+
+/// Unix permissions of files that contain no secrets.
+const PUBLIC: u32 = 0o644;
+
+const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// Lifetimes of new certificates: 10 and 5 years.
+const CA_LIFETIME: Duration = DAY.saturating_mul(3_652);
+const NODE_LIFETIME: Duration = DAY.saturating_mul(1_826);
+
+/// Time by which new certificates are backdated, so that a machine whose clock is behind accepts
+/// them immediately.
+const CLOCK_SKEW: Duration = Duration::from_secs(60 * 60);
+
+#[derive(Debug, clap::Args)]
+pub struct Cert {
+    #[command(subcommand)]
+    what: CertCommand,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum CertCommand {
+    /// Create a TLS certificate for each node, and a certificate authority (CA) if there is none
+    ///
+    /// Writes ca.crt, ca.key and one folder per node, such as DIR/1, into DIR. Pass a node's folder
+    /// to `roster serve --certs`. The CA is valid for 10 years, a node's certificate for 5 years.
+    ///
+    /// Keep ca.key where no node can read it. To create more certificates with the same CA later,
+    /// ca.crt and ca.key must both be in DIR.
+    #[command(
+        after_help = "Example: roster cert create certs 1=a.example 2=b.example 3=c.example,10.0.0.3"
+    )]
+    Create(Create),
+    /// Show names, expiry and issuer of certificates
+    #[command(after_help = "Example: roster cert show certs/1\n\
+                            roster cert show a.example:7400")]
+    Show(show::Show),
+}
+
+#[derive(Debug, clap::Args)]
+struct Create {
+    /// Directory for the CA and the nodes' certificates; created if missing
+    #[arg(value_name = "DIR")]
+    folder: PathBuf,
+    /// Id of a node, and the host names or IP addresses at which clients reach it; one argument per
+    /// node. The addresses that only other nodes use are not needed
+    #[arg(required = true, value_name = "ID=HOST,…")]
+    nodes: Vec<NodeHosts>,
+    /// Overwrite the existing certificates and keys of these nodes; the CA is kept
+    #[arg(long)]
+    replace: bool,
+}
+
+impl Cert {
+    pub fn run(self) -> Result<(), CommandError> {
+        match self.what {
+            CertCommand::Create(Create { folder, nodes, replace }) => {
+                create(&folder, &nodes, replace)?.iter().try_for_each(|made| print(made))
+            }
+            CertCommand::Show(show) => show.run(),
+        }
+    }
+}
+
+/// A node's id and the hosts to put in its certificate, parsed from `ID=HOST,…`. A host is a name,
+/// a name with a leading `*.` or an IP address.
+#[derive(Clone, Debug)]
+pub struct NodeHosts {
+    id: NodeId,
+    hosts: Vec<SanType>,
+}
+
+impl FromStr for NodeHosts {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let (id, hosts) = text.split_once('=').ok_or("is not ID=HOST, such as 1=a.example")?;
+        let id = id.parse().map_err(|_| format!("{id:?} is not a node id, a number"))?;
+        let hosts = hosts.split(',').map(host).collect::<Result<_, _>>()?;
+        Ok(Self { id, hosts })
+    }
+}
+
+fn host(text: &str) -> Result<SanType, String> {
+    let wrong = || format!("{text:?} is not a host name or an IP address (without a port)");
+    match ServerName::try_from(text.strip_prefix("*.").unwrap_or(text)).map_err(|_| wrong())? {
+        ServerName::IpAddress(address) if !text.starts_with('*') => {
+            Ok(SanType::IpAddress(std::net::IpAddr::from(address)))
+        }
+        ServerName::DnsName(_) => {
+            Ok(SanType::DnsName(Ia5String::try_from(text).map_err(|_| wrong())?))
+        }
+        _ => Err(wrong()),
+    }
+}
+
+/// Creates a subdirectory of `folder` for each node, with ca.crt, tls.crt and tls.key. Signs with
+/// the CA in `folder`, and creates that CA first if there is none. Returns one message for the user
+/// per new certificate.
+///
+/// # Errors
+/// Fails without writing anything if a node already has a certificate and `replace` is false. Also
+/// fails if the CA cannot be used or a file cannot be written.
+pub fn create(folder: &Path, nodes: &[NodeHosts], replace: bool) -> Result<Vec<String>, String> {
+    for (index, node) in nodes.iter().enumerate() {
+        if nodes[..index].iter().any(|earlier| earlier.id == node.id) {
+            return Err(format!("node {} is given twice; join its hosts by commas", node.id));
+        }
+        let own = folder.join(node.id.to_string());
+        let existing = ["ca.crt", "tls.crt", "tls.key"].map(|name| own.join(name));
+        if let Some(file) = existing.iter().find(|file| !replace && file.exists()) {
+            let file = file.display();
+            return Err(format!("{file} exists; to replace the node's certificate, add --replace"));
+        }
+    }
+    create_folder(folder)?;
+    let mut made = Vec::new();
+    let ca = match Ca::read(folder)? {
+        Some(ca) => ca,
+        None => {
+            let ca = Ca::create(folder)?;
+            let file = folder.join("ca.crt");
+            made.push(format!("{}: new CA, valid until {}", file.display(), ca.end.date()));
+            ca
+        }
+    };
+    for node in nodes {
+        made.push(ca.issue(folder, node)?);
+    }
+    Ok(made)
+}
+
+/// A certificate authority: the certificate and key in `ca.crt` and `ca.key`.
+struct Ca {
+    issuer: Issuer<'static, KeyPair>,
+    /// The contents of `ca.crt`, which may also have certificates of other CAs.
+    pem: String,
+    end: OffsetDateTime,
+}
+
+impl Ca {
+    /// Reads the CA in this directory; `None` if there is none.
+    fn read(folder: &Path) -> Result<Option<Self>, String> {
+        let [crt, key] = ["ca.crt", "ca.key"].map(|name| folder.join(name));
+        if !crt.exists() && !key.exists() {
+            return Ok(None);
+        }
+        let (pem, key_pem) = (read_ca_file(folder, &crt)?, read_ca_file(folder, &key)?);
+        let (crt, key_file) = (crt.display(), key.display());
+        let key = KeyPair::from_pem(&key_pem).map_err(|e| format!("{key_file}: {e}"))?;
+        for der in CertificateDer::pem_slice_iter(pem.as_bytes()) {
+            let der = der.map_err(|e| format!("{crt}: {e}"))?;
+            let (_, certificate) =
+                X509Certificate::from_der(&der).map_err(|e| format!("{crt}: {e}"))?;
+            if certificate.public_key().raw != key.subject_public_key_info() {
+                continue;
+            }
+            let end = certificate.validity().not_after.to_datetime();
+            if end < OffsetDateTime::now_utc() {
+                let date = end.date();
+                return Err(format!("the CA in {crt} expired on {date}; create one elsewhere"));
+            }
+            let issuer = Issuer::from_ca_cert_der(&der, key).map_err(|e| format!("{crt}: {e}"))?;
+            return Ok(Some(Self { issuer, pem, end }));
+        }
+        Err(format!("{key_file} fits no certificate in {crt}"))
+    }
+
+    fn create(folder: &Path) -> Result<Self, String> {
+        // Each CA has a unique name. If names were equal, a client with the CA of another cluster
+        // would report a bad signature instead of an unknown issuer.
+        let name = format!("Roster CA {:08x}", fastrand::u32(..));
+        let (mut params, key) = (named(&name), new_key()?);
+        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+        params.not_after = OffsetDateTime::now_utc() + CA_LIFETIME;
+        let pem = params.self_signed(&key).map_err(|e| format!("cannot sign: {e}"))?.pem();
+        // Write the key first. If the second write fails, no certificate without a key is left.
+        write(&folder.join("ca.key"), PRIVATE, &key.serialize_pem(), false)?;
+        write(&folder.join("ca.crt"), PUBLIC, &pem, false)?;
+        let end = params.not_after;
+        Ok(Self { issuer: Issuer::new(params, key), pem, end })
+    }
+
+    /// Issues a certificate for a node and writes it to the node's directory. Returns a message for
+    /// the user.
+    fn issue(&self, folder: &Path, node: &NodeHosts) -> Result<String, String> {
+        let mut params = named(&format!("Roster node {}", node.id));
+        params.not_after = self.end.min(OffsetDateTime::now_utc() + NODE_LIFETIME);
+        let fixed = [NODE_NAME].into_iter().chain(LOCAL_NAMES).map(host);
+        params.subject_alt_names = fixed.collect::<Result<_, _>>()?;
+        for host in &node.hosts {
+            if !params.subject_alt_names.contains(host) {
+                params.subject_alt_names.push(host.clone());
+            }
+        }
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        params.extended_key_usages =
+            vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+        params.use_authority_key_identifier_extension = true;
+        let key = new_key()?;
+        let signed =
+            params.signed_by(&key, &self.issuer).map_err(|e| format!("cannot sign: {e}"))?;
+
+        let own = folder.join(node.id.to_string());
+        create_folder(&own)?;
+        let what = if own.join("tls.crt").exists() { "replaced" } else { "new" };
+        write(&own.join("ca.crt"), PUBLIC, &self.pem, true)?;
+        write(&own.join("tls.key"), PRIVATE, &key.serialize_pem(), true)?;
+        write(&own.join("tls.crt"), PUBLIC, &signed.pem(), true)?;
+        let end = params.not_after.date();
+        Ok(format!("{}: {what} certificate, valid until {end}", own.display()))
+    }
+}
+
+/// Reads a file of the CA in `folder`. Refuses a file that belongs to neither this user nor root,
+/// since its owner may have planted it to get a CA that the nodes trust.
+fn read_ca_file(folder: &Path, path: &Path) -> Result<String, String> {
+    let (name, folder) = (path.display(), folder.display());
+    let unreadable =
+        |e: io::Error| format!("cannot read {name}, which {folder} needs to add nodes: {e}");
+    let file = File::open(path).map_err(unreadable)?;
+    let owner = file.metadata().map_err(unreadable)?.uid();
+    if owner != 0 && owner != geteuid().as_raw() {
+        return Err(format!(
+            "{name} belongs to another user (uid {owner}). If that is you, run the command \
+             without sudo; otherwise use another folder, or chown the file if you trust it"
+        ));
+    }
+    io::read_to_string(file).map_err(unreadable)
+}
+
+fn new_key() -> Result<KeyPair, String> {
+    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(|e| format!("cannot create a key: {e}"))
+}
+
+/// Returns the parameters for a certificate with the common name `name`, valid from an hour ago.
+fn named(name: &str) -> CertificateParams {
+    let mut params = CertificateParams::default();
+    params.distinguished_name = DistinguishedName::new();
+    params.distinguished_name.push(DnType::CommonName, name);
+    params.not_before = OffsetDateTime::now_utc() - CLOCK_SKEW;
+    params
+}

@@ -1,0 +1,202 @@
+//! `roster cert show`: prints the certificates in files, or those that a running node presents.
+
+use std::fs;
+use std::net::{IpAddr, TcpStream, ToSocketAddrs};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::crypto::{CryptoProvider, aws_lc_rs};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::{ClientConfig, ClientConnection, DigitallySignedStruct, SignatureScheme};
+use time::OffsetDateTime;
+use x509_parser::certificate::X509Certificate;
+use x509_parser::extensions::GeneralName;
+use x509_parser::prelude::FromDer;
+
+use crate::show::output::{CommandError, print};
+use crate::show::table::Table;
+
+/// Timeout for connecting, and for each read and write of the TLS handshake.
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Debug, clap::Args)]
+pub(super) struct Show {
+    /// Certificate file, directory with certificates, or address of a node, HOST:PORT
+    #[arg(value_name = "DIR|FILE|HOST:PORT")]
+    from: String,
+}
+
+impl Show {
+    pub fn run(self) -> Result<(), CommandError> {
+        let path = Path::new(&self.from);
+        let mut table = Table::new(&["CERTIFICATE", "NAMES", "VALID UNTIL", "SIGNED BY"]);
+        if path.exists() {
+            for file in certificate_files(path)? {
+                let name = file.display().to_string();
+                let pem = fs::read(&file).map_err(|e| format!("{name}: {e}"))?;
+                let all = CertificateDer::pem_slice_iter(&pem).collect::<Result<Vec<_>, _>>();
+                add(&mut table, &name, &all.map_err(|e| format!("{name}: {e}"))?)?;
+            }
+        } else {
+            let address = self.from.strip_prefix("https://").unwrap_or(&self.from);
+            let address = address.trim_end_matches('/');
+            let Some((host, _)) = address.rsplit_once(':') else {
+                return Err(format!("{address}: no such file, and not HOST:PORT").into());
+            };
+            let chain = served(address, host).map_err(|e| format!("{address}: {e}"))?;
+            add(&mut table, address, &chain)?;
+        }
+        print(&table.text())
+    }
+}
+
+/// Returns `path` if it is a file, otherwise the certificate files in this directory and its
+/// subdirectories.
+fn certificate_files(path: &Path) -> Result<Vec<PathBuf>, String> {
+    if path.is_file() {
+        return Ok(vec![path.to_owned()]);
+    }
+    let list = |folder: &Path| {
+        let entries = fs::read_dir(folder).and_then(|entries| {
+            entries.map(|entry| entry.map(|entry| entry.path())).collect::<Result<Vec<_>, _>>()
+        });
+        let mut entries = entries.map_err(|e| format!("{}: {e}", folder.display()))?;
+        entries.sort();
+        Ok::<_, String>(entries)
+    };
+    let mut files = Vec::new();
+    let is_certificate = |file: &PathBuf| file.extension().is_some_and(|end| end == "crt");
+    for entry in list(path)? {
+        if entry.is_dir() {
+            files.extend(list(&entry)?.into_iter().filter(is_certificate));
+        } else {
+            files.extend(Some(entry).filter(is_certificate));
+        }
+    }
+    if files.is_empty() {
+        Err(format!("{}: no certificates (*.crt) there", path.display()))
+    } else {
+        Ok(files)
+    }
+}
+
+fn add(table: &mut Table, from: &str, chain: &[CertificateDer<'_>]) -> Result<(), String> {
+    if chain.is_empty() {
+        return Err(format!("{from}: no certificate in it"));
+    }
+    for der in chain {
+        let (_, certificate) =
+            X509Certificate::from_der(der).map_err(|e| format!("{from}: {e}"))?;
+        let hosts = certificate.subject_alternative_name().ok().flatten();
+        let hosts = hosts.map_or_else(Vec::new, |hosts| hosts.value.general_names.clone());
+        let names = if hosts.is_empty() {
+            certificate.subject().to_string()
+        } else {
+            hosts.iter().map(host).collect::<Vec<_>>().join(",")
+        };
+        let (validity, now) = (certificate.validity(), OffsetDateTime::now_utc());
+        let (begin, end) = (validity.not_before.to_datetime(), validity.not_after.to_datetime());
+        let until = if end < now {
+            format!("{} (expired)", minute(end))
+        } else if now < begin {
+            format!("{} (not before {})", minute(end), minute(begin))
+        } else {
+            minute(end)
+        };
+        table.row(&[&from, &names, &until, certificate.issuer()]);
+    }
+    Ok(())
+}
+
+/// Formats a time in UTC to the minute, since some certificates last only for hours.
+fn minute(time: OffsetDateTime) -> String {
+    format!("{}T{:02}:{:02}Z", time.date(), time.hour(), time.minute())
+}
+
+fn host(name: &GeneralName<'_>) -> String {
+    match name {
+        GeneralName::DNSName(name) => (*name).to_owned(),
+        GeneralName::IPAddress(bytes) => {
+            let v4 = <[u8; 4]>::try_from(*bytes).map(IpAddr::from);
+            let address = v4.or_else(|_| <[u8; 16]>::try_from(*bytes).map(IpAddr::from));
+            address.map_or_else(|_| name.to_string(), |address| address.to_string())
+        }
+        other => other.to_string(),
+    }
+}
+
+/// Returns the certificates that a server presents, without verifying them.
+fn served(address: &str, host: &str) -> Result<Vec<CertificateDer<'static>>, String> {
+    let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
+    let name = ServerName::try_from(host).map_err(|e| e.to_string())?;
+    let provider = Arc::new(aws_lc_rs::default_provider());
+    let config = ClientConfig::builder_with_provider(provider.clone())
+        .with_safe_default_protocol_versions()
+        .map_err(|e| e.to_string())?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(AnyCertificate(provider)))
+        .with_no_client_auth();
+    let mut tls = ClientConnection::new(Arc::new(config), name).map_err(|e| e.to_string())?;
+    let mut stream = connect(address).map_err(|e| format!("cannot connect: {e}"))?;
+    while tls.is_handshaking() {
+        tls.complete_io(&mut stream).map_err(|e| format!("no TLS there: {e}"))?;
+    }
+    Ok(tls.peer_certificates().unwrap_or_default().to_vec())
+}
+
+fn connect(address: &str) -> std::io::Result<TcpStream> {
+    let mut result = Err(std::io::ErrorKind::NotFound.into());
+    for address in address.to_socket_addrs()? {
+        result = TcpStream::connect_timeout(&address, TIMEOUT);
+        if result.is_ok() {
+            break;
+        }
+    }
+    let stream = result?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
+    stream.set_write_timeout(Some(TIMEOUT))?;
+    Ok(stream)
+}
+
+/// Accepts every certificate, which is safe here: the certificate is only printed, and nothing
+/// secret is sent to the server.
+#[derive(Debug)]
+struct AnyCertificate(Arc<CryptoProvider>);
+
+impl ServerCertVerifier for AnyCertificate {
+    fn verify_server_cert(
+        &self,
+        _: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        _: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        _: &[u8],
+        _: &CertificateDer<'_>,
+        _: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        Ok(HandshakeSignatureValid::assertion())
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        _: &[u8],
+        _: &CertificateDer<'_>,
+        _: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        Ok(HandshakeSignatureValid::assertion())
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.0.signature_verification_algorithms.supported_schemes()
+    }
+}

@@ -1,0 +1,240 @@
+//! `roster cluster evictions`: self-preservation, which slows evictions after a mass expiry, and
+//! the operator's overrides that allow or suspend evictions.
+
+use roster_client::Call;
+use roster_wire::query::ScopeParams;
+use roster_wire::self_preservation::{
+    AlarmView, EvictionOverrideBody, EvictionOverrideChanged, OverrideMode, PreservedScopeView,
+    ScopeKind, SelfPreservationStatus, SelfPreservationView, SettingsView,
+};
+
+use crate::commands::target::Target;
+use crate::show::escape::escaped;
+use crate::show::output::CommandError;
+use crate::show::table::{Table, TableStyle, or_dash};
+
+#[derive(Debug, clap::Args)]
+#[command(args_conflicts_with_subcommands = true)]
+pub(super) struct Evictions {
+    #[command(subcommand)]
+    what: Option<EvictionsCommand>,
+    #[command(flatten)]
+    target: Target,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum EvictionsCommand {
+    /// Show whether the removal of expired instances is slowed down, allowed or suspended
+    #[command(after_help = "Example: roster cluster evictions show")]
+    Show(Target),
+    /// Remove expired instances at the normal rate, even if many expire together
+    ///
+    /// Normally the cluster slows such a mass removal down (self-preservation), because a network
+    /// failure may be the cause. This command turns that protection off for one hour, or until
+    /// --expires. Use it when the instances are really gone.
+    #[command(
+        after_help = "Example: roster cluster evictions allow --app pay --reason 'scaled down'"
+    )]
+    Allow(SetOverride),
+    /// Keep instances registered even after their heartbeats have stopped
+    ///
+    /// Such instances show as `suspect`, and keep their shards. Locks and leaderships do not expire
+    /// either. This lasts until --expires, or until you run `roster cluster evictions clear`.
+    #[command(
+        after_help = "Example: roster cluster evictions suspend --reason 'network work' --expires 2h"
+    )]
+    Suspend(SetOverride),
+    /// Undo `allow` or `suspend`: the cluster again decides by itself when to remove expired
+    /// instances
+    #[command(after_help = "Example: roster cluster evictions clear --app pay")]
+    Clear(Clear),
+}
+
+#[derive(Debug, clap::Args)]
+struct SetOverride {
+    /// Apply this only to the instances of this app [default: all apps]
+    #[arg(long, value_name = "APP")]
+    app: Option<String>,
+    /// Reason, shown to other operators
+    #[arg(long, default_value = "", value_name = "TEXT", hide_default_value = true)]
+    reason: String,
+    /// Return to the normal behaviour after this duration (2h) or at this time
+    /// (2026-11-21T20:00:00Z)
+    #[arg(long, value_name = "DURATION|TIME")]
+    expires: Option<String>,
+    #[command(flatten)]
+    target: Target,
+}
+
+#[derive(Debug, clap::Args)]
+struct Clear {
+    /// Undo the setting for this app. Without --app, only the setting for the whole cluster is
+    /// undone
+    #[arg(long, value_name = "APP")]
+    app: Option<String>,
+    #[command(flatten)]
+    target: Target,
+}
+
+impl Evictions {
+    pub async fn run(self) -> Result<(), CommandError> {
+        match self.what {
+            None => show(&self.target).await,
+            Some(EvictionsCommand::Show(target)) => show(&target).await,
+            Some(EvictionsCommand::Allow(mut args)) => {
+                // `allow` expires by default. If an operator forgot to clear it, the next network
+                // failure could evict all instances.
+                args.expires.get_or_insert_with(|| "1h".into());
+                args.set_override(OverrideMode::Allow, "are evicted at the normal rate").await
+            }
+            Some(EvictionsCommand::Suspend(args)) => {
+                args.set_override(OverrideMode::Suspend, "are not evicted").await
+            }
+            Some(EvictionsCommand::Clear(clear)) => clear.run().await,
+        }
+    }
+}
+
+/// The text that the `evictions` commands print with `-o name`, since they have no named object.
+const EVICTIONS: &str = "evictions";
+
+const PATH: &str = "/v1/cluster/evictions";
+
+async fn show(target: &Target) -> Result<(), CommandError> {
+    let call = Call::get(PATH.into());
+    target.show(call, EVICTIONS, |status| status_text(&status, target.style())).await
+}
+
+fn status_text(status: &SelfPreservationStatus, style: TableStyle) -> String {
+    let SettingsView {
+        threshold_percent,
+        app_threshold_percent,
+        window,
+        min_instances,
+        min_instances_of_all,
+        evict_within,
+        eviction_rate,
+    } = &status.settings;
+    let SelfPreservationView { scopes, more, overrides, more_overrides } = &status.preserved_scopes;
+    let mut text = if scopes.is_empty() {
+        format!("not active; {} instances are suspect", status.suspect)
+    } else {
+        let mut table = Table::with(
+            &["SCOPE", "ACTIVE SINCE", ">EXPIRED", ">OF", ">EVICTIONS PER MINUTE"],
+            style,
+        );
+        for scope in scopes {
+            let AlarmView { since, missing, of, .. } = &scope.alarm;
+            let rate = format!("{:?}", scope.evictions_per_minute);
+            table.row(&[&scope_text(scope), since, missing, of, &rate]);
+        }
+        let more = more_text(*more, "with fewer expired instances");
+        format!(
+            "active: evictions are slowed down; {} instances are suspect\n{}{more}",
+            status.suspect,
+            table.text()
+        )
+    };
+    if !overrides.is_empty() {
+        let mut table = Table::with(&["OVERRIDE", "SCOPE", "EXPIRES", "REASON"], style);
+        for entry in overrides {
+            let scope = entry.app.as_ref().map_or_else(|| "all".into(), |app| format!("app {app}"));
+            table.row(&[&entry.mode.as_str(), &scope, &or_dash(entry.expires), &entry.reason]);
+        }
+        let more = more_text(*more_overrides, "overrides");
+        text += &format!("\n\n{}{more}", table.text());
+    }
+    text + &format!(
+        "\n\nself-preservation starts if, within {window}, more than {threshold_percent} % of all \
+         instances (more than {min_instances_of_all})\nor {app_threshold_percent} % of an app's instances (more \
+         than {min_instances}) expire; they are then evicted over {evict_within},\notherwise at up to {eviction_rate} per \
+         second"
+    )
+}
+
+/// Returns a line with the number of omitted entries, if any.
+fn more_text(count: usize, what: &str) -> String {
+    match count {
+        0 => String::new(),
+        _ => format!("\nand {count} more {what}"),
+    }
+}
+
+fn scope_text(PreservedScopeView { app, alarm, .. }: &PreservedScopeView) -> String {
+    match (app, &alarm.node) {
+        (Some(app), _) => format!("app {app}"),
+        (None, Some(node)) => format!("instances served by node {node}"),
+        (None, None) => alarm.scope.clone(),
+    }
+}
+
+fn whose(app: Option<&str>) -> String {
+    app.map_or_else(
+        || "all expired instances".into(),
+        |app| format!("expired instances of app {}", escaped(app)),
+    )
+}
+
+impl SetOverride {
+    async fn set_override(self, mode: OverrideMode, what: &str) -> Result<(), CommandError> {
+        let body = EvictionOverrideBody {
+            scope: if self.app.is_some() { ScopeKind::App } else { ScopeKind::All },
+            app: self.app.as_ref().map(Into::into),
+            mode,
+            reason: Some(self.reason.into()),
+            expires: self.expires.map(Into::into),
+        };
+        let call = Call::put(PATH.into()).json(&body)?;
+        let text = |EvictionOverrideChanged { revision, .. }| {
+            format!("{} {what} as of revision {revision}", whose(self.app.as_deref()))
+        };
+        self.target.send(call, EVICTIONS, text).await
+    }
+}
+
+impl Clear {
+    async fn run(self) -> Result<(), CommandError> {
+        let scope = self.app.is_some().then_some(ScopeKind::App);
+        let params = ScopeParams { scope, app: self.app.as_ref().map(Into::into) };
+        let call = Call::delete(PATH.into()).params(&params)?;
+        let text = |_: EvictionOverrideChanged| {
+            format!("override for {} removed", whose(self.app.as_deref()))
+        };
+        self.target.send(call, EVICTIONS, text).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn active_scopes_and_overrides_are_shown() {
+        let status = json!({
+            "settings": {"threshold_percent": 25, "app_threshold_percent": 50, "window": "1m", "min_instances": 10,
+                         "min_instances_of_all": 30, "evict_within": "15m", "eviction_rate": 10_000},
+            "scopes": [{"scope": "app", "app": "pay", "since": "2026-11-21T20:36:19.350Z",
+                        "missing": 900, "of": 1_000, "evictions_per_minute": 60.0, "revision": 7}],
+            "overrides": [{"scope": "all", "mode": "suspend", "reason": "network work",
+                           "since": "2026-11-21T20:36:19.350Z", "expires": null, "revision": 9}],
+            "more": 17, "more_overrides": 3, "suspect": 880, "revision": 9,
+        });
+        let text =
+            status_text(&serde_json::from_value(status).expect("a status"), TableStyle::default());
+        let parts = [
+            "880 instances are suspect",
+            "app pay",
+            "900",
+            "60.0",
+            "and 17 more with fewer expired instances",
+            "suspend",
+            "network work",
+            "and 3 more overrides",
+        ];
+        for part in parts {
+            assert!(text.contains(part), "{part:?} is missing in\n{text}");
+        }
+    }
+}

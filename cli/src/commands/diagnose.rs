@@ -1,0 +1,275 @@
+//! `roster diagnose`: the likely causes of a problem, and a file with all information for a
+//! maintainer.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::{Duration, SystemTime};
+
+use futures::future::join_all;
+use roster_client::{Action, Call, Client, Error, Event, EventsRequest};
+use roster_wire::cluster::{AlarmView, ClusterView, DiagnosticsView};
+use roster_wire::event::EventView;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::connect::connection::ConnectionOptions;
+use crate::connect::survey::{Report, Survey, client, outage, reason};
+use crate::files::{self, PRIVATE};
+use crate::show::escape::escaped;
+use crate::show::output::{CommandError, print};
+
+/// The paths whose answers are collected from each node.
+const PATHS: [&str; 6] = [
+    "/v1/node",
+    "/v1/cluster",
+    "/v1/node/diagnostics",
+    "/readyz?verbose",
+    "/v1/shard-sets?consistency=stale",
+    "/metrics",
+];
+
+const DIAGNOSTICS: &str = "/v1/node/diagnostics";
+
+/// Number of recent changes that are collected.
+const EVENTS: usize = 1_000;
+
+/// Number of likely causes that are printed. The diagnosis file lists all of them.
+const CAUSES_SHOWN: usize = 3;
+
+/// An instance is reported as unstable if the recent events show at least this many evictions of
+/// it.
+const EVICTIONS_MIN: usize = 3;
+
+/// Largest difference between the clocks of two nodes that is not reported as a problem.
+const CLOCK_DIFFERENCE_MAX: Duration = Duration::from_secs(1);
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Example: roster diagnose --endpoint a:7400 --out /tmp/roster.json")]
+pub struct Diagnose {
+    /// File to write the collected information to; must not exist yet
+    /// [default: roster-diagnosis-TIME.json in the current directory]
+    #[arg(long, value_name = "FILE")]
+    out: Option<PathBuf>,
+    #[command(flatten)]
+    connection: ConnectionOptions,
+}
+
+impl Diagnose {
+    pub async fn run(self) -> Result<(), CommandError> {
+        let survey = Survey::of(&self.connection.connection()?).await;
+        if let Err(e @ Error::Invalid(_)) = survey.cluster() {
+            return Err(e.into());
+        }
+        let nodes = join_all(survey.0.iter().map(Collected::of)).await;
+        let events = recent_events(&survey).await;
+        let writable = survey.writable();
+        let causes = causes(&survey, &nodes, events.as_deref().unwrap_or_default());
+
+        let now = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
+        let path = self.out.unwrap_or_else(|| {
+            format!("roster-diagnosis-{}.json", now.replace([':', '-'], "")).into()
+        });
+        let file = json!({
+            "time": now,
+            "version": env!("CARGO_PKG_VERSION"),
+            "writes": writable.as_ref().map_or_else(ToString::to_string, |()| "succeed".into()),
+            "causes": causes,
+            "nodes": nodes.iter().map(Collected::json).collect::<Vec<_>>(),
+            "events": match &events {
+                Ok(events) => events.iter().map(without_value).collect(),
+                Err(e) => json!(e.to_string()),
+            },
+        });
+        let outage = survey.cluster().ok().and_then(|(cluster, _)| outage(cluster));
+        print(&text(&writable, outage, &causes))?;
+        files::write(&path, PRIVATE, &format!("{file:#}\n"), false)?;
+        let path = escaped(&path.display().to_string());
+        print(&format!("\nAll answers, for a maintainer: {path}"))?;
+        // Fail if no node has answered, since the diagnosis file is then useless.
+        survey.cluster().map(drop).map_err(CommandError::AlreadyPrinted)
+    }
+}
+
+/// Returns the summary that is printed. `outage` is the alarm that explains why writes fail.
+fn text(writable: &Result<(), Error>, outage: Option<&AlarmView>, causes: &[String]) -> String {
+    let is_cause = |alarm: &AlarmView| causes.iter().any(|cause| cause.starts_with(&alarm.detail));
+    let mut text = match (writable, outage) {
+        (Ok(()), _) => "Writes succeed.".to_owned(),
+        (Err(_), Some(alarm)) if is_cause(alarm) => "Writes fail.".to_owned(),
+        (Err(_), Some(alarm)) => format!("Writes fail: {}", escaped(&alarm.detail)),
+        (Err(e), None) => format!("Writes fail: {}", escaped(&reason(e))),
+    };
+    text += match causes {
+        [] => "\n\nNo cause of a problem was found.",
+        _ => "\n\nMost likely causes:",
+    };
+    for (number, cause) in causes.iter().take(CAUSES_SHOWN).enumerate() {
+        text += &format!("\n\n{}. {}", number + 1, escaped(cause));
+    }
+    if let more @ 1.. = causes.len().saturating_sub(CAUSES_SHOWN) {
+        text += &format!("\n\nThe file has {more} more.");
+    }
+    text
+}
+
+/// The answers of one node by their paths. Answers that are not JSON are kept as text.
+struct Collected {
+    endpoint: String,
+    answers: BTreeMap<&'static str, Result<Value, Error>>,
+    /// Seconds by which the node's clock is ahead of this machine's, and the maximum error of this
+    /// number.
+    clock: Option<(f64, f64)>,
+}
+
+impl Collected {
+    async fn of(report: &Report) -> Self {
+        let endpoint = report.at.endpoints.clone();
+        let Ok(client) = client(&report.at) else {
+            return Self { endpoint, answers: BTreeMap::new(), clock: None };
+        };
+        // Send this request before the others. Its answer contains the node's time, and concurrent
+        // requests would delay it and make the estimate of the clock offset less precise.
+        let begin = SystemTime::now();
+        let diagnostics = get(&client, DIAGNOSTICS).await;
+        let took = begin.elapsed().unwrap_or_default();
+        let clock = diagnostics.as_ref().ok().and_then(|answer| {
+            let time = DiagnosticsView::deserialize(answer).ok()?.time.time();
+            Some((seconds(time) - seconds(begin + took / 2), took.as_secs_f64() / 2.0))
+        });
+        let others = PATHS.into_iter().filter(|path| *path != DIAGNOSTICS);
+        let others = others.map(async |path| (path, get(&client, path).await));
+        let mut answers: BTreeMap<_, _> = join_all(others).await.into_iter().collect();
+        answers.insert(DIAGNOSTICS, diagnostics);
+        Self { endpoint, answers, clock }
+    }
+
+    fn json(&self) -> Value {
+        let answer = |answer: &Result<Value, Error>| match answer {
+            Ok(value) => value.clone(),
+            Err(e) => json!({ "error": e.to_string() }),
+        };
+        let answers =
+            self.answers.iter().map(|(path, result)| ((*path).to_owned(), answer(result)));
+        json!({
+            "endpoint": self.endpoint,
+            "clock_ahead_seconds": self.clock.map(|(ahead, _)| ahead),
+            "answers": Value::Object(answers.collect()),
+        })
+    }
+}
+
+async fn get(client: &Client, path: &str) -> Result<Value, Error> {
+    let answer = client.send(Call::get(path.into())).await?;
+    let text = || String::from_utf8_lossy(&answer.body).into_owned();
+    Ok(answer.json().unwrap_or_else(|_| text().into()))
+}
+
+fn seconds(time: SystemTime) -> f64 {
+    time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs_f64()
+}
+
+/// Reads the newest events, trying one node after another until one succeeds.
+async fn recent_events(survey: &Survey) -> Result<Vec<Event>, Error> {
+    let mut result = Ok(Vec::new());
+    for report in &survey.0 {
+        let request = EventsRequest { limit: Some(EVENTS), ..EventsRequest::default() };
+        let mut events = Vec::new();
+        let mut pages = client(&report.at)?.events(request);
+        loop {
+            match pages.next_page().await {
+                Ok(Some(page)) => events.extend(page.events),
+                Ok(None) => return Ok(events),
+                Err(e) => {
+                    result = Err(e);
+                    break;
+                }
+            }
+        }
+    }
+    result
+}
+
+/// Returns an event as JSON without its `value` field. That field holds the changed object, such as
+/// an instance or a document, which may contain secrets.
+fn without_value(event: &Event) -> Value {
+    json!(EventView { value: None, ..event.view.clone() })
+}
+
+/// Returns the possible causes of a problem, the most likely one first, each with advice on what to
+/// do.
+fn causes(survey: &Survey, nodes: &[Collected], events: &[Event]) -> Vec<String> {
+    let (cluster, _) = match survey.cluster() {
+        Ok(cluster) => cluster,
+        Err(e) => {
+            return vec![format!(
+                "No node answers: {e}. Check the addresses (--endpoint), whether the nodes run, and the \
+                 end of their logs"
+            )];
+        }
+    };
+    // The alarm `no-quorum` comes before the failed nodes, since it says whether they can return.
+    let first = ["read-only", "no-quorum"];
+    let mut causes = alarms(cluster, |code| first.contains(&code));
+    causes.extend(survey.failures());
+    // A missing leader is usually just a consequence of the causes above, so list this alarm only
+    // if no cause was found yet.
+    if causes.is_empty() {
+        causes.extend(alarms(cluster, |code| code == "no-leader"));
+    }
+    causes.extend(alarms(cluster, |code| code == "no-workers"));
+    causes.extend(alarms(cluster, |code| {
+        !first.contains(&code) && code != "no-leader" && code != "no-workers"
+    }));
+    causes.extend(unstable(events));
+    causes.extend(clocks(nodes));
+    causes.extend(survey.differences());
+    if cluster.can_upgrade {
+        causes.push(format!(
+            "The cluster is at level {}, and all nodes can use a higher one: `roster cluster upgrade`",
+            cluster.level
+        ));
+    }
+    causes
+}
+
+fn alarms(cluster: &ClusterView, wanted: impl Fn(&str) -> bool) -> Vec<String> {
+    let wanted = cluster.alarms.iter().filter(|alarm| wanted(&alarm.code));
+    wanted.map(|alarm| format!("{} (since {})", alarm.detail, alarm.since)).collect()
+}
+
+/// Describes the instance with the most evictions in `events`, if it has at least
+/// [`EVICTIONS_MIN`].
+fn unstable(events: &[Event]) -> Option<String> {
+    let mut evictions = BTreeMap::<(&str, &str), usize>::new();
+    let evicted = |event: &&Event| {
+        let is_eviction = event.reason.as_deref() == Some("expired");
+        event.kind == "instance" && event.action == Action::Delete && is_eviction
+    };
+    for event in events.iter().filter(evicted) {
+        *evictions.entry((event.app.as_deref().unwrap_or_default(), &event.id)).or_default() += 1;
+    }
+    let ((app, id), times) = evictions.into_iter().max_by_key(|(_, times)| *times)?;
+    (times >= EVICTIONS_MIN).then(|| {
+        format!(
+            "Instance {id} of app {app} was evicted {times} times lately, and came back. Its process \
+             stalls or its network breaks for longer than its TTL: look there, or give it a longer \
+             TTL. `roster events --reason expired` shows when"
+        )
+    })
+}
+
+/// Describes the two nodes whose clocks differ most, if the difference exceeds
+/// [`CLOCK_DIFFERENCE_MAX`] plus the measurement error.
+fn clocks(nodes: &[Collected]) -> Option<String> {
+    let known = || nodes.iter().filter_map(|node| Some((node.clock?, node.endpoint.as_str())));
+    let ((first, first_error), behind) = known().min_by(|a, b| a.0.0.total_cmp(&b.0.0))?;
+    let ((last, last_error), ahead) = known().max_by(|a, b| a.0.0.total_cmp(&b.0.0))?;
+    let differ = last - first;
+    let is_normal = differ < CLOCK_DIFFERENCE_MAX.as_secs_f64() + first_error + last_error;
+    (!is_normal).then(|| {
+        format!(
+            "The clock of {ahead} is {differ:.1} s ahead of that of {behind}. Let NTP set both: times in \
+             logs and events mislead otherwise, and certificates may end too early"
+        )
+    })
+}

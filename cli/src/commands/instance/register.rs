@@ -1,0 +1,528 @@
+//! Registers and deregisters single instances, or many from a file.
+
+use std::io;
+use std::os::fd::AsFd;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use indicatif::ProgressBar;
+use roster_client::{
+    Call, Client, Ended, Error, Incarnation, KeptSession, Outcome, Registered, Registration,
+    SessionSettings, Status,
+};
+use roster_registry::duration::Span;
+use roster_registry::names::{AppName, InstanceId};
+use roster_wire::batch::{BatchBody, BatchView, ItemBody, ItemFailed, ItemView, Op};
+use roster_wire::instance::ChangedView;
+use roster_wire::query::DeregisterParams;
+use roster_wire::scalar::Integer;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Map, Value, json};
+use tokio::fs::File;
+use tokio::io::{AsyncBufRead, AsyncBufReadExt, BufReader};
+
+use crate::commands::instance::{InstanceRef, key_and_value};
+use crate::commands::session::report_heartbeats;
+use crate::commands::target::Target;
+use crate::show::escape::escaped;
+use crate::show::output::{
+    CONFLICT, CommandError, Output, confirm, json_line, note, print, print_answer, print_json,
+    print_name, qualified,
+};
+use crate::show::progress;
+use crate::supervise::shutdown;
+
+/// Maximum number of instances per `POST /v1/instances:batch`. The nodes refuse larger batches.
+const ITEMS_MAX: usize = 5_000;
+
+/// Maximum size of a batch in bytes, below the nodes' default limit for requests.
+const BYTES_MAX: usize = 2 << 20;
+
+/// Maximum number of refused lines of `--file` that are reported individually. Further ones are
+/// only counted.
+const REFUSALS_SHOWN_MAX: u64 = 20;
+
+/// Default TTL of the session that `register --file --keep-alive` opens for its instances.
+const KEPT_TTL: Duration = Duration::from_secs(15);
+
+/// Options of a single instance, which conflict with --file.
+const SINGLE_INSTANCE_OPTIONS: [&str; 10] =
+    ["app", "id", "ip", "port", "hostname", "version", "zone", "weight", "metadata", "create_only"];
+
+#[derive(Debug, clap::Args)]
+pub(super) struct Register {
+    /// App of the instance; or app and id as APP/ID
+    #[arg(value_name = "APP", required_unless_present = "file")]
+    app: Option<String>,
+    /// Id of the instance, unique within its app; required unless you give APP/ID or --file
+    #[arg(value_name = "ID")]
+    id: Option<String>,
+    /// File with instances to register, one JSON object per line; - for standard input
+    #[arg(long, value_name = "FILE", conflicts_with_all = SINGLE_INSTANCE_OPTIONS)]
+    file: Option<PathBuf>,
+    /// IP address or host name at which the instance is reached [default: none]
+    #[arg(long, default_value = "", value_name = "ADDRESS", hide_default_value = true)]
+    ip: String,
+    /// Port on which the instance serves; 0 for none
+    #[arg(long, default_value_t = 0, value_name = "PORT")]
+    port: u16,
+    /// Name of the machine on which the instance runs
+    #[arg(long, default_value = "", value_name = "NAME", hide_default_value = true)]
+    hostname: String,
+    /// Version of the instance's software
+    #[arg(long, default_value = "", value_name = "TEXT", hide_default_value = true)]
+    version: String,
+    /// Zone or data centre of the instance
+    #[arg(long, default_value = "", value_name = "NAME", hide_default_value = true)]
+    zone: String,
+    /// Relative share of hash ring keys and shards that the instance gets, 1 to 1,024 [default: 1]
+    #[arg(long, value_name = "NUMBER")]
+    weight: Option<u16>,
+    /// Metadata entry; can be repeated
+    #[arg(long, value_name = "KEY=VALUE", value_parser = key_and_value)]
+    metadata: Vec<(String, String)>,
+    /// Time without heartbeats after which the instance is removed, 1s to 24h unless the app has
+    /// narrower limits. Not allowed with --session [default: the app's TTL]
+    #[arg(long, value_name = "DURATION", conflicts_with = "session")]
+    ttl: Option<Span>,
+    /// Existing session (see `roster session`) whose heartbeats keep the instance registered
+    /// [default: a new session for this instance]
+    #[arg(long, value_name = "ID")]
+    session: Option<String>,
+    /// The instance needs no heartbeats and stays until it is deregistered, like a database or an
+    /// outside service
+    #[arg(long, conflicts_with_all = ["ttl", "session", "keep_alive", "file"])]
+    persistent: bool,
+    /// If the id is registered already, end that registration instead of updating it. The process
+    /// that registered it is told to stop
+    #[arg(long, conflicts_with = "create_only")]
+    takeover: bool,
+    /// Fail if the instance exists already
+    #[arg(long)]
+    create_only: bool,
+    /// Fail if the app does not exist, instead of creating it
+    #[arg(long)]
+    no_create_app: bool,
+    /// Send heartbeats until Ctrl-C, then deregister the instance. Implies --takeover, unless you
+    /// give --create-only. Without --file, exits with code 4 if another process takes over the id;
+    /// do not restart the command then, or the two processes will keep replacing each other
+    #[arg(long)]
+    keep_alive: bool,
+    #[command(flatten)]
+    target: Target,
+}
+
+#[derive(Debug, clap::Args)]
+pub(super) struct Deregister {
+    /// App of the instance; or app and id as APP/ID, as printed by `-o name`
+    #[arg(value_name = "APP", required_unless_present = "file")]
+    app: Option<String>,
+    /// Id of the instance, unique within its app; required unless you give APP/ID or --file
+    #[arg(value_name = "ID")]
+    id: Option<String>,
+    /// File with instances to deregister, one JSON object with `app` and `id` per line; - for
+    /// standard input
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["app", "id", "reason", "incarnation"])]
+    file: Option<PathBuf>,
+    /// Fail unless the instance has this incarnation: the number that identifies one registration
+    /// of its id, as shown by `roster instance show -o wide`
+    #[arg(long, value_name = "NUMBER")]
+    incarnation: Option<Incarnation>,
+    /// Reason for the removal. With it, `roster events` shows that an operator removed the
+    /// instance; without it, that the instance deregistered itself
+    #[arg(long, value_name = "TEXT")]
+    reason: Option<String>,
+    /// With --file, do not ask for confirmation
+    #[arg(short, long)]
+    yes: bool,
+    #[command(flatten)]
+    target: Target,
+}
+
+impl Register {
+    pub async fn run(self) -> Result<(), CommandError> {
+        match (&self.file, self.keep_alive) {
+            (Some(file), false) => self.register_all(file, None).await,
+            (Some(_), true) if self.session.is_some() => {
+                let problem =
+                    "--keep-alive with --file creates its own session; leave out --session";
+                Err(Error::Invalid(problem.into()).into())
+            }
+            (Some(file), true) => self.keep_all(file).await,
+            (None, false) => self.register().await,
+            (None, true) => self.keep_one().await,
+        }
+    }
+
+    fn which(&self) -> InstanceRef {
+        InstanceRef { app: self.app.clone().unwrap_or_default(), id: self.id.clone() }
+    }
+
+    fn registration(&self) -> Registration {
+        Registration {
+            ip: self.ip.clone(),
+            port: self.port,
+            hostname: self.hostname.clone(),
+            version: self.version.clone(),
+            zone: self.zone.clone(),
+            weight: self.weight,
+            metadata: self.metadata.iter().cloned().collect(),
+            ttl: self.ttl.map(|Span(ttl)| ttl),
+            session: self.session.clone(),
+            persistent: self.persistent,
+            takeover: self.takeover,
+            only_if_absent: self.create_only,
+            only_in_known_app: self.no_create_app,
+            ..Registration::default()
+        }
+    }
+
+    async fn register(&self) -> Result<(), CommandError> {
+        let which = self.which();
+        let (app, id) = which.key()?;
+        let call = self.registration().call(&app, &id)?;
+        let answer = self.target.client()?.send(call).await?;
+        print_answer(self.target.output, &answer, &which.name()?, || {
+            let was = if answer.status == 201 { "registered" } else { "updated" };
+            Ok(description(&answer.json()?, was))
+        })
+    }
+
+    async fn keep_one(&self) -> Result<(), CommandError> {
+        let stop = shutdown::on_signal().map_err(CommandError::Signals)?;
+        let (app, id) = self.which().key()?;
+        let mut keep = self.target.client()?.keep_alive(&app, &id, self.registration()).await?;
+        let mut ended = Ok(());
+        if let Status::Alive(registered) = keep.status() {
+            ended = self.print_registered(&registered);
+        }
+        while ended.is_ok() {
+            let status = tokio::select! {
+                () = stop.cancelled() => break,
+                status = keep.changed() => status,
+            };
+            match status {
+                Status::Alive(_) => {}
+                Status::Unacknowledged { why, .. } => {
+                    note(&format!("heartbeat failed, retrying: {why}"));
+                }
+                Status::Ended(Ended::Left) => break,
+                Status::Ended(Ended::Refused(error)) => ended = Err(error.into()),
+                Status::Ended(Ended::Replaced { detail, .. }) => {
+                    let name = qualified(&app, &id);
+                    note(&format!("another process took over {name}: {detail}"));
+                    ended = Err(CommandError::Code(CONFLICT));
+                }
+            }
+        }
+        match (ended, keep.leave().await) {
+            (Ok(()), Err(error)) => Err(error.into()),
+            (ended, _) => ended,
+        }
+    }
+
+    fn print_registered(&self, registered: &Registered) -> Result<(), CommandError> {
+        let Registered { app, id, incarnation, session, ttl, revision, .. } = registered;
+        match self.target.output {
+            Output::Name => print_name(&qualified(app, id)),
+            Output::Json => {
+                let ttl = String::from(Span(ttl.duration()));
+                let description = json!({
+                    "app": app, "id": id, "incarnation": incarnation, "session": session,
+                    "ttl": ttl, "revision": revision,
+                });
+                print_json(&description.to_string())
+            }
+            Output::Table | Output::Wide => {
+                print(&format!("{}; Ctrl-C deregisters it", description(registered, "registered")))
+            }
+        }
+    }
+
+    async fn register_all(&self, file: &Path, session: Option<&str>) -> Result<(), CommandError> {
+        let client = self.target.client()?;
+        let session = self.session.as_deref().or(session);
+        let item_of = |mut line: Line| {
+            line.insert("op".into(), json!(Op::Register));
+            let mut item: ItemBody = parse(line)?;
+            if let Some(session) = session {
+                (item.session, item.ttl) = (Some(session.into()), None);
+            } else {
+                item.ttl = item.ttl.or(self.ttl.map(|Span(ttl)| ttl.into()));
+            }
+            if self.takeover {
+                item.takeover = Some(true);
+            }
+            if self.no_create_app {
+                item.create_app = Some(false);
+            }
+            Ok(item)
+        };
+        let batches = Batches::new(&client, self.target.output, "registered");
+        batches.send_file(file, item_of).await
+    }
+
+    /// Registers all instances in one session and keeps it alive until Ctrl-C.
+    async fn keep_all(&self, file: &Path) -> Result<(), CommandError> {
+        let stop = shutdown::on_signal().map_err(CommandError::Signals)?;
+        let ttl = self.ttl.map_or(KEPT_TTL, |Span(ttl)| ttl);
+        let name = format!("roster instance register, pid {}", std::process::id());
+        let settings = SessionSettings { name, ttl: Some(ttl) };
+        let session = self.target.client()?.keep_session(&settings).await?;
+        let mut kept = tokio::select! {
+            registered = self.register_all(file, Some(session.id())) => registered,
+            () = stop.cancelled() => Ok(()),
+        };
+        // Even if some lines of the file were refused, keep the other instances registered.
+        if matches!(kept, Ok(()) | Err(CommandError::PartlyRefused(_))) && !stop.is_cancelled() {
+            tokio::select! {
+                lost = Self::wait_until_lost(&session) => kept = lost,
+                () = stop.cancelled() => {}
+            }
+        }
+        session.try_close().await;
+        kept
+    }
+
+    /// Waits until the session is lost, reporting failed heartbeats meanwhile. Always returns an
+    /// error.
+    async fn wait_until_lost(session: &KeptSession) -> Result<(), CommandError> {
+        note("the instances stay registered until Ctrl-C");
+        Err(session.wait_until_ended(|status| report_heartbeats(session.id(), status)).await.into())
+    }
+}
+
+fn description(registered: &Registered, was: &str) -> String {
+    let Registered { app, id, incarnation, session, ttl, .. } = registered;
+    let name = escaped(&qualified(app, id));
+    if ttl.duration().is_zero() {
+        return format!("instance {name} is {was}: incarnation {incarnation}, persistent");
+    }
+    let ttl = humantime::format_duration(ttl.duration());
+    let session = escaped(session);
+    format!("instance {name} is {was}: incarnation {incarnation}, session {session}, TTL {ttl}")
+}
+
+impl Deregister {
+    pub async fn run(self) -> Result<(), CommandError> {
+        match &self.file {
+            Some(file) => self.deregister_all(file).await,
+            None => self.deregister().await,
+        }
+    }
+
+    async fn deregister(&self) -> Result<(), CommandError> {
+        let which = InstanceRef { app: self.app.clone().unwrap_or_default(), id: self.id.clone() };
+        let params =
+            DeregisterParams { incarnation: self.incarnation, reason: self.reason.clone() };
+        let call = Call::delete(which.path(&[])?).params(&params)?;
+        let name = which.name()?;
+        let text = |ChangedView { revision, .. }| {
+            format!("instance {} was deregistered at revision {revision}", escaped(&name))
+        };
+        self.target.send(call, &name, text).await
+    }
+
+    async fn deregister_all(&self, file: &Path) -> Result<(), CommandError> {
+        confirm(self.yes, &format!("deregister all instances in {}", file.display()))?;
+        let client = self.target.client()?;
+        let item_of = |line| {
+            let Identified { app, id, incarnation } = parse(line)?;
+            Ok(ItemBody { incarnation, ..ItemBody::new(Op::Deregister, app, id) })
+        };
+        let batches = Batches::new(&client, self.target.output, "deregistered");
+        batches.send_file(file, item_of).await
+    }
+}
+
+/// A line of the input file.
+type Line = Map<String, Value>;
+
+/// The fields of a line that identify an instance. Deregistering ignores all others, so that the
+/// file that was used for registering also works for it.
+#[derive(Deserialize)]
+struct Identified {
+    app: AppName,
+    id: InstanceId,
+    incarnation: Option<Integer<u64>>,
+}
+
+/// Sends the lines of a file in batches.
+struct Batches<'a> {
+    client: &'a Client,
+    output: Output,
+    /// Past participle for messages: "registered" or "deregistered".
+    done: &'static str,
+    progress: ProgressBar,
+    items: Vec<Item>,
+    bytes: usize,
+    succeeded: u64,
+    failed: u64,
+}
+
+/// A parsed line of the input file: one instance to send in a batch.
+struct Item {
+    line: u64,
+    name: String,
+    body: ItemBody,
+}
+
+impl<'a> Batches<'a> {
+    fn new(client: &'a Client, output: Output, done: &'static str) -> Self {
+        let progress = progress::counter(done);
+        let items = Vec::new();
+        Self { client, output, done, progress, items, bytes: 0, succeeded: 0, failed: 0 }
+    }
+
+    async fn send_file(
+        self,
+        file: &Path,
+        item_of: impl Fn(Line) -> Result<ItemBody, String>,
+    ) -> Result<(), CommandError> {
+        let opened = if file.as_os_str() == "-" {
+            // Opening /dev/stdin would fail if standard input is a socket, as under ssh.
+            io::stdin().as_fd().try_clone_to_owned().map(|input| File::from_std(input.into()))
+        } else {
+            File::open(file).await
+        };
+        let opened = opened.map_err(|e| unreadable(file, &e))?;
+        self.send_lines(file, BufReader::new(opened), item_of).await
+    }
+
+    async fn send_lines(
+        mut self,
+        file: &Path,
+        input: impl AsyncBufRead + Unpin,
+        item_of: impl Fn(Line) -> Result<ItemBody, String>,
+    ) -> Result<(), CommandError> {
+        let mut lines = input.lines();
+        let mut number = 0;
+        loop {
+            number += 1;
+            let read = lines.next_line().await;
+            let read = read.inspect_err(|_| {
+                self.report_stop(self.first_waiting(number), Outcome::Nothing);
+            });
+            let Some(text) = read.map_err(|e| unreadable(file, &e))? else { break };
+            if text.trim().is_empty() {
+                continue;
+            }
+            let line = serde_json::from_str(&text).map_err(|e| format!("not a JSON object: {e}"));
+            match line.and_then(&item_of) {
+                Ok(body) => {
+                    if self.items.len() == ITEMS_MAX || self.bytes + text.len() > BYTES_MAX {
+                        self.send().await?;
+                    }
+                    self.bytes += text.len();
+                    let name = qualified(body.app.as_str(), body.id.as_str());
+                    self.items.push(Item { line: number, name, body });
+                }
+                Err(problem) => self.invalid(number, problem).await?,
+            }
+        }
+        self.send().await?;
+        self.end()
+    }
+
+    async fn send(&mut self) -> Result<(), CommandError> {
+        if self.items.is_empty() {
+            return Ok(());
+        }
+        let items = std::mem::take(&mut self.items);
+        self.bytes = 0;
+        let body = BatchBody { items: items.iter().map(|item| &item.body).collect::<Vec<_>>() };
+        let call = Call::post("/v1/instances:batch".into()).json(&body)?;
+        let call = call.idempotency_key(&roster_client::new_idempotency_key())?;
+        let first = items.first().map_or(0, |item| item.line);
+        let sent = self.client.send(call).await;
+        let answer = sent.inspect_err(|why| self.report_stop(first, why.outcome()))?;
+        let BatchView { results, .. } = answer.json()?;
+        for (item, result) in items.iter().zip(&results) {
+            self.take(item, result)?;
+        }
+        for item in items.iter().skip(results.len()) {
+            self.refused(item.line, &format!("{}: no result in the answer", item.name));
+        }
+        self.progress.set_position(self.succeeded + self.failed);
+        Ok(())
+    }
+
+    /// Returns the number of the first line that has not been sent. If no lines are queued, this is
+    /// `read`, the number of the line being read.
+    fn first_waiting(&self, read: u64) -> u64 {
+        self.items.first().map_or(read, |item| item.line)
+    }
+
+    /// Reports how far the file was processed, so that the user can continue from there.
+    fn report_stop(&self, line: u64, outcome: Outcome) {
+        self.progress.finish_and_clear();
+        let (done, what) = (self.succeeded, self.done);
+        let rest = match outcome {
+            Outcome::Nothing => format!("No instances from line {line} onward were {what}"),
+            Outcome::Unknown => {
+                format!("Some instances from line {line} onward may also have been {what}")
+            }
+        };
+        note(&format!("{done} instances were {what}. {rest}; continue from that line"));
+    }
+
+    fn take(&mut self, item: &Item, result: &ItemView) -> Result<(), CommandError> {
+        if let ItemView::Failed(ItemFailed { code, detail, .. }) = result {
+            self.refused(item.line, &format!("{}: {code}: {detail}", item.name));
+        } else {
+            self.succeeded += 1;
+        }
+        match (self.output, result) {
+            (Output::Json, _) => self.progress.suspend(|| print_json(&json_line(result)?)),
+            (Output::Table | Output::Wide, _) | (Output::Name, ItemView::Failed(_)) => Ok(()),
+            (Output::Name, _) => self.progress.suspend(|| print_name(&item.name)),
+        }
+    }
+
+    /// Reports a line that cannot be sent. JSON output has a result for it, in the order of the
+    /// lines.
+    async fn invalid(&mut self, line: u64, detail: String) -> Result<(), CommandError> {
+        self.refused(line, &detail);
+        if !matches!(self.output, Output::Json) {
+            return Ok(());
+        }
+        self.send().await?;
+        let failed = ItemFailed { code: "invalid-item".into(), detail, outcome: Outcome::Nothing };
+        self.progress.suspend(|| print_json(&json_line(&failed)?))
+    }
+
+    fn refused(&mut self, line: u64, problem: &str) {
+        self.failed += 1;
+        if self.failed <= REFUSALS_SHOWN_MAX {
+            self.progress.suspend(|| note(&format!("line {line}: {problem}")));
+        }
+    }
+
+    fn end(self) -> Result<(), CommandError> {
+        let Self { succeeded, failed, done, output, progress, .. } = self;
+        drop(progress);
+        if failed > REFUSALS_SHOWN_MAX {
+            note(&format!("{} more lines were refused", failed - REFUSALS_SHOWN_MAX));
+        }
+        match output {
+            Output::Table | Output::Wide => print(&format!("{succeeded} instances were {done}"))?,
+            Output::Json | Output::Name => {}
+        }
+        match failed {
+            0 => Ok(()),
+            _ => Err(CommandError::PartlyRefused(
+                "some lines were refused; all others were processed",
+            )),
+        }
+    }
+}
+
+fn unreadable(file: &Path, e: &io::Error) -> Error {
+    Error::Invalid(format!("cannot read {}: {e}", file.display()))
+}
+
+/// Parses the fields of a line. The error names the field that is invalid.
+fn parse<T: DeserializeOwned>(line: Line) -> Result<T, String> {
+    serde_path_to_error::deserialize(Value::Object(line)).map_err(|e| e.to_string())
+}

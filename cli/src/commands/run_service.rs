@@ -1,0 +1,226 @@
+//! `roster run`: an agent for one service, which it can also start.
+
+use std::ffi::OsString;
+use std::future::pending;
+
+use roster_agent::{Agent, Check, Service};
+use roster_client::{Health, HealthStatus};
+use roster_registry::duration::Span;
+use rustix::process::Signal;
+use tokio::time::sleep;
+
+use crate::commands::agent::HostOptions;
+use crate::commands::instance::key_and_value;
+use crate::show::output::CommandError;
+use crate::supervise::process::{Process, exit_with};
+use crate::supervise::program::check_command;
+use crate::supervise::shutdown::Signals;
+
+#[derive(Debug, clap::Args)]
+pub struct RunService {
+    /// App of the service
+    #[arg(value_name = "APP")]
+    app: String,
+    /// Port that the service listens on
+    #[arg(long, default_value_t = 0, value_name = "PORT", hide_default_value = true)]
+    port: u16,
+    /// Id of the service on this host [default: APP-PORT]
+    #[arg(long, value_name = "ID")]
+    id: Option<String>,
+    /// Version of the service's software
+    #[arg(long, default_value = "", value_name = "TEXT", hide_default_value = true)]
+    version: String,
+    /// Zone or data centre of the service
+    #[arg(long, default_value = "", value_name = "NAME", hide_default_value = true)]
+    zone: String,
+    /// Relative share of calls, hash ring keys and shards, 1 to 1,024 [default: 1]
+    #[arg(long, value_name = "NUMBER")]
+    weight: Option<u16>,
+    /// Metadata entry; can be repeated
+    #[arg(long, value_name = "KEY=VALUE", value_parser = key_and_value)]
+    metadata: Vec<(String, String)>,
+    /// Before SIGTERM is passed on, wait at most this long until all subscribers of the app know that
+    /// the service is draining; 0s for no wait
+    #[arg(long, default_value = "10s", value_name = "DURATION")]
+    drain_wait: Span,
+    /// Further time after that wait, for callers that are no subscribers, such as caches of DNS
+    #[arg(long, default_value = "0s", value_name = "DURATION")]
+    drain_for: Span,
+    #[command(flatten)]
+    host: HostOptions,
+    /// Program to run, with its arguments [default: none, the service runs already]
+    #[arg(last = true, value_name = "COMMAND")]
+    command: Vec<OsString>,
+    #[command(flatten)]
+    checks: CheckOptions,
+}
+
+#[derive(Debug, clap::Args)]
+#[command(next_help_heading = "Health checks")]
+struct CheckOptions {
+    /// What must answer: http://…, https://…, tcp://HOST:PORT or grpc://HOST:PORT[/SERVICE]; can be
+    /// repeated. Without any check, the service is healthy as long as this command runs
+    #[arg(long, value_name = "URL")]
+    check: Vec<String>,
+    /// Shell command that must exit with 0; can be repeated
+    #[arg(long, value_name = "COMMAND")]
+    check_command: Vec<String>,
+    /// Statuses that an HTTP check expects, separated by commas [default: 200 to 299]
+    #[arg(long, value_name = "STATUSES", value_delimiter = ',', requires = "check")]
+    check_status: Vec<u16>,
+    /// Text that the answer to an HTTP check must have
+    #[arg(long, value_name = "TEXT", requires = "check")]
+    check_contains: Option<String>,
+    /// Accept any certificate in a check
+    #[arg(long, requires = "check")]
+    check_skip_verify: bool,
+    /// Time from one run of a check to the next [default: 5s]
+    #[arg(long, value_name = "DURATION")]
+    check_interval: Option<Span>,
+    /// Time limit of one run [default: 2s]
+    #[arg(long, value_name = "DURATION")]
+    check_timeout: Option<Span>,
+    /// Longest random time that is added to an interval [default: a tenth of it]
+    #[arg(long, value_name = "DURATION")]
+    check_jitter: Option<Span>,
+    /// Passes in a row that make the service healthy [default: 1]
+    #[arg(long, value_name = "COUNT")]
+    healthy_after: Option<u32>,
+    /// Failures in a row that make it unhealthy [default: 2]
+    #[arg(long, value_name = "COUNT")]
+    unhealthy_after: Option<u32>,
+}
+
+impl CheckOptions {
+    fn checks(&self) -> Vec<Check> {
+        let common = Check {
+            interval: self.check_interval,
+            timeout: self.check_timeout,
+            jitter: self.check_jitter,
+            healthy_after: self.healthy_after,
+            unhealthy_after: self.unhealthy_after,
+            tls_skip_verify: self.check_skip_verify,
+            ..Check::default()
+        };
+        let of_urls = self.check.iter().map(|url| match url.split_once("://") {
+            Some(("tcp", address)) => Check { tcp: Some(address.into()), ..common.clone() },
+            Some(("grpc", target)) => Check { grpc: Some(target.into()), ..common.clone() },
+            _ => Check {
+                http: Some(url.clone()),
+                status: self.check_status.clone(),
+                contains: self.check_contains.clone(),
+                ..common.clone()
+            },
+        });
+        let of_commands = self.check_command.iter().map(|line| Check {
+            command: vec!["sh".into(), "-c".into(), line.clone()],
+            ..common.clone()
+        });
+        of_urls.chain(of_commands).collect()
+    }
+}
+
+impl RunService {
+    pub async fn run(self) -> Result<(), CommandError> {
+        let id = self.id.clone().unwrap_or_else(|| format!("{}-{}", self.app, self.port));
+        let service = Service {
+            name: self.app.clone(),
+            id: Some(id.clone()),
+            port: self.port,
+            version: self.version.clone(),
+            zone: self.zone.clone(),
+            weight: self.weight,
+            metadata: self.metadata.iter().cloned().collect(),
+            checks: self.checks.checks(),
+            ..Service::default()
+        };
+        service.validate().map_err(CommandError::Usage)?;
+        check_command(&self.command)?;
+        let mut signals = Signals::to_pass_on()?;
+        let agent = self.host.start(None)?;
+        let ended = self.supervise(&agent, service, &mut signals).await;
+        agent.stop().await;
+        ended
+    }
+
+    async fn supervise(
+        &self,
+        agent: &Agent,
+        service: Service,
+        signals: &mut Signals,
+    ) -> Result<(), CommandError> {
+        let id = &service.id().to_owned();
+        let process = match &self.command[..] {
+            [] => None,
+            command => Some(Process::start(command, &[]).await?),
+        };
+        agent.set_services(vec![service]);
+        let Some(mut process) = process else {
+            // Nothing else depends on this command, so a refusal may end it.
+            if let Some(refusal) = agent.flush(id).await {
+                return Err(refusal.into());
+            }
+            while ![Signal::TERM, Signal::INT, Signal::QUIT, Signal::HUP]
+                .contains(&signals.next().await)
+            {}
+            tokio::select! {
+                () = self.drain(agent, id) => {}
+                _ = signals.next() => {}
+            }
+            return Ok(());
+        };
+        let (mut is_stopping, mut draining) = (false, None);
+        let status = loop {
+            let drained = async {
+                match &mut draining {
+                    Some(draining) => draining.await,
+                    None => pending().await,
+                }
+            };
+            tokio::select! {
+                status = process.wait() => break status?,
+                signal = drained => {
+                    draining = None;
+                    process.pass_on(signal);
+                }
+                signal = signals.next() => {
+                    if !is_stopping && [Signal::TERM, Signal::INT, Signal::QUIT].contains(&signal) {
+                        is_stopping = true;
+                        draining = Some(Box::pin(async move {
+                            self.drain(agent, id).await;
+                            signal
+                        }));
+                    } else {
+                        process.pass_on(signal);
+                    }
+                }
+            }
+        };
+        if !is_stopping {
+            // So the history says why the instance has left.
+            agent.force_health(
+                id,
+                Health::new(HealthStatus::Unhealthy, format!("the program has ended, {status}")),
+            );
+            agent.flush(id).await;
+        }
+        // Workers that have outlived their master would keep the port from the next start.
+        process.signal_all(Signal::KILL);
+        exit_with(status)
+    }
+
+    /// Takes the service out of the lists for callers, and waits until they know.
+    async fn drain(&self, agent: &Agent, id: &str) {
+        if self.drain_wait.0.is_zero() {
+            agent.force_health(id, Health::new(HealthStatus::Draining, "asked to stop"));
+            agent.flush(id).await;
+        } else {
+            match agent.drain(&self.app, id, self.drain_wait.0).await {
+                Ok(drain) if drain.complete => {}
+                Ok(drain) => tracing::warn!("stopping, but not known to {}", drain.describe()),
+                Err(why) => tracing::warn!("stopping without a wait for the subscribers: {why}"),
+            }
+        }
+        sleep(self.drain_for.0).await;
+    }
+}

@@ -1,0 +1,587 @@
+//! `roster shards`: shard sets and the assignment of shards to workers.
+
+use std::collections::BTreeMap;
+
+use roster_client::{Call, Client, Error, Revision, path};
+use roster_registry::duration::Span;
+use roster_registry::names::{AppName, InstanceId, ShardId};
+use roster_wire::assignment::{ReleaseBody, ReleaseView, Releasing, SetShardView, WorkerLine};
+use roster_wire::list::{SetShardList, ShardSetList, WorkerList};
+use roster_wire::query::ListAssignmentsParams;
+use roster_wire::ring::Joiner;
+use roster_wire::scalar::Integer;
+use roster_wire::shard_set::{
+    JoiningWorker, MoveView, PlanBody, PlanView, ScalingBody, ScalingView, ShardSetBody,
+    ShardSetChanged, ShardSetView, Shards as StaticShards,
+};
+use serde::de::DeserializeOwned;
+use serde_json::json;
+
+use crate::commands::lists::{
+    Follow, List as AllSets, Paging, Source, changes_of, each_page, show_and_watch,
+};
+use crate::commands::ring::joiner;
+use crate::commands::target::Target;
+use crate::show::escape::escaped;
+use crate::show::output::{CommandError, Output, note, print_answer, print_json};
+use crate::show::table::{Table, address, or_dash};
+
+#[derive(Debug, clap::Args)]
+pub struct Shards {
+    #[command(subcommand)]
+    what: ShardsCommand,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum ShardsCommand {
+    /// Show the shards of a set, and the worker to which each one is assigned
+    #[command(after_help = "Example: roster shards list polling --worker f1")]
+    List(List),
+    /// Show the workers of a set and how many shards each one holds
+    #[command(after_help = "Example: roster shards workers polling")]
+    Workers(Workers),
+    /// Show all shard sets and how many of their shards are assigned
+    #[command(after_help = "Example: roster shards sets --watch")]
+    Sets(AllSets),
+    /// Show which shards would move if workers joined or left, without changing anything
+    #[command(after_help = "Example: roster shards plan polling --leave f1")]
+    Plan(Plan),
+    /// Force shards to be reassigned, although their worker may still be processing them
+    ///
+    /// Use this for a worker that hangs. First run `roster instance drain` on the worker; otherwise
+    /// it may get the same shards back.
+    #[command(after_help = "Example: roster shards release polling pay/10.0.0.1:8719")]
+    Release(Release),
+    /// Show a shard set and how many of its shards are assigned
+    #[command(
+        name = "show",
+        visible_alias = "get",
+        after_help = "Example: roster shards show polling"
+    )]
+    Get(WatchableSet),
+    /// Create a shard set, or replace all its settings
+    ///
+    /// A shard set divides the instances of --apps among the instances of --workers, for example to
+    /// poll them. Each instance of --apps is a shard. Each shard is assigned to one worker, and is
+    /// reassigned when that worker leaves. Workers get their shards through a client library or the
+    /// HTTP API. For an existing set, omitted options are reset to their defaults.
+    ///
+    /// With --shards, the shards stand for no instances, but for partitions, tenants or jobs. To add or
+    /// remove some, run this command again with the new number or list; the others stay where they are.
+    #[command(
+        after_help = "Example: roster shards create polling --workers fetchers --apps pay,cart\n\
+                      roster shards create orders --workers consumers --shards 64"
+    )]
+    Create(Create),
+    /// Delete a shard set; the instances and workers that it covered stay registered
+    #[command(after_help = "Example: roster shards delete polling")]
+    Delete(Set),
+    /// Show the recommended number of workers for a set, and the reason
+    ///
+    /// This is only advice, for example for an autoscaler. The set must have been created with
+    /// --shards-per-worker and --max.
+    #[command(after_help = "Example: roster shards scaling polling")]
+    Scaling(WatchableSet),
+}
+
+#[derive(Debug, clap::Args)]
+struct Set {
+    /// Name of the shard set, which divides instances (its shards) among workers
+    set: String,
+    #[command(flatten)]
+    target: Target,
+}
+
+#[derive(Debug, clap::Args)]
+struct WatchableSet {
+    #[command(flatten)]
+    of: Set,
+    #[command(flatten)]
+    follow: Follow,
+}
+
+#[derive(Debug, clap::Args)]
+struct Workers {
+    /// Name of the shard set, which divides instances (its shards) among workers
+    set: String,
+    #[command(flatten)]
+    paging: Paging,
+    #[command(flatten)]
+    target: Target,
+}
+
+#[derive(Debug, clap::Args)]
+struct List {
+    /// Name of the shard set, which divides instances (its shards) among workers
+    set: String,
+    /// Only shards held by this worker
+    #[arg(long, value_name = "ID")]
+    worker: Option<InstanceId>,
+    /// Only shards of this app
+    #[arg(long, value_name = "APP")]
+    app: Option<AppName>,
+    /// Include shards whose instance is gone, but which their worker has not released yet
+    #[arg(long)]
+    include_deleted: bool,
+    #[command(flatten)]
+    paging: Paging,
+    #[command(flatten)]
+    target: Target,
+}
+
+#[derive(Debug, clap::Args)]
+struct Plan {
+    /// Name of the shard set, which divides instances (its shards) among workers
+    set: String,
+    /// Id of a worker that would join, or change its weight (default 1); can be repeated
+    #[arg(long, value_name = "ID[=WEIGHT]", value_parser = joiner)]
+    join: Vec<Joiner>,
+    /// Id of a worker that would leave; can be repeated
+    #[arg(long, value_name = "ID")]
+    leave: Vec<InstanceId>,
+    #[command(flatten)]
+    target: Target,
+}
+
+#[derive(Debug, clap::Args)]
+struct Release {
+    /// Name of the shard set, which divides instances (its shards) among workers
+    set: String,
+    /// Names of the shards, as printed by `roster shards list`
+    #[arg(required = true, value_name = "SHARD")]
+    shards: Vec<ShardId>,
+    /// Fail unless the shards are held with this fencing token: the number in the column TOKEN of
+    /// `roster shards list`, which changes whenever a shard is reassigned
+    #[arg(long, value_name = "NUMBER")]
+    fencing_token: Option<Revision>,
+    #[command(flatten)]
+    target: Target,
+}
+
+#[derive(Debug, clap::Args)]
+struct Create {
+    /// Name of the shard set, which divides instances (its shards) among workers
+    set: String,
+    /// App whose instances are the workers
+    #[arg(long, value_name = "APP")]
+    workers: AppName,
+    /// Apps whose instances are the shards; '*' for all except the workers' app
+    #[arg(long, required_unless_present = "shards", value_delimiter = ',', value_name = "APP,…")]
+    apps: Vec<String>,
+    /// Static shards instead: their number, for the shards 0, 1 and so on, or their names
+    #[arg(long, conflicts_with_all = ["apps", "metadata"], value_delimiter = ',', value_name = "COUNT|NAME,…")]
+    shards: Vec<String>,
+    /// Make shards only of instances with this metadata key and, if given, this value; can be
+    /// repeated
+    #[arg(long, value_name = "KEY[=VALUE]", value_parser = wanted_metadata)]
+    metadata: Vec<(String, Option<String>)>,
+    /// Number of workers per shard: one holds the shard, the others are next in line to take it
+    /// over [default: 1]
+    #[arg(long, value_name = "COUNT")]
+    copies: Option<u16>,
+    /// Number of shards that one worker should hold. Not a limit: `roster shards scaling` only uses
+    /// it to recommend a number of workers. Requires --max
+    #[arg(long, value_name = "COUNT", requires = "max")]
+    shards_per_worker: Option<u32>,
+    /// Minimum number of workers to recommend. Requires --shards-per-worker [default: 1]
+    #[arg(long, value_name = "COUNT", requires = "shards_per_worker")]
+    min: Option<u32>,
+    /// Maximum number of workers to recommend. Requires --shards-per-worker
+    #[arg(long, value_name = "COUNT", requires = "shards_per_worker")]
+    max: Option<u32>,
+    /// Recommend fewer workers only after the smaller number has been enough for this long.
+    /// Requires --shards-per-worker [default: 5m]
+    #[arg(long, value_name = "DURATION", requires = "shards_per_worker")]
+    cooldown: Option<Span>,
+    #[command(flatten)]
+    target: Target,
+}
+
+fn wanted_metadata(text: &str) -> Result<(String, Option<String>), String> {
+    let (key, value) = match text.split_once('=') {
+        Some((key, value)) => (key, Some(value.to_owned())),
+        None => (text, None),
+    };
+    match key {
+        "" => Err("must be KEY or KEY=VALUE".into()),
+        _ => Ok((key.to_owned(), value)),
+    }
+}
+
+impl Shards {
+    pub async fn run(self) -> Result<(), CommandError> {
+        match self.what {
+            ShardsCommand::List(list) => list.run().await,
+            ShardsCommand::Workers(workers) => workers.run().await,
+            ShardsCommand::Sets(all) => show_sets(all).await,
+            ShardsCommand::Plan(plan) => plan.run().await,
+            ShardsCommand::Release(release) => release.run().await,
+            ShardsCommand::Get(args) => args.get().await,
+            ShardsCommand::Create(create) => create.run().await,
+            ShardsCommand::Delete(set) => set.delete().await,
+            ShardsCommand::Scaling(args) => args.scaling().await,
+        }
+    }
+}
+
+fn set_path(set: &str, more: &[&str]) -> Result<String, Error> {
+    path(&[&["v1", "shard-sets", set], more].concat())
+}
+
+impl List {
+    async fn run(self) -> Result<(), CommandError> {
+        let call = Call::get(set_path(&self.set, &["shards"])?).params(&ListAssignmentsParams {
+            worker: self.worker,
+            app: self.app,
+            deleted: self.include_deleted,
+            ..ListAssignmentsParams::default()
+        })?;
+        let request = changes_of(&["worker", "shard"]);
+        let source = Source {
+            target: &self.target,
+            call,
+            columns: &["SHARD", "ADDRESS", "HOLDER", ">TOKEN", "NEXT", "STATE"],
+            row: shard_row,
+            name: shard_name,
+        };
+        source.show_list::<SetShardList>(self.paging, request).await
+    }
+}
+
+fn shard_row(table: &mut Table, shard: &SetShardView) {
+    table.row(&[
+        &shard.shard,
+        &address(shard.ip.as_deref().unwrap_or_default(), shard.port.unwrap_or(0)),
+        &or_dash(shard.holder.as_ref()),
+        &shard.fencing_token,
+        &or_dash(shard.next.as_ref()),
+        &shard_state(shard),
+    ]);
+}
+
+fn shard_name(shard: &SetShardView) -> String {
+    shard.shard.clone()
+}
+
+fn shard_state(shard: &SetShardView) -> &'static str {
+    match (shard.deleted, shard.holder.is_some(), shard.next.is_some()) {
+        (true, _, _) => "deleted, held",
+        (_, false, _) => "unassigned",
+        (_, true, true) => "moving",
+        (_, true, false) => "held",
+    }
+}
+
+impl Workers {
+    async fn run(self) -> Result<(), CommandError> {
+        let request = changes_of(&["worker", "instance"]);
+        let columns = [
+            "WORKER",
+            "ADDRESS",
+            "STATE",
+            "ZONE",
+            ">WEIGHT",
+            ">HELD",
+            ">INCOMING",
+            ">REVOKING",
+            ">LOAD",
+        ];
+        let source = Source {
+            target: &self.target,
+            call: Call::get(set_path(&self.set, &["workers"])?),
+            columns: &columns,
+            row: worker_row,
+            name: |worker| worker.id.clone(),
+        };
+        source.show_list::<WorkerList>(self.paging, request).await
+    }
+}
+
+fn worker_row(table: &mut Table, worker: &WorkerLine) {
+    let WorkerLine { id, ip, port, state, zone, weight, held, incoming, revoking, load } = worker;
+    table.row(&[id, &address(ip, *port), state, zone, weight, held, incoming, revoking, load]);
+}
+
+async fn show_sets(AllSets { paging, target }: AllSets) -> Result<(), CommandError> {
+    let request = changes_of(&["worker", "instance"]);
+    let columns = [
+        "SET",
+        "WORKERS",
+        ">SHARDS",
+        ">ASSIGNED",
+        ">PENDING",
+        ">UNASSIGNED",
+        ">SUSPECT",
+        ">AVAILABLE",
+        "+APPS",
+        "+>COPIES",
+        "+>EPOCH",
+    ];
+    let source = Source {
+        target: &target,
+        call: Call::get("/v1/shard-sets".into()),
+        columns: &columns,
+        row: sets_row,
+        name: |set| set.set.clone(),
+    };
+    source.show_list::<ShardSetList>(paging, request).await
+}
+
+fn sets_row(table: &mut Table, set: &ShardSetView) {
+    table.row(&[
+        &set.set,
+        &set.workers,
+        &set.counts.shards,
+        &set.counts.assigned,
+        &set.counts.pending,
+        &set.counts.unassigned,
+        &set.counts.suspect,
+        &set.counts.available_workers,
+        &covered_text(set),
+        &set.copies,
+        &set.epoch,
+    ]);
+}
+
+impl Set {
+    async fn delete(self) -> Result<(), CommandError> {
+        let call = Call::delete(set_path(&self.set, &[])?);
+        let text = |ShardSetChanged { revision, .. }| {
+            format!("shard set {} was deleted at revision {revision}", escaped(&self.set))
+        };
+        self.target.send(call, &self.set, text).await
+    }
+}
+
+impl WatchableSet {
+    async fn get(self) -> Result<(), CommandError> {
+        let target = &self.of.target;
+        self.show(&[], |set| set_text(target, set)).await
+    }
+
+    async fn scaling(self) -> Result<(), CommandError> {
+        self.show(&["scaling"], scaling_text).await
+    }
+
+    /// Prints the response to `GET /v1/shard-sets/{set}/{what}`. With `--watch`, prints it again
+    /// when workers, instances or the holders of shards change.
+    async fn show<T: DeserializeOwned>(
+        &self,
+        what: &[&str],
+        text: impl Fn(&T) -> String,
+    ) -> Result<(), CommandError> {
+        let Set { set, target } = &self.of;
+        let request = changes_of(&["worker", "instance"]);
+        let call = Call::get(set_path(set, what)?);
+        show_and_watch(target, self.follow, request, call, |answer| {
+            print_answer(target.output, answer, set, || Ok(text(&answer.json()?)))
+        })
+        .await
+    }
+}
+
+/// Describes which instances a shard set covers: their apps, and the set's metadata filter, if any.
+fn covered_text(set: &ShardSetView) -> String {
+    if set.shards.is_some() {
+        return "(static)".into();
+    }
+    let metadata = set.metadata.iter().map(|(key, value)| match value {
+        Some(value) => format!("{key}={value}"),
+        None => key.to_string(),
+    });
+    let metadata = metadata.collect::<Vec<_>>().join(",");
+    let with = if metadata.is_empty() { "" } else { " with " };
+    format!("{}{with}{metadata}", set.apps.join(","))
+}
+
+fn set_text(target: &Target, set: &ShardSetView) -> String {
+    let mut table = target.table(&["SET", "WORKERS", "APPS", ">COPIES", ">EPOCH"]);
+    table.row(&[&set.set, &set.workers, &covered_text(set), &set.copies, &set.epoch]);
+    let columns = [
+        ">SHARDS",
+        ">ASSIGNED",
+        ">PENDING",
+        ">UNASSIGNED",
+        ">SUSPECT",
+        ">DELETED",
+        ">WORKERS",
+        ">AVAILABLE",
+        ">IMBALANCE",
+    ];
+    let mut counted = target.table(&columns);
+    counted.row(&[
+        &set.counts.shards,
+        &set.counts.assigned,
+        &set.counts.pending,
+        &set.counts.unassigned,
+        &set.counts.suspect,
+        &set.counts.deleted,
+        &set.counts.workers,
+        &set.counts.available_workers,
+        &set.imbalance,
+    ]);
+    format!("{}\n\n{}", table.text(), counted.text())
+}
+
+fn scaling_text(scaling: &ScalingView) -> String {
+    let ScalingView { desired, current, min, max, reason, victims, .. } = scaling;
+    let victims = victims.iter().map(InstanceId::as_str).collect::<Vec<_>>().join(", ");
+    let mut text = format!(
+        "{desired} workers recommended, {current} running (min {min}, max {max}): {}",
+        escaped(reason),
+    );
+    if !victims.is_empty() {
+        text += &format!("\nstop first: {}", escaped(&victims));
+    }
+    text
+}
+
+impl Plan {
+    async fn run(self) -> Result<(), CommandError> {
+        let joining = |Joiner { id, weight }| JoiningWorker { id, weight, zone: None };
+        let join = self.join.into_iter().map(joining).collect();
+        let body = PlanBody { join: Some(join), leave: Some(self.leave) };
+        let call = Call::post(set_path(&self.set, &["plan"])?).json(&body)?;
+        self.target.show(call, &self.set, |plan| plan_text(&self.target, &plan)).await
+    }
+}
+
+fn plan_text(target: &Target, plan: &PlanView) -> String {
+    let PlanView { epoch, moves, moves_left_off, voluntary, fewest, loads } = plan;
+    let mut text = format!(
+        "epoch {epoch}: {} of the shards would move, {voluntary} of them from workers that stay \
+         (the minimum is {fewest})\n\n",
+        moves.len().saturating_add(*moves_left_off),
+    );
+    if moves.iter().any(|one| one.to.is_none()) {
+        text += "nobody would work on these shards, because no other worker is in service\n\n";
+    }
+    let mut table = target.table(&["WORKER", ">SHARDS", ">NEW SHARDS"]);
+    for load in loads {
+        table.row(&[&load.worker, &load.before, &load.after]);
+    }
+    text += &table.text();
+    if !moves.is_empty() {
+        let mut table = target.table(&["SHARD", "FROM", "TO"]);
+        for MoveView { shard, from, to } in moves {
+            table.row(&[shard, &or_dash(from.as_ref()), &or_dash(to.as_ref())]);
+        }
+        text += &format!("\n\n{}", table.text());
+    }
+    if *moves_left_off > 0 {
+        text += &format!("\n{moves_left_off} more moves are not listed");
+    }
+    text
+}
+
+impl Release {
+    async fn run(self) -> Result<(), CommandError> {
+        let client = self.target.client()?;
+        let shards = match self.fencing_token {
+            Some(token) => self.shards.iter().map(|shard| releasing(shard, token)).collect(),
+            None => self.read_shard_tokens(&client).await?,
+        };
+        if shards.is_empty() {
+            return self.print_no_results();
+        }
+        let body = ReleaseBody { shards };
+        let answer =
+            client.send(Call::post(set_path(&self.set, &["release"])?).json(&body)?).await?;
+        let released: ReleaseView = answer.json()?;
+        print_answer(self.target.output, &answer, &self.set, || {
+            Ok(released_text(&self.target, &released, &body.shards))
+        })?;
+        match released.results.iter().filter(|one| one.code.is_some()).count() {
+            0 => Ok(()),
+            _ => Err(CommandError::PartlyRefused("some shards were not released")),
+        }
+    }
+
+    /// Prints an empty result list for `-o json` when none of the shards has a holder. Other
+    /// formats print nothing, since `read_shard_tokens` has already reported each shard.
+    fn print_no_results(&self) -> Result<(), CommandError> {
+        match self.target.output {
+            Output::Json => print_json(&json!({"results": []}).to_string()),
+            Output::Table | Output::Wide | Output::Name => Ok(()),
+        }
+    }
+
+    /// Reads the current fencing tokens, and reports shards that have no holder.
+    async fn read_shard_tokens(&self, client: &Client) -> Result<Vec<Releasing>, CommandError> {
+        let params = ListAssignmentsParams { deleted: true, ..ListAssignmentsParams::default() };
+        let call = Call::get(set_path(&self.set, &["shards"])?).params(&params)?;
+        let mut known = BTreeMap::new();
+        each_page::<SetShardList>(client, &call, shard_name, None, |_, shards| {
+            for SetShardView { shard, holder, fencing_token, .. } in shards {
+                known.insert(shard, holder.map(|_| fencing_token));
+            }
+            true
+        })
+        .await?;
+        let mut shard_tokens = Vec::new();
+        for shard in &self.shards {
+            match known.get(shard.as_str()) {
+                Some(Some(fencing_token)) => shard_tokens.push(releasing(shard, *fencing_token)),
+                Some(None) => note(&format!("{shard} has no holder; nothing to release")),
+                None => {
+                    let problem = format!("shard set {:?} has no shard {shard:?}", self.set);
+                    return Err(Error::Invalid(problem).into());
+                }
+            }
+        }
+        Ok(shard_tokens)
+    }
+}
+
+fn releasing(shard: &ShardId, Revision(fencing_token): Revision) -> Releasing {
+    Releasing { shard: shard.clone(), fencing_token: Integer(fencing_token) }
+}
+
+fn released_text(target: &Target, released: &ReleaseView, asked: &[Releasing]) -> String {
+    let mut table = target.table(&["SHARD", ">TOKEN", "RESULT"]);
+    for (result, Releasing { fencing_token, .. }) in released.results.iter().zip(asked) {
+        let result_text = match &result.code {
+            None => "released".to_owned(),
+            Some(code) => format!("{code}: {}", or_dash(result.detail.as_ref())),
+        };
+        table.row(&[&result.shard, &fencing_token.0, &result_text]);
+    }
+    table.text()
+}
+
+impl Create {
+    async fn run(self) -> Result<(), CommandError> {
+        let call = Call::put(set_path(&self.set, &[])?).json(&self.body())?;
+        let answer = self.target.client()?.send(call).await?;
+        print_answer(self.target.output, &answer, &self.set, || {
+            let ShardSetChanged { revision, .. } = answer.json()?;
+            let was = if answer.status == 201 { "created" } else { "updated" };
+            Ok(format!("shard set {} was {was} at revision {revision}", escaped(&self.set)))
+        })
+    }
+
+    fn body(&self) -> ShardSetBody {
+        let metadata = self.metadata.iter();
+        let metadata = metadata.map(|(key, value)| (key.into(), value.as_ref().map(Into::into)));
+        let scaling = self.shards_per_worker.map(|shards_per_worker| ScalingBody {
+            shards_per_worker: Some(Integer(shards_per_worker)),
+            min: self.min.map(Integer),
+            max: self.max.map(Integer),
+            cooldown: self.cooldown.map(|Span(cooldown)| cooldown.into()),
+        });
+        ShardSetBody {
+            workers: self.workers.clone(),
+            apps: (!self.apps.is_empty()).then(|| self.apps.iter().map(Into::into).collect()),
+            shards: match &self.shards[..] {
+                [] => None,
+                [count] if let Ok(count) = count.parse() => {
+                    Some(StaticShards::Count(Integer(count)))
+                }
+                names => Some(StaticShards::Names(names.iter().map(Into::into).collect())),
+            },
+            copies: self.copies.map(|copies| Integer(copies.into())),
+            scaling,
+            metadata: (!self.metadata.is_empty()).then(|| metadata.collect()),
+        }
+    }
+}

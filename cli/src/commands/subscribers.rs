@@ -1,0 +1,97 @@
+//! `roster app subscribers`: who follows an app, as a list or as a tree.
+
+use std::collections::BTreeSet;
+
+use roster_client::{Call, path};
+use roster_wire::subscriber::{Dependency, DependencyList, SubscriberList};
+
+use crate::commands::target::Target;
+use crate::show::escape::escaped;
+use crate::show::output::{CommandError, note};
+use crate::show::table::{Table, or_dash};
+
+/// Maximum number of levels of the tree.
+const DEPTH_MAX: usize = 32;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Subscribers {
+    /// Name of the app
+    app: String,
+    /// Show the apps that depend on this one, and those that depend on them, as a tree
+    #[arg(long)]
+    graph: bool,
+    #[command(flatten)]
+    target: Target,
+}
+
+impl Subscribers {
+    pub async fn run(self) -> Result<(), CommandError> {
+        if !self.graph {
+            let call = Call::get(path(&["v1", "apps", &self.app, "subscribers"])?);
+            return self.target.send(call, &self.app, table).await;
+        }
+        let text = |list: DependencyList| {
+            warn_of(&list.unanswered_nodes);
+            let mut lines = vec![escaped(&self.app)];
+            let mut shown = BTreeSet::from([self.app.as_str()]);
+            branches(&list.dependencies, &self.app, &[], &mut shown, &mut lines);
+            lines.join("\n")
+        };
+        self.target.send(Call::get("/v1/dependencies".into()), &self.app, text).await
+    }
+}
+
+fn table(list: SubscriberList) -> String {
+    warn_of(&list.unanswered_nodes);
+    if list.left_off > 0 {
+        note(&format!("{} more subscribers are not shown", list.left_off));
+    }
+    let columns = ["APP", "ID", "ADDRESS", "PROTOCOL", "TOKEN", "NODE", "CONNECTED", ">REVISION"];
+    let mut table = Table::new(&columns);
+    for it in list.subscribers {
+        table.row(&[
+            &or_dash(it.app),
+            &or_dash(it.id),
+            &or_dash(it.address),
+            &it.protocol,
+            &or_dash(it.token),
+            &it.node,
+            &it.connected,
+            &or_dash(it.revision),
+        ]);
+    }
+    table.text()
+}
+
+fn warn_of(unanswered_nodes: &[String]) {
+    for node in unanswered_nodes {
+        note(&format!(
+            "node {node} did not answer or has just started: subscribers may be missing"
+        ));
+    }
+}
+
+/// Adds a line for each app that follows `app`, and below it those that follow that one, unless they
+/// are `shown` already. `margins` has the beginning of the lines, a part for each level.
+fn branches<'a>(
+    all: &'a [Dependency],
+    app: &str,
+    margins: &[&str],
+    shown: &mut BTreeSet<&'a str>,
+    lines: &mut Vec<String>,
+) {
+    let follows = |edge: &&Dependency| edge.to.as_ref().map_or(margins.is_empty(), |to| to == app);
+    let mut edges = all.iter().filter(follows).peekable();
+    while let Some(Dependency { from, to, subscribers }) = edges.next() {
+        let (fork, margin) =
+            if edges.peek().is_some() { ("├─ ", "│  ") } else { ("└─ ", "   ") };
+        let name = from.as_deref().map_or_else(|| "(no app named)".into(), escaped);
+        let of_all = if to.is_none() { ", of all apps" } else { "" };
+        lines.push(format!("{}{fork}{name} ({subscribers}{of_all})", margins.concat()));
+        if let Some(from) =
+            from.as_deref().filter(|it| margins.len() < DEPTH_MAX && shown.insert(it))
+        {
+            branches(all, from, &[margins, &[margin]].concat(), shown, lines);
+        }
+    }
+}

@@ -1,0 +1,120 @@
+//! The options of all client commands: the cluster that they call, and the form of their output.
+
+use std::io::{self, IsTerminal};
+
+use clap::ValueEnum;
+use roster_client::{Call, Client, Error};
+use serde::de::DeserializeOwned;
+
+use crate::connect::connection::{Connection, ConnectionOptions};
+use crate::connect::probe::is_any_alive;
+use crate::show::output::{CommandError, Output, is_unavailable, note, print_answer};
+use crate::show::table::{Table, TableStyle};
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Target {
+    #[command(flatten)]
+    connection: ConnectionOptions,
+    /// Output format
+    #[arg(short, long, value_enum, default_value_t = Output::Table, value_name = "FORMAT")]
+    pub output: Output,
+    /// Omit the header line of tables
+    #[arg(long)]
+    no_headers: bool,
+    /// When to colour states; `auto` colours on a terminal unless NO_COLOR is set
+    #[arg(long, value_enum, default_value_t = Colours::Auto, value_name = "WHEN")]
+    color: Colours,
+}
+
+/// The values of `--color`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Colours {
+    Auto,
+    Always,
+    Never,
+}
+
+impl Colours {
+    fn wanted(self) -> bool {
+        match self {
+            Self::Always => true,
+            Self::Never => false,
+            Self::Auto => {
+                let refused = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
+                let dumb = std::env::var_os("TERM").is_some_and(|term| term == "dumb");
+                io::stdout().is_terminal() && !refused && !dumb
+            }
+        }
+    }
+}
+
+impl Target {
+    /// Creates an empty table in the requested style.
+    pub fn table(&self, columns: &[&'static str]) -> Table {
+        Table::with(columns, self.style())
+    }
+
+    pub fn style(&self) -> TableStyle {
+        let wide = self.output == Output::Wide;
+        TableStyle { wide, headers: !self.no_headers, colours: self.color.wanted() }
+    }
+
+    pub fn connection(&self) -> Result<Connection, Error> {
+        self.connection.connection()
+    }
+
+    pub fn client(&self) -> Result<Client, Error> {
+        self.connection()?.client()
+    }
+
+    /// Sends a call and prints the answer: unchanged for `-o json`, only `name` for `-o name`, and
+    /// formatted by `text` otherwise.
+    pub async fn send<T: DeserializeOwned>(
+        &self,
+        call: Call,
+        name: &str,
+        text: impl FnOnce(T) -> String,
+    ) -> Result<(), CommandError> {
+        let answer = self.client()?.send(call).await?;
+        print_answer(self.output, &answer, name, || Ok(text(answer.json()?)))
+    }
+
+    /// Like [`Self::send`], for a call that only reads. See [`Self::read`].
+    pub async fn show<T: DeserializeOwned>(
+        &self,
+        call: Call,
+        name: &str,
+        text: impl Fn(T) -> String,
+    ) -> Result<(), CommandError> {
+        self.read(async |client| {
+            let answer = client.send(call.clone()).await?;
+            print_answer(self.output, &answer, name, || Ok(text(answer.json()?)))
+        })
+        .await
+    }
+
+    /// Runs `show`, which only reads and prints. If that fails although a node is running, as it
+    /// does without a leader, says so and runs it again with stale reads. The exit code remains
+    /// that of the failure, so that no script takes old data for current (invariant S3).
+    pub async fn read(
+        &self,
+        show: impl AsyncFn(&Client) -> Result<(), CommandError>,
+    ) -> Result<(), CommandError> {
+        let client = self.client()?;
+        let error = match show(&client).await {
+            Err(CommandError::Client(e)) if is_unavailable(&e) => e,
+            result => return result,
+        };
+        if !is_any_alive(&self.connection()?).await {
+            return Err(error.into());
+        }
+        note(&error.to_string());
+        note("reading the memory of a node instead; what follows may be outdated");
+        match show(&client.stale()).await {
+            Ok(()) | Err(CommandError::OutputClosed | CommandError::AlreadyPrinted(_)) => {}
+            Err(CommandError::Client(second)) => note(&second.to_string()),
+            Err(other) => return Err(other),
+        }
+        Err(CommandError::AlreadyPrinted(error))
+    }
+}

@@ -1,0 +1,403 @@
+//! `roster token` and `roster whoami`. This program generates the secret of a token, and the
+//! cluster only gets the token's hash.
+
+use std::path::{Path, PathBuf};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use roster_client::{Call, Client, Error, Outcome, path};
+use roster_registry::access::Grant;
+use roster_registry::duration::Span;
+use roster_registry::names::TokenName;
+use roster_registry::quota::{Quota, Quotas};
+use roster_wire::scalar::{Integer, Millis};
+use roster_wire::token::{SecretView, TokenBody, TokenChanged, TokenList, TokenView, WhoamiView};
+use rustls::crypto::aws_lc_rs::default_provider;
+use sha2::{Digest, Sha256};
+
+use crate::commands::quotas::{self, QuotaSetting};
+use crate::commands::target::Target;
+use crate::connect::connection::ConnectionOptions;
+use crate::files::{PRIVATE, StagedFile, rename_to_old};
+use crate::show::escape::escaped;
+use crate::show::output::{CommandError, Output, note, print, print_answer, print_name};
+
+#[derive(Debug, clap::Args)]
+pub struct TokenCommands {
+    #[command(subcommand)]
+    what: TokenCommand,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum TokenCommand {
+    /// Create an access token and print it
+    ///
+    /// The token is shown only once, since the cluster stores only its hash. To use it, run
+    /// `roster login`, or set ROSTER_TOKEN. Creating a token needs the grant `admin *`. For the
+    /// first token, run this command on a node, as root, with ROSTER_DATA_DIR set to the node's
+    /// data folder.
+    ///
+    /// A grant is a permission, written as 'LEVEL PATTERN'. The pattern is a name, a prefix
+    /// (`pay-*`) or `*`; it matches apps, shard sets, locks and elections alike. Each level
+    /// includes those before it: `read` (list and watch), `join` (register instances, take locks),
+    /// `operate` (configure, and change what others registered), `admin` (manage tokens and nodes;
+    /// only with `*`).
+    ///
+    /// Quotas keep a token from using up what others need. It may store 25,000 `objects` of 64MiB
+    /// (`bytes`), and 16 `shard_sets`. On each node, it may use a quarter of the `connections`,
+    /// `watches`, `bytes_in_flight` and background threads (`background_percent`). A token with
+    /// `admin *` has only the quotas that you set.
+    ///
+    /// To allow requests without a token, create a token named `anonymous`: they get its grants.
+    #[command(
+        after_help = "Example: roster token create ci --grant 'join pay-*' --grant 'read *' --expires 90d"
+    )]
+    Create(Create),
+    /// Show all tokens, their grants, and what they store
+    List(Target),
+    /// Show a token, its grants, and its quotas with their use
+    ///
+    /// `objects` and `bytes` count for the whole cluster, the other quotas for the node that answers.
+    Show(Named),
+    /// Replace the grants (permissions) of a token, or change its quotas; `roster token create
+    /// --help` explains both
+    #[command(
+        after_help = "Example: roster token update ci --grant 'join pay-*' --quota bytes=1GiB"
+    )]
+    Update(Update),
+    /// Give a token a new secret and print the new token
+    ///
+    /// The old secret stops working at once, unless you give --overlap.
+    #[command(after_help = "Example: roster token rotate ci --overlap 1h --out /etc/roster/token")]
+    Rotate(Rotate),
+    /// Revoke a token; its sessions and open watches end, and further requests are refused
+    Revoke(Named),
+}
+
+#[derive(Debug, clap::Args)]
+struct Create {
+    /// Name of the token: lower-case letters, digits and `-`
+    name: TokenName,
+    /// Permission, such as 'join pay-*'; can be repeated. A token without grants may read only
+    /// /metrics and the state of the nodes, which is enough for Prometheus
+    #[arg(long = "grant", value_name = "GRANT")]
+    grants: Vec<Grant>,
+    /// Quota that differs from its default, such as objects=100000 or bytes=1GiB; can be repeated
+    #[arg(long = "quota", value_name = "NAME=LIMIT")]
+    quotas: Vec<QuotaSetting>,
+    /// Duration (90d) or time (2026-11-21T20:00:00Z) after which the token expires [default: never]
+    #[arg(long, value_name = "DURATION|TIME")]
+    expires: Option<String>,
+    /// Free-form description, shown by `roster token list`
+    #[arg(long, value_name = "TEXT")]
+    note: Option<String>,
+    /// Write the token to this new file, which only its owner can read, instead of printing it
+    #[arg(long, value_name = "FILE")]
+    out: Option<PathBuf>,
+    #[command(flatten)]
+    connection: ConnectionOptions,
+}
+
+#[derive(Debug, clap::Args)]
+struct Named {
+    /// Name of the token
+    name: TokenName,
+    #[command(flatten)]
+    target: Target,
+}
+
+#[derive(Debug, clap::Args)]
+struct Update {
+    /// Name of the token
+    name: TokenName,
+    /// New grant, such as 'join pay-*'; can be repeated. All existing grants are removed
+    #[arg(long = "grant", required_unless_present = "quotas", value_name = "GRANT")]
+    grants: Vec<Grant>,
+    /// New quota, such as objects=100000, bytes=1GiB or watches=default; can be repeated. The other
+    /// quotas stay
+    #[arg(long = "quota", value_name = "NAME=LIMIT")]
+    quotas: Vec<QuotaSetting>,
+    #[command(flatten)]
+    target: Target,
+}
+
+#[derive(Debug, clap::Args)]
+struct Rotate {
+    /// Name of the token
+    name: TokenName,
+    /// Keep the old secret valid for this long, so that clients can switch over; never beyond its
+    /// own expiry
+    #[arg(long, default_value = "0s", value_name = "DURATION")]
+    overlap: Span,
+    /// Duration (90d) or time (2026-11-21T20:00:00Z) after which the new secret expires. Required
+    /// if the old one has expired [default: the old secret's full lifetime, counted from now]
+    #[arg(long, value_name = "DURATION|TIME")]
+    expires: Option<String>,
+    /// Write the token to this file instead of printing it. A new file is readable only by its
+    /// owner; an existing file is replaced and keeps its owner, group and mode
+    #[arg(long, value_name = "FILE")]
+    out: Option<PathBuf>,
+    #[command(flatten)]
+    connection: ConnectionOptions,
+}
+
+/// Returns a secret's total lifetime, from creation to expiry; `None` if it does not expire.
+fn lifetime(secret: &SecretView) -> Option<Millis> {
+    secret.expires_at?.0.checked_sub(secret.created_at.0).map(Millis)
+}
+
+/// Returns a request for a token with these settings. It leaves the token's secrets as they are.
+pub(crate) fn token_body(grants: &[String], quotas: Quotas, note: Option<&str>) -> TokenBody {
+    let quotas = quotas.into_iter().map(|(quota, limit)| (quota, Some(Integer(limit))));
+    TokenBody {
+        grants: grants.iter().map(Into::into).collect(),
+        quotas: Some(quotas.collect()),
+        sha256: None,
+        expires: None,
+        overlap: None,
+        note: note.map(Into::into),
+    }
+}
+
+impl TokenCommands {
+    pub async fn run(self) -> Result<(), CommandError> {
+        match self.what {
+            TokenCommand::Create(create) => create.run().await,
+            TokenCommand::List(target) => {
+                target.read(async |client| list(client, &target).await).await
+            }
+            TokenCommand::Show(Named { name, target }) => {
+                let rows = |token: TokenView| {
+                    let usage = quotas::rows(&target, &token.usage);
+                    format!("{}\n\n{usage}", rows(&target, &[token]).trim_end())
+                };
+                target.show(Call::get(token_path(&name)?), name.as_str(), rows).await
+            }
+            TokenCommand::Update(update) => update.run().await,
+            TokenCommand::Rotate(rotate) => rotate.run().await,
+            TokenCommand::Revoke(Named { name, target }) => {
+                let text = |_: TokenChanged| format!("token {name} is revoked");
+                target.send(Call::delete(token_path(&name)?), name.as_str(), text).await
+            }
+        }
+    }
+}
+
+fn token_path(name: &TokenName) -> Result<String, Error> {
+    path(&["v1", "tokens", name.as_str()])
+}
+
+async fn list(client: &Client, target: &Target) -> Result<(), CommandError> {
+    let answer = client.send(Call::get("/v1/tokens".into())).await?;
+    if target.output == Output::Name {
+        return answer
+            .json::<TokenList>()?
+            .tokens
+            .iter()
+            .try_for_each(|token| print_name(&token.name));
+    }
+    print_answer(target.output, &answer, "", || {
+        Ok(rows(target, &answer.json::<TokenList>()?.tokens))
+    })
+}
+
+/// Returns a table of tokens.
+fn rows(target: &Target, tokens: &[TokenView]) -> String {
+    let mut table =
+        target.table(&["TOKEN", "GRANTS", ">OBJECTS", ">BYTES", "EXPIRES", "NOTE", "+>REVISION"]);
+    for TokenView { name, grants, usage, note, secrets, revision, .. } in tokens {
+        let end = match secrets.last() {
+            None if name == "anonymous" => "-".to_owned(),
+            None => "expired".to_owned(),
+            Some(secret) => secret.expires_at.map_or_else(|| "never".into(), |at| at.to_string()),
+        };
+        let [objects, bytes] = [Quota::Objects, Quota::Bytes].map(|it| quotas::used(usage, it));
+        table.row(&[name, &grants.join(", "), &objects, &bytes, &end, note, revision]);
+    }
+    table.text()
+}
+
+impl Create {
+    async fn run(self) -> Result<(), CommandError> {
+        let Self { name, expires, note: description, out, connection, .. } = &self;
+        let client = connection.connection()?.client()?;
+        let quotas = quotas::changed(Quotas::new(), &self.quotas);
+        let mut body = token_body(&texts(&self.grants), quotas, description.as_deref());
+        body.expires = expires.as_ref().map(Into::into);
+        let call = Call::put(token_path(name)?).if_absent();
+        if name.is_anonymous() {
+            client.send(call.json(&body)?).await?;
+            let grants = texts(&self.grants).join(", ");
+            return print(&format!("requests without a token may now: {grants}"));
+        }
+        let token = NewToken::new(name, out.as_deref(), false)?;
+        body.sha256 = Some(token.sha256().into());
+        token.register(&client, call.json(&body)?).await
+    }
+}
+
+impl Update {
+    async fn run(self) -> Result<(), CommandError> {
+        let Self { name, grants, quotas: settings, target } = &self;
+        let client = target.client()?;
+        let known = read(&client, name).await?;
+        let text = if grants.is_empty() {
+            format!("token {name} has its new quotas")
+        } else {
+            format!("token {name} may now: {}", texts(grants).join(", "))
+        };
+        let grants = if grants.is_empty() { known.grants } else { texts(grants) };
+        let quotas = quotas::changed(known.quotas, settings);
+        let body = token_body(&grants, quotas, Some(&known.note));
+        let call = Call::put(token_path(name)?).if_unchanged_since(known.revision).json(&body)?;
+        target.send(call, name.as_str(), |_: TokenChanged| text.clone()).await
+    }
+}
+
+impl Rotate {
+    async fn run(self) -> Result<(), CommandError> {
+        let Self { name, overlap, expires, out, connection } = &self;
+        let client = connection.connection()?.client()?;
+        let known = read(&client, name).await?;
+        let expires = match known.secrets.last() {
+            _ if expires.is_some() => expires.clone(),
+            // A token without secrets has expired. The exception is `anonymous`, which never has
+            // one: send its request anyway, so that the cluster explains the refusal.
+            None if !name.is_anonymous() => {
+                let why = format!(
+                    "the last secret of token {name} has expired; say with --expires how long the \
+                     new one is valid"
+                );
+                return Err(Error::Invalid(why).into());
+            }
+            last => last.and_then(lifetime).map(|lifetime| lifetime.to_string()),
+        };
+        let token = NewToken::new(name, out.as_deref(), true)?;
+        let body = TokenBody {
+            sha256: Some(token.sha256().into()),
+            expires: expires.map(Into::into),
+            overlap: Some(overlap.0.into()),
+            ..token_body(&known.grants, known.quotas, Some(&known.note))
+        };
+        let call = Call::put(token_path(name)?).if_unchanged_since(known.revision);
+        token.register(&client, call.json(&body)?).await
+    }
+}
+
+async fn read(client: &Client, name: &TokenName) -> Result<TokenView, Error> {
+    client.send(Call::get(token_path(name)?)).await?.json()
+}
+
+fn texts(grants: &[Grant]) -> Vec<String> {
+    grants.iter().map(ToString::to_string).collect()
+}
+
+/// A new token that was not printed or written to its file yet.
+struct NewToken<'a> {
+    name: &'a TokenName,
+    text: String,
+    /// The token's destination, and a temporary file with the token. That file is written before
+    /// the cluster gets the token's hash, so a full disk cannot lose a valid token.
+    out: Option<(&'a Path, StagedFile<'a>)>,
+}
+
+impl<'a> NewToken<'a> {
+    fn new(name: &'a TokenName, out: Option<&'a Path>, replaces: bool) -> Result<Self, String> {
+        let text = new_token(name)?;
+        let write = |path| {
+            let file = StagedFile::write(path, PRIVATE, &format!("{text}\n"), replaces)?;
+            Ok::<_, String>((path, file.with_access_of_replaced()?))
+        };
+        let out = out.map(write).transpose()?;
+        Ok(Self { name, text, out })
+    }
+
+    fn sha256(&self) -> String {
+        sha256(&self.text)
+    }
+
+    /// Sends the call that stores the token's hash. Prints or saves the token unless the call has
+    /// certainly failed.
+    async fn register(self, client: &Client, call: Call) -> Result<(), CommandError> {
+        match client.send(call).await {
+            Ok(_) => self.deliver(),
+            Err(error) => {
+                if error.outcome() == Outcome::Unknown {
+                    self.deliver_unconfirmed()?;
+                }
+                Err(error.into())
+            }
+        }
+    }
+
+    fn deliver(self) -> Result<(), CommandError> {
+        match self.out {
+            Some((path, file)) => {
+                file.persist()?;
+                note(&format!("token {} is in {}", self.name, path.display()));
+                Ok(())
+            }
+            None => {
+                note(&format!("this is token {}, which is shown only now:", self.name));
+                print(&self.text)
+            }
+        }
+    }
+
+    /// Prints or saves the new token when it is unknown whether the cluster stored it. Keeps an
+    /// existing token file under another name, since its token may still be the valid one.
+    fn deliver_unconfirmed(self) -> Result<(), CommandError> {
+        let name = self.name;
+        let old = self.out.as_ref().and_then(|(path, _)| rename_to_old(path));
+        self.deliver()?;
+        let old = old.map(|old| format!("; the replaced file is now {}", old.display()));
+        note(&format!(
+            "it is unknown whether the cluster has taken this token. Run `roster whoami` with it: \
+             if it is refused, the command has not changed token {name}{}",
+            old.unwrap_or_default()
+        ));
+        Ok(())
+    }
+}
+
+/// Returns the text of a token with a new secret.
+pub(crate) fn new_token(name: &TokenName) -> Result<String, String> {
+    let mut secret = [0; 32];
+    let filled = default_provider().secure_random.fill(&mut secret);
+    filled.map_err(|_| "the system has no random numbers for a secret")?;
+    Ok(format!("rst_{name}_{}", URL_SAFE_NO_PAD.encode(secret)))
+}
+
+/// Returns the SHA-256 of a token, which is all that the cluster gets.
+pub(crate) fn sha256(token: &str) -> String {
+    format!("{:x}", Sha256::digest(token))
+}
+
+/// Says who the caller is and what it may do.
+pub(crate) fn caller_text(WhoamiView { name, grants, .. }: &WhoamiView) -> String {
+    escaped(&match name {
+        None => "the cluster is open: everybody may do everything, without a token".into(),
+        Some(name) if grants.is_empty() => format!("{name} has no grants"),
+        Some(name) => format!("{name} may: {}", grants.join(", ")),
+    })
+}
+
+#[derive(Debug, clap::Args)]
+pub struct Whoami {
+    #[command(flatten)]
+    target: Target,
+}
+
+impl Whoami {
+    pub async fn run(self) -> Result<(), CommandError> {
+        let answer = self.target.client()?.send(Call::get("/v1/whoami".into())).await?;
+        let caller: WhoamiView = answer.json()?;
+        let name = caller.name.as_deref().unwrap_or_default();
+        let usage = if caller.usage.iter().any(|usage| usage.limit.is_some()) {
+            format!("\n\n{}", quotas::rows(&self.target, &caller.usage))
+        } else {
+            String::new()
+        };
+        print_answer(self.target.output, &answer, name, || Ok(caller_text(&caller) + &usage))
+    }
+}

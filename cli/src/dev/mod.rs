@@ -1,0 +1,608 @@
+//! `roster dev`: a cluster on this machine for trying Roster out. Each node is a separate `roster
+//! serve` process, so that single nodes can be killed.
+
+mod agent;
+mod ports;
+
+use std::ffi::OsString;
+use std::fs::{DirEntry, File};
+use std::io::{self, IsTerminal, Write};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+
+use futures::future::join_all;
+pub use ports::free_ports;
+use roster_client::{Call, Error, Token};
+use roster_registry::names::NodeId;
+use roster_registry::quota::Quotas;
+use roster_wire::cluster::NodeView;
+use rustix::process::{Signal, geteuid, kill_process};
+use tempfile::TempDir;
+use tokio::io::{AsyncBufReadExt, AsyncRead, BufReader};
+use tokio::process::Child;
+use tokio::time::{Duration, Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use crate::commands::cert;
+use crate::commands::token::{new_token, sha256, token_body};
+use crate::connect::connection::{Connection, url};
+use crate::connect::nodes::client_without_retries;
+use crate::dev::agent::DevAgent;
+use crate::dev::ports::Ports;
+use crate::files::{self, PRIVATE};
+use crate::show::output::{CommandError, note, write_line};
+use crate::supervise::child_guard::{kill_and_wait, killed_with_parent};
+use crate::supervise::shutdown;
+
+/// Default API port of node 1. The other nodes use the following ports.
+const API_PORT: u16 = 7401;
+
+/// Offset from the first API port to the first peer port, unless `--peer-port` is given.
+const TO_PEER_PORT: u16 = 100;
+
+const NODES_MAX: u16 = 9;
+
+/// Prefix of the names of temporary data directories.
+const TEMPORARY: &str = "roster-dev-";
+
+/// Name of the lock file in a temporary data directory. `roster dev` holds a lock on this file as
+/// long as it uses the directory.
+const LOCK: &str = "lock";
+
+/// Names of the certificate directory and the token file in the data directory of a `--secure`
+/// cluster.
+const CERTS: &str = "certs";
+const TOKEN_FILE: &str = "token";
+
+/// Exit code if a second stop signal ends the command before its cleanup is complete.
+pub(crate) const INTERRUPTED: u8 = 130;
+
+/// Time limits for a new cluster to become ready, and for a node to stop.
+const READY_TIMEOUT: Duration = Duration::from_secs(30);
+const STOP_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// ANSI colour codes that tell the nodes' log lines apart, indexed by node.
+const COLOURS: [u8; 6] = [36, 33, 35, 32, 34, 31];
+
+#[derive(Debug, clap::Args)]
+pub struct Dev {
+    /// Number of nodes
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=NODES_MAX as i64))]
+    nodes: u16,
+    /// Require TLS and an access token; creates the certificates and the token, and prints how to
+    /// use them
+    #[arg(long)]
+    secure: bool,
+    /// Start no agent, and so neither DNS nor the API of Consul's agent
+    #[arg(long)]
+    no_agent: bool,
+    /// Directory for the nodes' data [default: a temporary one, deleted at the end]
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+    /// Log level of the nodes, such as warn or debug, or a filter as for `roster serve --log`
+    #[arg(long, default_value = "info", value_name = "FILTER")]
+    log: String,
+    /// HTTP API port of node 1; the other nodes use the following ports. 0 picks free ports
+    #[arg(long, default_value_t = API_PORT, value_name = "PORT")]
+    api_port: u16,
+    /// Port of node 1 for traffic between nodes; the other nodes use the following ports. 0 picks
+    /// free ports [default: --api-port plus 100, or 0 with --api-port 0]
+    #[arg(long, value_name = "PORT")]
+    peer_port: Option<u16>,
+}
+
+/// Runs until Ctrl-C, or until all nodes have exited.
+pub async fn run(dev: Dev) -> Result<(), CommandError> {
+    let asked = shutdown::on_signals().map_err(|e| format!("cannot listen for signals: {e}"))?;
+    let mut cluster = LocalCluster::launch(dev)?;
+    let ready = tokio::select! {
+        ready = cluster.wait_ready() => ready.map(|()| true),
+        () = asked.stop.cancelled() => Ok(false),
+    };
+    let ready = match ready {
+        Ok(true) if cluster.dev.secure => cluster.create_token().await.map(|()| true),
+        ready => ready,
+    };
+    let result = match ready {
+        Ok(true) => {
+            let agent = if cluster.dev.no_agent {
+                None
+            } else {
+                let started = cluster.start_agent().await;
+                started.inspect_err(|why| note(&format!("no agent runs: {why}"))).ok()
+            };
+            print_welcome(&cluster, agent.as_ref());
+            let result = tokio::select! {
+                () = asked.stop.cancelled() => Ok(()),
+                () = all_ended(&mut cluster.nodes) => {
+                    Err(CommandError::Failed("all nodes have exited".into()))
+                }
+            };
+            if let Some(agent) = agent {
+                asked.force.run_until_cancelled(agent.stop()).await;
+            }
+            result
+        }
+        Ok(false) => Ok(()),
+        Err(end) => Err(end),
+    };
+    let was_in_time = cluster.stop(&asked.force).await;
+    match (result, was_in_time) {
+        (Ok(()), false) => Err(CommandError::Code(INTERRUPTED)),
+        (result, _) => result,
+    }
+}
+
+/// A local cluster. Dropping it kills the nodes, [`LocalCluster::stop`] stops them gracefully.
+pub struct LocalCluster {
+    dev: Dev,
+    nodes: Vec<DevNode>,
+    folder: Folder,
+}
+
+impl LocalCluster {
+    /// Starts a cluster for another command, on free ports and with temporary data, and waits until
+    /// it is ready. The nodes log only errors.
+    pub async fn start() -> Result<Self, CommandError> {
+        const NODES: u16 = 3;
+        let log = "error".into();
+        let dev = Dev {
+            nodes: NODES,
+            secure: false,
+            no_agent: true,
+            data_dir: None,
+            log,
+            api_port: 0,
+            peer_port: None,
+        };
+        let mut cluster = Self::launch(dev)?;
+        cluster.wait_ready().await?;
+        Ok(cluster)
+    }
+
+    /// Starts the nodes without waiting until they are ready.
+    fn launch(mut dev: Dev) -> Result<Self, CommandError> {
+        let peer = dev.peer_port.unwrap_or(match dev.api_port {
+            0 => 0,
+            api => api.saturating_add(TO_PEER_PORT),
+        });
+        let asked = Ports { api: dev.api_port, peer };
+        if let Some(folder) = dev.data_dir.as_deref().filter(|folder| has_cluster(folder)) {
+            asked.must_be_given(folder)?;
+        }
+        let ports = Ports::choose(asked, dev.nodes)?;
+        dev.api_port = ports.api;
+        let folder = Folder::new(dev.data_dir.as_deref())?;
+        let mut cluster = Self { dev, nodes: Vec::new(), folder };
+        if cluster.dev.secure {
+            cluster.create_certificates()?;
+        }
+        for id in 1..=cluster.dev.nodes {
+            let node = start_node(&cluster.dev, id, ports.peer, cluster.folder.path())?;
+            cluster.nodes.push(node);
+        }
+        Ok(cluster)
+    }
+
+    async fn wait_ready(&mut self) -> Result<(), CommandError> {
+        let deadline = Instant::now() + READY_TIMEOUT;
+        loop {
+            let is_ready = self.is_ready().await;
+            // Look for exited nodes after the readiness check, not before. If a node has exited,
+            // the "ready" answer may have come from another process on its port.
+            for node in &mut self.nodes {
+                if let Ok(Some(status)) = node.process.try_wait() {
+                    let why = format!("node {} exited ({status}); see its log above", node.id);
+                    return Err(CommandError::Failed(why));
+                }
+            }
+            if is_ready {
+                return Ok(());
+            }
+            if Instant::now() > deadline {
+                let why = "the cluster did not become ready in time; see the logs above";
+                return Err(CommandError::TimedOut(why.into()));
+            }
+            sleep(Duration::from_millis(50)).await;
+        }
+    }
+
+    async fn is_ready(&self) -> bool {
+        for (index, node) in self.nodes.iter().enumerate() {
+            let folder = node_folder(self.folder.path(), node.id);
+            // The readiness check asks the node for its id. With `--secure`, that request needs a
+            // token, which may not exist yet, so use the admin socket, which needs none.
+            let connection = if self.dev.secure {
+                admin_socket(&folder)
+            } else {
+                Connection::open(address(&self.dev, index))
+            };
+            if !is_ready(&connection, &folder).await {
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Creates the certificates of nodes that have none yet.
+    fn create_certificates(&self) -> Result<(), String> {
+        let certs = self.folder.path().join(CERTS);
+        let ids = (1..=self.dev.nodes).filter(|id| !certs.join(id.to_string()).exists());
+        let nodes =
+            ids.map(|id| format!("{id}=127.0.0.1").parse()).collect::<Result<Vec<_>, _>>()?;
+        cert::create(&certs, &nodes, false).map(drop)
+    }
+
+    /// Creates the token for users of the cluster, unless an earlier run has left one.
+    async fn create_token(&self) -> Result<(), CommandError> {
+        let file = self.folder.path().join(TOKEN_FILE);
+        if file.exists() {
+            return Ok(());
+        }
+        let name = "dev".parse().map_err(|e| format!("{e}"))?;
+        let token = new_token(&name)?;
+        let mut body = token_body(&["admin *".into()], Quotas::new(), None);
+        body.sha256 = Some(sha256(&token).into());
+        let call = Call::put("/v1/tokens/dev".into()).json(&body)?;
+        admin_socket(&node_folder(self.folder.path(), 1_u16.into())).client()?.send(call).await?;
+        Ok(files::write(&file, PRIVATE, &format!("{token}\n"), false)?)
+    }
+
+    /// Only the cluster on the default ports gives its agent the usual ones.
+    async fn start_agent(&self) -> Result<DevAgent, String> {
+        let mut connection = self.connection();
+        if self.dev.secure {
+            connection.ca_file = Some(self.folder.path().join(CERTS).join("ca.crt"));
+            connection.token = Some(Token::File(self.folder.path().join(TOKEN_FILE)));
+        }
+        DevAgent::start(&connection, self.dev.api_port == API_PORT).await
+    }
+
+    /// Returns a connection to all nodes.
+    pub fn connection(&self) -> Connection {
+        let all = (0..self.nodes.len()).map(|index| address(&self.dev, index));
+        Connection::open(all.collect::<Vec<_>>().join(","))
+    }
+
+    /// Stops all nodes and deletes the temporary directory. Kills nodes that do not stop in time.
+    /// If `force` is cancelled, kills all nodes immediately and returns false.
+    pub async fn stop(mut self, force: &CancellationToken) -> bool {
+        let was_in_time = tokio::select! {
+            () = stop_all(&mut self.nodes) => true,
+            () = force.cancelled() => false,
+        };
+        if !was_in_time {
+            kill_all(&mut self.nodes).await;
+            let remains = self.folder.remains_text();
+            note(&format!("second signal: the nodes were killed; {remains}"));
+        }
+        was_in_time
+    }
+}
+
+impl Drop for LocalCluster {
+    fn drop(&mut self) {
+        kill_and_wait(self.nodes.iter_mut().map(|node| &mut node.process));
+    }
+}
+
+/// The directory for the nodes' data.
+enum Folder {
+    Kept(PathBuf),
+    /// A directory that is deleted on drop, and its lock file. The lock tells other `roster dev`
+    /// processes that the directory is still in use.
+    Temporary(TempDir, #[expect(dead_code, reason = "holds the lock")] File),
+}
+
+impl Folder {
+    fn new(given: Option<&Path>) -> Result<Self, String> {
+        match given {
+            Some(path) => std::fs::create_dir_all(path)
+                .map(|()| Self::Kept(path.to_owned()))
+                .map_err(|e| format!("--data-dir {}: {e}", path.display())),
+            None => {
+                delete_abandoned(&std::env::temp_dir());
+                Self::temporary().map_err(|e| format!("cannot create a temporary directory: {e}"))
+            }
+        }
+    }
+
+    fn temporary() -> io::Result<Self> {
+        let folder = tempfile::Builder::new().prefix(TEMPORARY).tempdir()?;
+        // Lock the file under a temporary name, then rename it. If an unlocked file had the final
+        // name, `delete_abandoned` in another process could delete the directory.
+        let (new, named) = (folder.path().join("new-lock"), folder.path().join(LOCK));
+        let lock = File::create(&new)?;
+        lock.lock()?;
+        std::fs::rename(new, named)?;
+        Ok(Self::Temporary(folder, lock))
+    }
+
+    fn path(&self) -> &Path {
+        match self {
+            Self::Kept(path) => path,
+            Self::Temporary(folder, _) => folder.path(),
+        }
+    }
+
+    /// Describes for the user what happens to the data when this value is dropped.
+    fn remains_text(&self) -> String {
+        match self {
+            Self::Kept(path) => format!("their data is kept in {}", path.display()),
+            Self::Temporary(..) => "their temporary data is deleted".into(),
+        }
+    }
+}
+
+impl std::fmt::Display for Folder {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Kept(path) => path.display().fmt(f),
+            Self::Temporary(folder, _) => write!(f, "{} (temporary)", folder.path().display()),
+        }
+    }
+}
+
+/// Deletes temporary data that clusters left behind because they were killed.
+fn delete_abandoned(temporary: &Path) {
+    let entries = std::fs::read_dir(temporary).into_iter().flatten().flatten();
+    let is_own = |entry: &DirEntry| {
+        let name = entry.file_name();
+        // Other users can write to the system's temporary directory too. Skip their directories,
+        // and skip symlinks, which could point to this user's files.
+        name.to_string_lossy().starts_with(TEMPORARY)
+            && entry.metadata().is_ok_and(|it| it.is_dir() && it.uid() == geteuid().as_raw())
+    };
+    for entry in entries.filter(is_own) {
+        let lock = File::open(entry.path().join(LOCK));
+        if lock.is_ok_and(|lock| lock.try_lock().is_ok()) {
+            // Ignore errors: deleting can fail if a killed node is still exiting and writes a file.
+            let _ = std::fs::remove_dir_all(entry.path());
+        }
+    }
+}
+
+/// The part of a node's `identity.json` that identifies the node and its cluster.
+#[derive(serde::Deserialize)]
+struct Identity {
+    node_id: NodeId,
+    /// `None` until the node belongs to a cluster.
+    cluster: Option<ClusterIdentity>,
+}
+
+#[derive(serde::Deserialize)]
+struct ClusterIdentity {
+    id: String,
+}
+
+impl Identity {
+    /// Reads the identity in a node's folder; `None` if there is none that can be read.
+    fn read(folder: &Path) -> Option<Self> {
+        let json = std::fs::read(folder.join("identity.json")).ok()?;
+        serde_json::from_slice(&json).ok()
+    }
+}
+
+/// Returns true if the nodes in this directory have formed a cluster, and so know each other's
+/// addresses.
+fn has_cluster(folder: &Path) -> bool {
+    Identity::read(&node_folder(folder, 1)).is_some_and(|node| node.cluster.is_some())
+}
+
+struct DevNode {
+    id: NodeId,
+    process: Child,
+    /// The command that started it, for a shell.
+    command: String,
+}
+
+fn start_node(dev: &Dev, id: u16, peer_port: u16, folder: &Path) -> Result<DevNode, String> {
+    let binary = std::env::current_exe().map_err(|e| format!("cannot find this program: {e}"))?;
+    let list: Vec<_> =
+        (1..=dev.nodes).map(|n| format!("{n}=127.0.0.1:{}", peer_port + n - 1)).collect();
+    let listen = format!("127.0.0.1:{}", dev.api_port + id - 1);
+    let peer_listen = format!("127.0.0.1:{}", peer_port + id - 1);
+    let mut command: Vec<OsString> = vec![binary.into(), "serve".into()];
+    for (flag, value) in [
+        ("--node-id", id.to_string()),
+        ("--listen", listen),
+        ("--peer-listen", peer_listen),
+        ("--cluster", list.join(",")),
+        ("--log", dev.log.clone()),
+    ] {
+        command.extend([flag.into(), value.into()]);
+    }
+    command.extend(["--data-dir".into(), node_folder(folder, id.into()).into()]);
+    if dev.secure {
+        command.extend(["--certs".into(), folder.join(CERTS).join(id.to_string()).into()]);
+    }
+    // The kernel kills the nodes when this process dies. Otherwise they would keep
+    // their ports in use.
+    let mut process = killed_with_parent(&command)
+        .map_err(|e| format!("cannot find this program: {e}"))?
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        // Ctrl-C signals this program's whole process group. Give each node its own group, so that
+        // this program alone decides when and how the nodes stop.
+        .process_group(0)
+        .kill_on_drop(true)
+        .spawn()
+        .map_err(|e| format!("cannot start node {id}: {e}"))?;
+    if let (Some(out), Some(err)) = (process.stdout.take(), process.stderr.take()) {
+        tokio::spawn(pass_on(id, out));
+        tokio::spawn(pass_on(id, err));
+    }
+    let words: Vec<_> = command.iter().map(|word| shell_word(&word.to_string_lossy())).collect();
+    Ok(DevNode { id: id.into(), process, command: words.join(" ") })
+}
+
+/// Prints a node's log lines with the node's name, in colour on a terminal.
+async fn pass_on(id: u16, stream: impl AsyncRead + Unpin) {
+    let mut lines = BufReader::new(stream).lines();
+    let refused = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
+    let coloured = io::stderr().is_terminal() && !refused;
+    while let Ok(Some(line)) = lines.next_line().await {
+        let mut out = io::stderr().lock();
+        let written = if coloured {
+            let colour = COLOURS[usize::from(id - 1) % COLOURS.len()];
+            writeln!(out, "\x1b[{colour}mnode {id} |\x1b[0m {line}")
+        } else {
+            writeln!(out, "node {id} | {line}")
+        };
+        if written.is_err() {
+            return;
+        }
+    }
+}
+
+fn node_folder(folder: &Path, id: NodeId) -> PathBuf {
+    folder.join(format!("node-{id}"))
+}
+
+/// Returns the API address of a node, with `https://` if the cluster is secured.
+fn address(dev: &Dev, index: usize) -> String {
+    let scheme = if dev.secure { "https://" } else { "" };
+    format!("{scheme}127.0.0.1:{}", usize::from(dev.api_port) + index)
+}
+
+/// Returns a connection to the admin socket in a node's data directory.
+fn admin_socket(folder: &Path) -> Connection {
+    Connection::open(format!("unix://{}", folder.join("admin.sock").display()))
+}
+
+/// Returns true if the node at `connection` is ready and has the identity stored in `folder`. The
+/// identity is compared because a node of another cluster may be listening at that address.
+async fn is_ready(connection: &Connection, folder: &Path) -> bool {
+    let asked = async {
+        let client = client_without_retries(connection)?;
+        client.send(Call::get("/readyz".into())).await?;
+        client.send(Call::get("/v1/node".into())).await?.json::<NodeView>()
+    };
+    let (Ok::<_, Error>(answer), Some(own)) = (asked.await, Identity::read(folder)) else {
+        return false;
+    };
+    let cluster = own.cluster.map(|cluster| cluster.id);
+    answer.id == own.node_id.to_string() && cluster.is_some() && answer.cluster_id == cluster
+}
+
+fn print_welcome(LocalCluster { dev, nodes, folder }: &LocalCluster, agent: Option<&DevAgent>) {
+    let addresses: Vec<_> = (0..nodes.len()).map(|index| address(dev, index)).collect();
+    let (first, last) = (url(&addresses[0]), url(&addresses[nodes.len() - 1]));
+    let endpoints = addresses.join(",");
+    let program = invocation(std::env::var_os("CARGO").is_some());
+    // Add `--endpoint` to the example commands printed below, since a stored login or
+    // ROSTER_ENDPOINT could point to another cluster. With `--secure`, the printed `export` line
+    // sets the addresses instead.
+    let at = if dev.secure { "".into() } else { format!(" --endpoint {endpoints}") };
+    let mut text = "\nRoster is ready.\n\n".to_owned();
+    let mut curl = "curl";
+    if dev.secure {
+        let path = |name: &str| shell_word(&folder.path().join(name).display().to_string());
+        let (ca, token) = (path(&format!("{CERTS}/ca.crt")), path(TOKEN_FILE));
+        text += &format!(
+            "It requires TLS and a token. Paste this line into each terminal that is to use it:\n\n  \
+             export ROSTER_ENDPOINT={endpoints} ROSTER_CA_FILE={ca} ROSTER_TOKEN_FILE={token}\n\n"
+        );
+        curl = "curl --cacert \"$ROSTER_CA_FILE\" -H \"authorization: Bearer $(cat \"$ROSTER_TOKEN_FILE\")\"";
+    }
+    text += &format!(
+        "  Dashboard  {first}/ui/\n\n\
+         To see live activity on the dashboard, run this in a second terminal:\n\n  \
+         {program} demo{at}\n\n\
+         To watch the changes in a terminal, run this in a third one:\n\n  \
+         {program} watch{at}\n\n"
+    );
+    for (node, address) in nodes.iter().zip(&addresses) {
+        let pid = node.process.id().unwrap_or_default();
+        text += &format!("  node {}  {}   (pid {pid})\n", node.id, url(address));
+    }
+    text.extend(agent.map(DevAgent::ports_text));
+    let dig = agent.map(DevAgent::dig_text).unwrap_or_default();
+    text += &format!(
+        "\nRegister an instance on one node and read it from another:\n\n  \
+         {curl} -X PUT {first}/v1/apps/pay/instances/a \
+         -d '{{\"ip\":\"10.0.0.1\",\"port\":8080,\"ttl\":\"30s\"}}'\n  \
+         {curl} {last}/v1/apps/pay/instances\n{dig}\n\
+         Data: {folder}. Stop with Ctrl-C.\n"
+    );
+    // Keep the cluster running even if standard output is closed.
+    let _ = write_line(&text);
+}
+
+/// Returns a command that runs this program from another terminal: through cargo if it was started
+/// that way, otherwise by its path.
+fn invocation(by_cargo: bool) -> String {
+    let program = std::env::current_exe().ok();
+    let program = program.as_deref().unwrap_or_else(|| Path::new("roster"));
+    let is_release = program.parent().is_some_and(|folder| folder.ends_with("release"));
+    match (by_cargo, is_release) {
+        (true, true) => "cargo run --release --".into(),
+        (true, false) => "cargo run --".into(),
+        (false, _) => shell_word(&program.display().to_string()),
+    }
+}
+
+/// Quotes a word for the shell if necessary.
+fn shell_word(text: &str) -> String {
+    let plain = |c: char| c.is_ascii_alphanumeric() || "/._-+:@%,=".contains(c);
+    if !text.is_empty() && text.chars().all(plain) {
+        text.into()
+    } else {
+        format!("'{}'", text.replace('\'', r"'\''"))
+    }
+}
+
+/// Waits until all nodes have exited, and reports each.
+async fn all_ended(nodes: &mut [DevNode]) {
+    let ends = nodes.iter_mut().map(async |node| {
+        if let Ok(status) = node.process.wait().await {
+            let DevNode { id, command, .. } = node;
+            note(&format!("node {id} exited: {status}; start it again with: {command}"));
+        }
+    });
+    join_all(ends).await;
+}
+
+/// Stops all nodes, and kills those that do not stop in time.
+async fn stop_all(nodes: &mut [DevNode]) {
+    for node in &*nodes {
+        let pid = node.process.id().and_then(|pid| rustix::process::Pid::from_raw(pid as i32));
+        if let Some(Err(e)) = pid.map(|pid| kill_process(pid, Signal::TERM)) {
+            note(&format!("node {}: {e}", node.id));
+        }
+    }
+    for node in nodes {
+        if timeout(STOP_TIMEOUT, node.process.wait()).await.is_err() {
+            note(&format!("node {} did not stop in time and is killed", node.id));
+            if let Err(e) = node.process.kill().await {
+                note(&format!("node {}: {e}", node.id));
+            }
+        }
+    }
+}
+
+/// Kills all nodes and waits until they have ended, so that none writes into the directory any
+/// more.
+async fn kill_all(nodes: &mut [DevNode]) {
+    for node in nodes {
+        if let Err(e) = node.process.kill().await {
+            note(&format!("node {}: {e}", node.id));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_printed_commands_can_be_pasted_into_a_shell() {
+        assert_eq!(shell_word("/opt/roster-1.0/roster"), "/opt/roster-1.0/roster");
+        assert_eq!(shell_word("/home/a b/it's"), r"'/home/a b/it'\''s'");
+        assert_eq!(invocation(true), "cargo run --", "this test does not run in a release build");
+        let program = std::env::current_exe().expect("a path").display().to_string();
+        assert_eq!(invocation(false), shell_word(&program));
+    }
+}

@@ -1,0 +1,8 @@
+//! What the user sees: tables, colours, progress lines, errors and exit codes.
+
+mod colour;
+pub mod escape;
+pub(crate) mod event_lines;
+pub mod output;
+pub mod progress;
+pub(crate) mod table;

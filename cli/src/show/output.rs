@@ -1,0 +1,301 @@
+//! What commands print, and their errors and exit codes.
+
+use std::borrow::Cow;
+use std::io::{self, IsTerminal, Write};
+use std::process::ExitCode;
+
+use clap::ValueEnum;
+use roster_client::{Answer, Error};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use serde::Serialize;
+
+use crate::show::escape::{escaped, escaped_json};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Output {
+    /// Human-readable table
+    Table,
+    /// Table with all columns
+    Wide,
+    /// JSON as the node sent it, one object per line
+    Json,
+    /// Names only, one per line, in the form that other commands accept
+    Name,
+}
+
+impl Output {
+    pub fn is_table(self) -> bool {
+        matches!(self, Self::Table | Self::Wide)
+    }
+}
+
+/// The reasons for which a command ends early.
+#[derive(Debug)]
+pub enum CommandError {
+    /// The reader of the output closed it, as in `| head`. Not a failure.
+    OutputClosed,
+    Client(Error),
+    /// A client error that was already printed, and now only determines the exit code.
+    AlreadyPrinted(Error),
+    /// A failure that ends with the general exit code 1, after the text is printed.
+    Failed(String),
+    /// A timeout; the text is printed.
+    TimedOut(String),
+    /// An invalid setting or argument; the text may have several lines.
+    Usage(String),
+    /// The cluster refused some of the requested changes, or the user declined a confirmation. The
+    /// text is printed, and the exit code is 4.
+    PartlyRefused(&'static str),
+    Output(io::Error),
+    Signals(io::Error),
+    /// The exit status of a child process cannot be read.
+    Waiting(io::Error),
+    /// An exit code to return without printing anything more, such as that of a child process.
+    Code(u8),
+}
+
+impl From<Error> for CommandError {
+    fn from(error: Error) -> Self {
+        Self::Client(error)
+    }
+}
+
+impl From<String> for CommandError {
+    fn from(why: String) -> Self {
+        Self::Failed(why)
+    }
+}
+
+impl From<io::Error> for CommandError {
+    fn from(error: io::Error) -> Self {
+        match error.kind() {
+            io::ErrorKind::BrokenPipe => Self::OutputClosed,
+            _ => Self::Output(error),
+        }
+    }
+}
+
+/// Prints the error, if any, and returns the exit code.
+pub fn exit(result: Result<(), CommandError>) -> ExitCode {
+    match result {
+        Ok(()) | Err(CommandError::OutputClosed) => ExitCode::SUCCESS,
+        Err(CommandError::Client(error)) => {
+            let code = fail(code_of(&error), &escaped(&error.to_string()));
+            if let Some(advice) = advice(&error) {
+                note(advice);
+            }
+            code
+        }
+        Err(CommandError::AlreadyPrinted(error)) => ExitCode::from(code_of(&error)),
+        Err(CommandError::Failed(why)) => fail(FAILED, &escaped(&why)),
+        Err(CommandError::TimedOut(why)) => fail(UNAVAILABLE, &escaped(&why)),
+        Err(CommandError::Code(code)) => ExitCode::from(code),
+        // The message may span several lines, for example to quote a settings file, so keep its
+        // line breaks.
+        Err(CommandError::Usage(why)) => fail(USAGE, &by_line(&why)),
+        Err(CommandError::PartlyRefused(what)) => fail(CONFLICT, &what),
+        Err(CommandError::Output(e)) => fail(FAILED, &format!("cannot write the output: {e}")),
+        Err(CommandError::Waiting(e)) => {
+            fail(FAILED, &format!("cannot read the exit status of the command: {e}"))
+        }
+        Err(CommandError::Signals(e)) => fail(FAILED, &format!("cannot listen for signals: {e}")),
+    }
+}
+
+/// Returns advice on what the user can do about an error, if there is any.
+fn advice(error: &Error) -> Option<&'static str> {
+    match error {
+        Error::Refused(problem) if problem.status == 401 => Some(
+            "set ROSTER_TOKEN_FILE to a file with a token, or run `roster login`. An administrator \
+             makes tokens with `roster token create`; on the machine of a node, that needs none if \
+             ROSTER_DATA_DIR names the node's data directory",
+        ),
+        Error::Refused(problem) if problem.code == "token-exists" => Some(
+            "`roster token rotate` gives a token another secret, and `roster token update` other grants",
+        ),
+        Error::Untrusted { detail, .. } if detail.contains("CA file") => {
+            Some("--ca-file or ROSTER_CA_FILE names the CA file")
+        }
+        _ => None,
+    }
+}
+
+/// Escapes control characters but keeps line breaks.
+fn by_line(text: &str) -> String {
+    let lines: Vec<_> = text.lines().map(escaped).collect();
+    lines.join("\n")
+}
+
+/// Prints an error and returns the exit code.
+pub fn fail(code: u8, problem: &dyn std::fmt::Display) -> ExitCode {
+    // If stderr is closed, the exit code still reports the failure.
+    let _ = writeln!(io::stderr(), "roster: {problem}");
+    ExitCode::from(code)
+}
+
+/// Exit code of failures that have no code of their own.
+pub const FAILED: u8 = 1;
+
+/// Exit code for invalid arguments and settings.
+pub const USAGE: u8 = 2;
+
+/// Exit code: an object does not exist.
+const NOT_FOUND: u8 = 3;
+
+/// Exit code: the change conflicts with the cluster's state, or a held lock may have been lost.
+pub(crate) const CONFLICT: u8 = 4;
+
+/// Exit code: no leader, no answer in time or overload; retrying later may help.
+const UNAVAILABLE: u8 = 5;
+
+/// Returns whether the cluster cannot answer now, as without a leader, but may later.
+pub(crate) fn is_unavailable(error: &Error) -> bool {
+    error.is_retryable() && code_of(error) == UNAVAILABLE
+}
+
+fn code_of(error: &Error) -> u8 {
+    match error {
+        Error::Invalid(_) => USAGE,
+        Error::NoAnswer { .. } | Error::Unacknowledged { .. } => UNAVAILABLE,
+        Error::Background(_)
+        | Error::Untrusted { .. }
+        | Error::NotRoster { .. }
+        | Error::Compacted { .. }
+        | Error::TooLarge { .. } => FAILED,
+        Error::Refused(problem) => match problem.status {
+            400 => USAGE,
+            404 => NOT_FOUND,
+            409 | 412 => CONFLICT,
+            503 | 504 => UNAVAILABLE,
+            _ => FAILED,
+        },
+    }
+}
+
+/// Prints a line to standard output and flushes it. On a terminal, the control characters U+0080 to
+/// U+009F are escaped: callers print JSON values from the server as they are, and JSON does not
+/// escape these characters.
+pub fn print(line: &str) -> Result<(), CommandError> {
+    let is_c1 = |c: char| c.is_control() && !c.is_ascii();
+    if line.contains(is_c1) && io::stdout().is_terminal() {
+        let safe = |c: char| if is_c1(c) { c.escape_debug().to_string() } else { c.to_string() };
+        return Ok(write_line(&line.chars().map(safe).collect::<String>())?);
+    }
+    Ok(write_line(line)?)
+}
+
+/// Prints a line to standard output and flushes it. A closed output is an error, not a panic.
+pub fn write_line(line: &str) -> io::Result<()> {
+    let mut out = io::stdout().lock();
+    writeln!(out, "{line}")?;
+    out.flush()
+}
+
+/// Prints an answer: unchanged for `-o json`, only `name` for `-o name`, and the result of `text`
+/// otherwise.
+pub(crate) fn print_answer(
+    output: Output,
+    answer: &Answer,
+    name: &str,
+    text: impl FnOnce() -> Result<String, Error>,
+) -> Result<(), CommandError> {
+    match output {
+        Output::Json => print_json(&String::from_utf8_lossy(&answer.body)),
+        Output::Name => print_name(name),
+        Output::Table | Output::Wide => print(&text()?),
+    }
+}
+
+/// Prints JSON. On a terminal, control characters are written as JSON escapes, which does not
+/// change its meaning.
+pub(crate) fn print_json(json: &str) -> Result<(), CommandError> {
+    if io::stdout().is_terminal() { print(&escaped_json(json)) } else { print(json) }
+}
+
+/// Returns a message as one line of JSON, with its fields in alphabetical order.
+pub(crate) fn json_line(message: &impl Serialize) -> Result<String, String> {
+    let value = serde_json::to_value(message);
+    value.map(|value| value.to_string()).map_err(|e| format!("cannot print the answer: {e}"))
+}
+
+/// Prints a name for use by other commands; on a terminal, control characters are escaped.
+pub(crate) fn print_name(name: &str) -> Result<(), CommandError> {
+    if io::stdout().is_terminal() { print(&escaped(name)) } else { print(name) }
+}
+
+/// Joins app and id as in shard names: `%` and `/` in the app become `%25` and `%2F`.
+pub(crate) fn qualified(app: &str, id: &str) -> String {
+    let app = if app.contains(['%', '/']) {
+        Cow::Owned(app.replace('%', "%25").replace('/', "%2F"))
+    } else {
+        Cow::Borrowed(app)
+    };
+    format!("{app}/{id}")
+}
+
+/// Asks the user to confirm the action `what`, such as "delete app pay", unless `yes` is set. Fails
+/// if the user declines, or if there is no terminal to ask on.
+pub(crate) fn confirm(yes: bool, what: &str) -> Result<(), CommandError> {
+    if yes {
+        return Ok(());
+    }
+    if !io::stdin().is_terminal() {
+        let problem = format!("{what}: standard input is not a terminal; confirm with --yes");
+        return Err(Error::Invalid(problem).into());
+    }
+    eprint!("{what}? [y/N] ");
+    let mut answer = String::new();
+    io::stdin().read_line(&mut answer)?;
+    match answer.trim().to_lowercase().as_str() {
+        "y" | "yes" => Ok(()),
+        _ => Err(CommandError::PartlyRefused("cancelled; nothing was changed")),
+    }
+}
+
+/// Prints a message for the user to standard error. A closed stderr is ignored.
+pub fn note(text: &str) {
+    let _ = writeln!(io::stderr(), "roster: {}", escaped(text));
+}
+
+/// Returns true if the reader of standard output has closed it. Commands with infrequent output
+/// poll this function, since they would otherwise notice only at their next write.
+pub(crate) fn output_closed() -> bool {
+    let out = io::stdout();
+    let mut fds = [PollFd::new(&out, PollFlags::empty())];
+    let at_once = Timespec { tv_sec: 0, tv_nsec: 0 };
+    match poll(&mut fds, Some(&at_once)) {
+        Ok(_) => fds[0].revents().contains(PollFlags::ERR),
+        Err(_) => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use roster_client::{Outcome, Problem};
+
+    use super::*;
+
+    #[test]
+    fn each_kind_of_failure_has_its_exit_code() {
+        let refused = |status| {
+            let problem = Problem {
+                status,
+                code: String::new(),
+                detail: String::new(),
+                outcome: Outcome::Nothing,
+                retryable: false,
+                revision: None,
+                incarnation: None,
+                restart_from: None,
+                retry_after: None,
+            };
+            code_of(&Error::Refused(Box::new(problem)))
+        };
+        let codes = [400, 403, 404, 409, 412, 429, 500, 503, 504].map(refused);
+        assert_eq!(codes, [2, 1, 3, 4, 4, 1, 1, 5, 5]);
+        let (endpoint, detail) = (String::new(), String::new());
+        assert_eq!(code_of(&Error::NoAnswer { endpoint, detail, outcome: Outcome::Nothing }), 5);
+        assert_eq!(code_of(&Error::Unacknowledged { session: "4".into() }), 5);
+        assert_eq!(code_of(&Error::Background("a task failed".into())), 1);
+    }
+}
