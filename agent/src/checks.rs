@@ -3,7 +3,7 @@
 mod command;
 mod grpc;
 mod http;
-mod transport;
+pub(crate) mod transport;
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -26,6 +26,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use checks::Check;
+pub use checks::transport::tls_without_verification;
 use parking_lot::Mutex;
 use roster_client::{Client, DrainView, Error, Health, HealthStatus};
 use roster_wire::instance::id_on_host;

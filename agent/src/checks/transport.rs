@@ -105,19 +105,22 @@ impl Tls {
         static VERIFYING: Config = LazyLock::new(|| {
             roster_client::tls_config(None).map(Arc::new).map_err(|e| e.to_string())
         });
-        static TRUSTING: Config = LazyLock::new(|| {
-            let builder = ClientConfig::builder_with_provider(Arc::new(default_provider()));
-            let builder =
-                builder.with_safe_default_protocol_versions().map_err(|e| e.to_string())?;
-            let builder =
-                builder.dangerous().with_custom_certificate_verifier(Arc::new(AnyCertificate));
-            Ok(Arc::new(builder.with_no_client_auth()))
-        });
+        static TRUSTING: Config = LazyLock::new(tls_without_verification);
         if self.skips_verify { TRUSTING.clone() } else { VERIFYING.clone() }
     }
 }
 
-/// The verifier of `tls_skip_verify`.
+/// Returns TLS settings that accept every certificate, as for `tls_skip_verify`.
+///
+/// # Errors
+/// The cryptography supports no safe version of TLS.
+pub fn tls_without_verification() -> Result<Arc<ClientConfig>, String> {
+    let builder = ClientConfig::builder_with_provider(Arc::new(default_provider()));
+    let builder = builder.with_safe_default_protocol_versions().map_err(|e| e.to_string())?;
+    let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(AnyCertificate));
+    Ok(Arc::new(builder.with_no_client_auth()))
+}
+
 #[derive(Debug)]
 struct AnyCertificate;
 
