@@ -67,7 +67,14 @@ pub async fn serve(
 ) -> Result<SocketAddr, String> {
     let bound = bind(address).await.and_then(|(tcp, _)| tcp.local_addr());
     let address = bound.map_err(|e| format!("cannot listen for DNS on {address}: {e}"))?;
-    let (zone, connections) = (Zone::follow(agent, settings)?, agent.clone());
+    start(agent, address, Zone::follow(agent, settings)?);
+    Ok(address)
+}
+
+/// Spawns the server. Not a part of [`serve`], since the tasks of an async function are compiled in
+/// the crate that calls it.
+fn start(agent: &Agent, address: SocketAddr, zone: Arc<Zone>) {
+    let connections = agent.clone();
     agent.spawn(async move {
         zone.loaded().await;
         let (tcp, udp) = loop {
@@ -80,7 +87,6 @@ pub async fn serve(
         tracing::info!("answering DNS on {address}");
         tokio::join!(serve_udp(&udp, &zone), serve_tcp(&tcp, &zone, &connections));
     });
-    Ok(address)
 }
 
 async fn bind(address: SocketAddr) -> io::Result<(TcpListener, UdpSocket)> {

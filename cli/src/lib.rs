@@ -19,7 +19,7 @@ use crate::commands::{
     agent, app, cert, cluster, diagnose, election, events, health, instance, lock, login, node,
     nova, ring, run_service, session, shards, token, watch,
 };
-use crate::show::output::{CommandError, USAGE, exit, fail};
+use crate::show::output::{CommandError, Running, USAGE, exit, fail};
 use crate::supervise::child_guard;
 
 const SERVICES_ARE_APPS: &str = "a service is called an app here. `roster app list` shows them, \
@@ -200,6 +200,10 @@ pub fn run(
     threads: Option<usize>,
     command: impl Future<Output = Result<(), CommandError>>,
 ) -> ExitCode {
+    run_boxed(threads, Box::pin(command))
+}
+
+fn run_boxed(threads: Option<usize>, command: Running<'_>) -> ExitCode {
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     if let Some(threads) = threads {
         runtime.worker_threads(threads);

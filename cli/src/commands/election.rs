@@ -171,7 +171,7 @@ impl Get {
         let elections = vec![name.clone()];
         let request = WatchRequest { elections, ..WatchRequest::default() };
         let call = Call::get(path(&["v1", "elections", &name])?);
-        show_and_watch(&target, follow, request, call, |answer| {
+        show_and_watch(&target, follow, request, call, &|answer| {
             print_answer(target.output, answer, &name, || {
                 Ok(election_text(&target, &answer.json()?))
             })

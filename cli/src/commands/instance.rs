@@ -376,7 +376,7 @@ impl List {
     async fn follow(&self, client: &Client, request: WatchRequest) -> Result<(), CommandError> {
         let mut watch = client.watch(request);
         let mut table = self.target.table(&COLUMNS);
-        shutdown::until_signal(async {
+        shutdown::until_signal(Box::pin(async {
             loop {
                 match watch.next().await? {
                     Item::Listed(event) => {
@@ -404,7 +404,7 @@ impl List {
                     _ => {}
                 }
             }
-        })
+        }))
         .await
     }
 

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::commands::target::Target;
 use crate::show::output::{
-    CommandError, Output, json_line, note, output_closed, print, print_json, print_name,
+    CommandError, Output, Running, json_line, note, output_closed, print, print_json, print_name,
 };
 use crate::show::table::Table;
 use crate::supervise::shutdown;
@@ -24,7 +24,7 @@ use crate::supervise::shutdown;
 const PAGE: usize = 10_000;
 
 /// Maximum number of times that a list restarts from its first page because a node rejected the
-/// cursor. See [`each_page`].
+/// cursor. See [`Position`].
 const RESTARTS_MAX: usize = 3;
 
 /// Time to wait after a change before reading again, so that a burst of changes causes only one
@@ -85,15 +85,13 @@ impl<T: Serialize + DeserializeOwned> Source<'_, T> {
         paging: Paging,
         request: WatchRequest,
     ) -> Result<(), CommandError> {
-        let show = async |client: &Client| {
-            if paging.follow.watch {
-                let read = async || self.read_list::<P>(client).await;
-                self.follow(client, request.clone(), read).await
-            } else {
-                self.print_list::<P>(client, paging.limit()).await
-            }
+        let decode = |answer: &mut Answer, position: &mut Position| {
+            self.entries(&position.advance::<P>(answer, self.name)?, paging.follow)
         };
-        self.target.read(show).await
+        let Self { target, call, columns, .. } = &self;
+        Listing { target, call, columns, is_paged: true, decode: &decode }
+            .show(paging, request)
+            .await
     }
 
     /// Like [`Self::show_list`], for an answer that is the object itself.
@@ -102,28 +100,67 @@ impl<T: Serialize + DeserializeOwned> Source<'_, T> {
         follow: Follow,
         request: WatchRequest,
     ) -> Result<(), CommandError> {
-        let show = async |client: &Client| {
-            if follow.watch {
-                let read = async || {
-                    let answer = client.send(self.call.clone()).await?;
-                    Ok((vec![answer.json()?], answer.revision))
-                };
-                self.follow(client, request.clone(), read).await
-            } else {
-                let answer = client.send(self.call.clone()).await?;
-                self.show_page(&mut self.target.table(self.columns), &answer, &[answer.json()?])
-            }
-        };
-        self.target.read(show).await
+        let decode =
+            |answer: &mut Answer, _: &mut Position| self.entries(&[answer.json()?], follow);
+        let (Self { target, call, columns, .. }, paging) = (&self, Paging { limit: None, follow });
+        Listing { target, call, columns, is_paged: false, decode: &decode }
+            .show(paging, request)
+            .await
     }
 
-    /// Prints the objects that `read` returns, and after each later read those that have changed.
-    async fn follow(
-        &self,
-        client: &Client,
-        request: WatchRequest,
-        read: impl AsyncFn() -> Result<(Vec<T>, Option<Revision>), Error>,
-    ) -> Result<(), CommandError> {
+    fn entries(&self, items: &[T], Follow { watch }: Follow) -> Result<Vec<Entry>, Error> {
+        let (output, mut table) = (self.target.output, Table::new(self.columns));
+        let entry = |item: &T| {
+            if watch || output.is_table() {
+                (self.row)(&mut table, item);
+            }
+            let is_json = watch && output == Output::Json;
+            let json =
+                if is_json { json_line(item).map_err(Error::Invalid)? } else { String::new() };
+            Ok(Entry { name: (self.name)(item), rows: table.take_rows(), json })
+        };
+        items.iter().map(entry).collect()
+    }
+}
+
+/// An object of any type, in the forms that the output needs. The others are empty.
+struct Entry {
+    name: String,
+    rows: Rows,
+    json: String,
+}
+
+/// A [`Source`] without its type, so that all commands share one copy of the code that shows it.
+struct Listing<'a> {
+    target: &'a Target,
+    call: &'a Call,
+    columns: &'a [&'static str],
+    is_paged: bool,
+    decode: &'a Decode<'a>,
+}
+
+type Decode<'a> = dyn Fn(&mut Answer, &mut Position) -> Result<Vec<Entry>, Error> + 'a;
+
+impl Listing<'_> {
+    fn show(&self, paging: Paging, request: WatchRequest) -> Running<'_> {
+        Box::pin(self.target.read(async move |client: &Client| {
+            if paging.follow.watch {
+                self.follow(client, request.clone()).await
+            } else {
+                self.print(client, paging.limit()).await
+            }
+        }))
+    }
+
+    /// Prints the objects, and after each later read those that have changed.
+    async fn follow(&self, client: &Client, request: WatchRequest) -> Result<(), CommandError> {
+        let read = async || {
+            let (mut all, mut position) = (Vec::new(), Position::new(None));
+            while let Some((_, entries)) = self.next(client, &mut position).await? {
+                all.extend(entries);
+            }
+            Ok((all, position.revision))
+        };
         let (mut table, mut known) = (self.target.table(self.columns), BTreeMap::new());
         // Reading a single object fails once it is deleted. Treat that error as an empty list, so
         // that the object's row is shown as deleted.
@@ -132,50 +169,32 @@ impl<T: Serialize + DeserializeOwned> Source<'_, T> {
         show_each(client, request, read, show).await
     }
 
-    /// Returns all objects, and the revision of the first page.
-    async fn read_list<P: Page<Item = T>>(
-        &self,
-        client: &Client,
-    ) -> Result<(Vec<T>, Option<Revision>), Error> {
-        let mut all = Vec::new();
-        let revision = each_page::<P>(client, &self.call, self.name, None, |_, items| {
-            all.extend(items);
-            true
-        })
-        .await?;
-        Ok((all, revision))
-    }
-
     /// Prints up to `limit` objects, page by page.
-    async fn print_list<P: Page<Item = T>>(
-        &self,
-        client: &Client,
-        limit: Option<usize>,
-    ) -> Result<(), CommandError> {
-        let mut table = self.target.table(self.columns);
-        let mut shown = Ok(());
-        each_page::<P>(client, &self.call, self.name, limit, |answer, items| {
-            shown = self.show_page(&mut table, answer, &items);
-            shown.is_ok()
-        })
-        .await?;
-        shown
-    }
-
-    fn show_page(
-        &self,
-        table: &mut Table,
-        answer: &Answer,
-        items: &[T],
-    ) -> Result<(), CommandError> {
-        match self.target.output {
-            Output::Json => print_json(&String::from_utf8_lossy(&answer.body)),
-            Output::Name => items.iter().try_for_each(|item| print_name(&(self.name)(item))),
-            Output::Table | Output::Wide => {
-                items.iter().for_each(|item| (self.row)(table, item));
-                print_next(table)
+    async fn print(&self, client: &Client, limit: Option<usize>) -> Result<(), CommandError> {
+        let (mut table, mut position) = (self.target.table(self.columns), Position::new(limit));
+        while let Some((answer, entries)) = self.next(client, &mut position).await? {
+            match self.target.output {
+                Output::Json => print_json(&String::from_utf8_lossy(&answer.body))?,
+                Output::Name => entries.iter().try_for_each(|entry| print_name(&entry.name))?,
+                Output::Table | Output::Wide => {
+                    entries.into_iter().for_each(|entry| table.add(entry.rows));
+                    print_next(&mut table)?;
+                }
             }
         }
+        Ok(())
+    }
+
+    async fn next(
+        &self,
+        client: &Client,
+        position: &mut Position,
+    ) -> Result<Option<(Answer, Vec<Entry>)>, Error> {
+        let Some(mut answer) = position.fetch(client, self.call, self.is_paged).await? else {
+            return Ok(None);
+        };
+        let entries = (self.decode)(&mut answer, position)?;
+        Ok(Some((answer, entries)))
     }
 
     /// Adds a row for each object that is new, changed or deleted.
@@ -183,14 +202,16 @@ impl<T: Serialize + DeserializeOwned> Source<'_, T> {
         &self,
         table: &mut Table,
         known: &mut BTreeMap<String, Rows>,
-        now: Vec<T>,
+        now: Vec<Entry>,
     ) -> Result<(), CommandError> {
         let mut seen = BTreeMap::new();
-        for item in now {
-            let name = (self.name)(&item);
-            let rows = self.rows(&item);
+        for Entry { name, rows, json } in now {
             if known.remove(&name).is_none_or(|before| before != rows) {
-                self.show_one(table, &item, &name, &rows)?;
+                match self.target.output {
+                    Output::Json => print_json(&json)?,
+                    Output::Name => print_name(&name)?,
+                    Output::Table | Output::Wide => table.add(rows.clone()),
+                }
             }
             seen.insert(name, rows);
         }
@@ -199,29 +220,6 @@ impl<T: Serialize + DeserializeOwned> Source<'_, T> {
         }
         // Print the header even if the list is empty.
         if self.target.output.is_table() { print_next(table) } else { Ok(()) }
-    }
-
-    fn rows(&self, item: &T) -> Rows {
-        let mut table = Table::new(self.columns);
-        (self.row)(&mut table, item);
-        table.take_rows()
-    }
-
-    fn show_one(
-        &self,
-        table: &mut Table,
-        item: &T,
-        name: &str,
-        rows: &Rows,
-    ) -> Result<(), CommandError> {
-        match self.target.output {
-            Output::Json => print_json(&json_line(item)?),
-            Output::Name => print_name(name),
-            Output::Table | Output::Wide => {
-                table.add(rows.clone());
-                Ok(())
-            }
-        }
     }
 
     fn show_gone(&self, table: &mut Table, name: &str, rows: Rows) -> Result<(), CommandError> {
@@ -236,48 +234,94 @@ impl<T: Serialize + DeserializeOwned> Source<'_, T> {
     }
 }
 
-/// Fetches a list page by page, up to `limit` objects in total, and calls `each` for every page
-/// until it returns false. Returns the revision of the first page.
-///
-/// A cursor is valid only on the node that issued it. If the client fails over to another node, the
-/// list restarts from the first page at a newer revision. Objects that `each` has already received
-/// are then skipped; `name` identifies them.
+/// Fetches a list page by page, up to `limit` objects in total, and calls `each` for every page.
+/// `name` identifies an object, see [`Position`]. Returns the revision of the first page.
 pub(super) async fn each_page<P: Page>(
     client: &Client,
     call: &Call,
     name: fn(&P::Item) -> String,
     limit: Option<usize>,
-    mut each: impl FnMut(&Answer, Vec<P::Item>) -> bool,
+    mut each: impl FnMut(&Answer, Vec<P::Item>),
 ) -> Result<Option<Revision>, Error> {
-    let (mut cursor, mut left, mut revision) = (None::<String>, limit, None);
-    let (mut seen, mut restarts) = (HashSet::new(), 0);
-    loop {
-        // Request only as many objects as `limit` still allows. But if the list has restarted from
-        // its first page, request full pages: objects that were already seen are dropped below and
-        // do not count towards `limit`.
-        let size = left.filter(|_| restarts == 0).unwrap_or(PAGE);
-        let page = PageParams { limit: Some(size.min(PAGE) as u64), cursor: cursor.take() };
-        let call = call.clone().params(&page)?;
-        let mut answer = match client.send(call).await {
-            Err(error) if error.code() == "compacted" && restarts < RESTARTS_MAX => {
-                restarts += 1;
-                continue;
+    let mut position = Position::new(limit);
+    while let Some(mut answer) = position.fetch(client, call, true).await? {
+        let items = position.advance::<P>(&mut answer, name)?;
+        each(&answer, items);
+    }
+    Ok(position.revision)
+}
+
+/// How far a list has been read.
+///
+/// A cursor is valid only on the node that issued it. If the client fails over to another node, the
+/// list restarts from the first page at a newer revision. Objects that were already seen are then
+/// skipped.
+#[derive(Default)]
+struct Position {
+    has_more: bool,
+    cursor: Option<String>,
+    /// The number of objects that are still wanted; `None` for all.
+    left: Option<usize>,
+    /// The names of all objects so far.
+    seen: HashSet<String>,
+    restarts: usize,
+    /// The revision of the first page.
+    revision: Option<Revision>,
+}
+
+impl Position {
+    fn new(limit: Option<usize>) -> Self {
+        Self { has_more: true, left: limit, ..Self::default() }
+    }
+
+    /// Returns the next page. It is the last one unless [`Self::advance`] finds a cursor in it.
+    async fn fetch(
+        &mut self,
+        client: &Client,
+        call: &Call,
+        is_paged: bool,
+    ) -> Result<Option<Answer>, Error> {
+        if !std::mem::take(&mut self.has_more) {
+            return Ok(None);
+        }
+        loop {
+            // Request only as many objects as `limit` still allows. But if the list has restarted from
+            // its first page, request full pages: objects that were already seen are dropped and do
+            // not count towards `limit`.
+            let size = self.left.filter(|_| self.restarts == 0).unwrap_or(PAGE);
+            let page =
+                PageParams { limit: Some(size.min(PAGE) as u64), cursor: self.cursor.take() };
+            let call = if is_paged { call.clone().params(&page)? } else { call.clone() };
+            match client.send(call).await {
+                Err(error) if error.code() == "compacted" && self.restarts < RESTARTS_MAX => {
+                    self.restarts += 1;
+                }
+                result => {
+                    let answer = result?;
+                    self.revision = self.revision.or(answer.revision);
+                    return Ok(Some(answer));
+                }
             }
-            result => result?,
-        };
-        revision = revision.or(answer.revision);
+        }
+    }
+
+    /// Returns the new objects of a page, and leaves only those in `answer`.
+    fn advance<P: Page>(
+        &mut self,
+        answer: &mut Answer,
+        name: fn(&P::Item) -> String,
+    ) -> Result<Vec<P::Item>, Error> {
         let mut page: P = answer.json()?;
-        cursor = page.next_cursor().map(str::to_owned);
-        page.items_mut().retain(|item| seen.insert(name(item)));
-        page.items_mut().truncate(left.unwrap_or(usize::MAX));
-        if restarts > 0 {
+        self.cursor = page.next_cursor().map(str::to_owned);
+        page.items_mut().retain(|item| self.seen.insert(name(item)));
+        page.items_mut().truncate(self.left.unwrap_or(usize::MAX));
+        if self.restarts > 0 {
             answer.body = json_line(&page).map_err(Error::Invalid)?.into();
         }
         let items = std::mem::take(page.items_mut());
-        left = left.map(|left| left.saturating_sub(items.len()));
-        if !each(&answer, items) || cursor.is_none() || left == Some(0) {
-            return Ok(revision);
-        }
+        self.left = self.left.map(|left| left.saturating_sub(items.len()));
+        self.has_more = self.cursor.is_some() && self.left != Some(0);
+        Ok(items)
     }
 }
 
@@ -288,11 +332,11 @@ pub(super) async fn show_and_watch(
     follow: Follow,
     request: WatchRequest,
     call: Call,
-    show: impl Fn(&Answer) -> Result<(), CommandError>,
+    show: &dyn Fn(&Answer) -> Result<(), CommandError>,
 ) -> Result<(), CommandError> {
     let run = async |client: &Client| {
         if follow.watch {
-            show_each_answer(target, client, request.clone(), &call, &show).await
+            show_each_answer(target, client, request.clone(), &call, show).await
         } else {
             show(&client.send(call.clone()).await?)
         }
@@ -306,7 +350,7 @@ async fn show_each_answer(
     client: &Client,
     request: WatchRequest,
     call: &Call,
-    show: impl Fn(&Answer) -> Result<(), CommandError>,
+    show: &dyn Fn(&Answer) -> Result<(), CommandError>,
 ) -> Result<(), CommandError> {
     let read = async || {
         let answer = client.send(call.clone()).await?;
@@ -342,7 +386,7 @@ async fn show_each<T>(
     read: impl AsyncFn() -> Result<(T, Option<Revision>), Error>,
     mut show: impl FnMut(Result<T, Error>) -> Result<(), CommandError>,
 ) -> Result<(), CommandError> {
-    shutdown::until_signal(async {
+    shutdown::until_signal(Box::pin(async {
         let (now, from) = read().await?;
         show(Ok(now))?;
         let mut watch = client.watch(WatchRequest { from, restart: true, ..request });
@@ -362,7 +406,7 @@ async fn show_each<T>(
                 Err(error) => return Err(error.into()),
             }
         }
-    })
+    }))
     .await
 }
 
@@ -481,7 +525,6 @@ mod tests {
         each_page::<LockList>(&client, &call, name, Some(4), |answer, locks| {
             assert_eq!(answer.json::<LockList>().expect("a page").locks, locks);
             pages.push(locks.iter().map(name).collect::<Vec<_>>());
-            true
         })
         .await
         .expect("a list");

@@ -85,7 +85,6 @@ impl List {
         each_page::<InstanceList>(client, &call, instance::name, None, |_, page| {
             let is_listed = |one: &&InstanceView| one.app.starts_with(&self.prefix);
             fold(&mut rows, page.iter().filter(is_listed));
-            true
         })
         .await?;
         Ok(rows)

@@ -178,7 +178,7 @@ impl Get {
         let (apps, kinds) = (vec![app.clone()], vec!["ring".into()]);
         let request = WatchRequest { apps, kinds, ..WatchRequest::default() };
         let call = Call::get(ring_path(app, &[])?);
-        show_and_watch(target, self.follow, request, call, |answer| {
+        show_and_watch(target, self.follow, request, call, &|answer| {
             print_answer(target.output, answer, app, || Ok(ring_text(target, &answer.json()?)))
         })
         .await

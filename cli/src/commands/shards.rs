@@ -373,7 +373,7 @@ impl WatchableSet {
         let Set { set, target } = &self.of;
         let request = changes_of(&["worker", "instance"]);
         let call = Call::get(set_path(set, what)?);
-        show_and_watch(target, self.follow, request, call, |answer| {
+        show_and_watch(target, self.follow, request, call, &|answer| {
             print_answer(target.output, answer, set, || Ok(text(&answer.json()?)))
         })
         .await
@@ -515,7 +515,6 @@ impl Release {
             for SetShardView { shard, holder, fencing_token, .. } in shards {
                 known.insert(shard, holder.map(|_| fencing_token));
             }
-            true
         })
         .await?;
         let mut shard_tokens = Vec::new();

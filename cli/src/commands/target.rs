@@ -3,12 +3,12 @@
 use std::io::{self, IsTerminal};
 
 use clap::ValueEnum;
-use roster_client::{Call, Client, Error};
+use roster_client::{Answer, Call, Client, Error};
 use serde::de::DeserializeOwned;
 
 use crate::connect::connection::{Connection, ConnectionOptions};
 use crate::connect::probe::is_any_alive;
-use crate::show::output::{CommandError, Output, is_unavailable, note, print_answer};
+use crate::show::output::{CommandError, Output, Running, is_unavailable, note, print_answer};
 use crate::show::table::{Table, TableStyle};
 
 #[derive(Debug, clap::Args)]
@@ -48,6 +48,9 @@ impl Colours {
     }
 }
 
+/// An answer as it is shown to people, unless it cannot be read.
+type Text = Result<String, Error>;
+
 impl Target {
     /// Creates an empty table in the requested style.
     pub fn table(&self, columns: &[&'static str]) -> Table {
@@ -69,26 +72,44 @@ impl Target {
 
     /// Sends a call and prints the answer: unchanged for `-o json`, only `name` for `-o name`, and
     /// formatted by `text` otherwise.
-    pub async fn send<T: DeserializeOwned>(
+    pub fn send<'a, T: DeserializeOwned>(
+        &'a self,
+        call: Call,
+        name: &'a str,
+        text: impl FnOnce(T) -> String + 'a,
+    ) -> Running<'a> {
+        Box::pin(self.send_boxed(call, name, Box::new(|answer| Ok(text(answer.json()?)))))
+    }
+
+    async fn send_boxed(
         &self,
         call: Call,
         name: &str,
-        text: impl FnOnce(T) -> String,
+        text: Box<dyn FnOnce(&Answer) -> Text + '_>,
     ) -> Result<(), CommandError> {
         let answer = self.client()?.send(call).await?;
-        print_answer(self.output, &answer, name, || Ok(text(answer.json()?)))
+        print_answer(self.output, &answer, name, || text(&answer))
     }
 
     /// Like [`Self::send`], for a call that only reads. See [`Self::read`].
-    pub async fn show<T: DeserializeOwned>(
+    pub fn show<'a, T: DeserializeOwned>(
+        &'a self,
+        call: Call,
+        name: &'a str,
+        text: impl Fn(T) -> String + 'a,
+    ) -> Running<'a> {
+        Box::pin(self.show_boxed(call, name, Box::new(move |answer| Ok(text(answer.json()?)))))
+    }
+
+    async fn show_boxed(
         &self,
         call: Call,
         name: &str,
-        text: impl Fn(T) -> String,
+        text: Box<dyn Fn(&Answer) -> Text + '_>,
     ) -> Result<(), CommandError> {
         self.read(async |client| {
             let answer = client.send(call.clone()).await?;
-            print_answer(self.output, &answer, name, || Ok(text(answer.json()?)))
+            print_answer(self.output, &answer, name, || text(&answer))
         })
         .await
     }
@@ -100,8 +121,16 @@ impl Target {
         &self,
         show: impl AsyncFn(&Client) -> Result<(), CommandError>,
     ) -> Result<(), CommandError> {
+        let show = &show;
+        self.read_boxed(&|client| Box::pin(async move { show(&client).await })).await
+    }
+
+    async fn read_boxed<'a>(
+        &self,
+        show: &dyn Fn(Client) -> Running<'a>,
+    ) -> Result<(), CommandError> {
         let client = self.client()?;
-        let error = match show(&client).await {
+        let error = match show(client.clone()).await {
             Err(CommandError::Client(e)) if is_unavailable(&e) => e,
             result => return result,
         };
@@ -110,7 +139,7 @@ impl Target {
         }
         note(&error.to_string());
         note("reading the memory of a node instead; what follows may be outdated");
-        match show(&client.stale()).await {
+        match show(client.stale()).await {
             Ok(()) | Err(CommandError::OutputClosed | CommandError::AlreadyPrinted(_)) => {}
             Err(CommandError::Client(second)) => note(&second.to_string()),
             Err(other) => return Err(other),

@@ -45,14 +45,14 @@ impl Watch {
         if output.is_table() && style.headers {
             print(HEADER)?;
         }
-        shutdown::until_signal(self.target.read(async |client| {
+        shutdown::until_signal(Box::pin(self.target.read(async |client| {
             let mut watch = client.watch(self.request());
             loop {
                 let item = watch.next().await?;
                 show(&item, output, style.colours)?;
                 report(&item);
             }
-        }))
+        })))
         .await
     }
 

@@ -5,6 +5,7 @@ use std::io::{self, IsTerminal, Write};
 use std::process::ExitCode;
 
 use clap::ValueEnum;
+use futures::future::LocalBoxFuture;
 use roster_client::{Answer, Error};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde::Serialize;
@@ -53,6 +54,10 @@ pub enum CommandError {
     /// An exit code to return without printing anything more, such as that of a child process.
     Code(u8),
 }
+
+/// A command or a part of one. The functions that commands share take and return it, so that they
+/// are compiled once and not for each command.
+pub(crate) type Running<'a> = LocalBoxFuture<'a, Result<(), CommandError>>;
 
 impl From<Error> for CommandError {
     fn from(error: Error) -> Self {

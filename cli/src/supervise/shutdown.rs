@@ -10,7 +10,7 @@ use tokio::signal::unix::{Signal as Stream, SignalKind, signal};
 use tokio::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
-use crate::show::output::CommandError;
+use crate::show::output::{CommandError, Running};
 
 /// Offset for exit codes: shells report a command that was killed by a signal as 128 plus the
 /// signal's number.
@@ -33,9 +33,7 @@ pub fn on_signal() -> io::Result<CancellationToken> {
 }
 
 /// Runs `work` until its end or the first signal. A signal counts as success.
-pub(crate) async fn until_signal(
-    work: impl Future<Output = Result<(), CommandError>>,
-) -> Result<(), CommandError> {
+pub(crate) async fn until_signal(work: Running<'_>) -> Result<(), CommandError> {
     let stop = on_signal().map_err(CommandError::Signals)?;
     tokio::select! {
         () = stop.cancelled() => Ok(()),

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use tokio::time::timeout;
 
 use crate::connections::{Response, next_chunk};
@@ -23,11 +24,14 @@ impl Client {
     ///
     /// # Errors
     /// See [`Client::send`].
-    pub async fn download(&self, path: String) -> Result<Download, Error> {
-        let at = self.endpoints.current();
-        let response = self.open_within(self.options.call_timeout, at, &Call::get(path)).await?;
-        let endpoint = self.endpoints.get(at).to_string();
-        Ok(Download { response, endpoint, idle_timeout: self.options.idle_timeout })
+    pub fn download(&self, path: String) -> BoxFuture<'_, Result<Download, Error>> {
+        Box::pin(async move {
+            let at = self.endpoints.current();
+            let response =
+                self.open_within(self.options.call_timeout, at, &Call::get(path)).await?;
+            let endpoint = self.endpoints.get(at).to_string();
+            Ok(Download { response, endpoint, idle_timeout: self.options.idle_timeout })
+        })
     }
 }
 

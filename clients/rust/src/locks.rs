@@ -45,7 +45,7 @@ impl Client {
                 wait: Some(wait_millis(left)),
             })
         };
-        self.send_waiting(checked_wait(wait)?, true, call).await?.json()
+        self.send_waiting(checked_wait(wait)?, true, &call).await?.json()
     }
 
     /// Makes a session a candidate in an election and waits up to `wait`, but at most about 10 s,
@@ -71,7 +71,7 @@ impl Client {
             };
             Call::post(path.clone()).json(&body)
         };
-        let answer = self.send_waiting(wait.min(LONG_POLL_WAIT), false, call).await?;
+        let answer = self.send_waiting(wait.min(LONG_POLL_WAIT), false, &call).await?;
         Ok(answer.json::<CampaignView>()?.fencing_token)
     }
 }

@@ -4,6 +4,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use futures::future::BoxFuture;
 use http::header::{
     ACCEPT, AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderValue, IF_MATCH, IF_NONE_MATCH,
     RETRY_AFTER,
@@ -315,7 +316,13 @@ impl Client {
     /// Returns a refusal immediately if no other node would answer differently. If the call fails
     /// at every node, returns the most informative failure with a summary of the others; a node's
     /// refusal ranks above a failed connection. [`Error::outcome`] covers all attempts.
-    pub async fn send(&self, mut call: Call) -> Result<Answer, Error> {
+    pub fn send(&self, call: Call) -> BoxFuture<'_, Result<Answer, Error>> {
+        // Without the box, this future would be compiled again in every crate that awaits it, and
+        // be a part of every future that does.
+        Box::pin(self.send_with_failover(call))
+    }
+
+    async fn send_with_failover(&self, mut call: Call) -> Result<Answer, Error> {
         if self.is_stale {
             call.query.retain(|(name, _)| !["consistency", "heartbeats"].contains(&name.as_str()));
             call = call.stale()?;
@@ -370,11 +377,20 @@ impl Client {
     ///
     /// # Errors
     /// See [`Client::send`].
-    pub(super) async fn send_waiting(
+    pub(super) fn send_waiting<'a>(
+        &'a self,
+        wait: Duration,
+        checks_node: bool,
+        call: &'a (dyn Fn(Duration) -> Result<Call, Error> + Sync),
+    ) -> BoxFuture<'a, Result<Answer, Error>> {
+        Box::pin(self.wait_with_failover(wait, checks_node, call))
+    }
+
+    async fn wait_with_failover(
         &self,
         wait: Duration,
         checks_node: bool,
-        call: impl Fn(Duration) -> Result<Call, Error>,
+        call: &(dyn Fn(Duration) -> Result<Call, Error> + Sync),
     ) -> Result<Answer, Error> {
         let begun = Instant::now();
         let until = begun + wait;

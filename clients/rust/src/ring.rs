@@ -41,7 +41,7 @@ impl Client {
     async fn next_ring(&self, app: &str, epoch: Revision) -> Result<View, Error> {
         let read = ring_request(app)?;
         let call = |left| read.clone().params(&poll(epoch, left));
-        parse_ring(&self.send_waiting(LONG_POLL_WAIT, false, call).await?, app)
+        parse_ring(&self.send_waiting(LONG_POLL_WAIT, false, &call).await?, app)
     }
 
     /// Reads the ring of an app and keeps it up to date in the background.

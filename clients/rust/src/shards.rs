@@ -64,7 +64,7 @@ impl Client {
         let of = |call: Call| call.params(&IncarnationParams { incarnation: Some(incarnation) });
         let Some(index) = index else { return self.send(of(read)?).await?.json() };
         let call = |left| of(read.clone().params(&poll(index, left))?);
-        self.send_waiting(LONG_POLL_WAIT, false, call).await?.json()
+        self.send_waiting(LONG_POLL_WAIT, false, &call).await?.json()
     }
 
     /// Releases shards on which work has stopped, at most 10,000. The call is idempotent: a shard

@@ -47,7 +47,7 @@ impl Client {
     pub async fn send_drain(&self, call: Call, wait: Duration) -> Result<Answer, Error> {
         let client = self.retrying_for(wait.max(self.options.retry_timeout));
         let call = |left| call.clone().params(&DrainWaitParams { wait: Some(wait_millis(left)) });
-        client.send_waiting(wait, false, call).await
+        client.send_waiting(wait, false, &call).await
     }
 
     /// Answers an [`Item::AckRequested`](crate::Item::AckRequested): the subscriber has stopped using

@@ -465,9 +465,10 @@ mod like_hyper {
     async fn handle(request: Request, log: Log) -> Result<Response, Infallible> {
         let (head, mut body) = request.into_parts();
         log.lock().push(format!("{head:?}"));
-        let read = async move |body: Body| {
-            let read = body.collect().await.map(|all| all.to_bytes());
-            log.lock().push(format!("{read:?}"));
+        let read = |body: Body| {
+            body.collect().map(move |read| {
+                log.lock().push(format!("{:?}", read.map(|all| all.to_bytes())));
+            })
         };
         let (reading, answer) = head.uri.path().rsplit_once('/').unwrap_or_default();
         match reading {

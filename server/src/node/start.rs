@@ -56,7 +56,18 @@ pub enum Ended {
 
 /// Runs a node until `asked_to_stop` is cancelled or an error ends it. Call it on the `core` tokio
 /// runtime, the one that runs Raft.
-pub async fn run(
+pub fn run(
+    config: Config,
+    volume: Arc<dyn Volume>,
+    runtimes: RuntimeHandles,
+    asked_to_stop: CancellationToken,
+) -> BoxFuture<'static, Result<Ended, StartError>> {
+    // Without the box, the node's tasks would be compiled in the caller's crate, with second copies
+    // of the generic code that they share with this one.
+    Box::pin(run_to_end(config, volume, runtimes, asked_to_stop))
+}
+
+async fn run_to_end(
     config: Config,
     volume: Arc<dyn Volume>,
     runtimes: RuntimeHandles,
