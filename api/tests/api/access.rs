@@ -253,29 +253,6 @@ async fn every_name_by_which_eurekas_clients_find_an_instance_needs_its_grant() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_grant_for_another_spelling_takes_no_traffic_of_a_service_of_consul() {
-    let server = secured();
-    let reader = server.token("reader", "1", &["read *"]).await;
-    let register = async |token: &str, grants: &[&str], app: &str| {
-        let token = server.token(token, "1", grants).await;
-        let line = format!("PUT /v1/apps/{app}/instances/a");
-        let reply = server.call_as(&token, &line, r#"{"ip":"10.0.0.1","port":80}"#).await;
-        assert_eq!(reply.status, 201, "{}", reply.text());
-    };
-    let apps = async || -> Vec<Value> {
-        let found = server.call_as(&reader, "GET /v1/catalog/service/pay", "").await.json();
-        found.as_array().expect("a list").iter().map(|one| one["ServiceName"].clone()).collect()
-    };
-    register("mixed", &["join Pay"], "Pay").await;
-    register("upper", &["join PAY"], "PAY").await;
-    assert_eq!(apps().await, ["PAY"], "as a client of Eureka registers");
-    register("lower", &["join pay"], "pay").await;
-    assert_eq!(apps().await, ["pay"]);
-    server.token("upper", "1", &["join PAY", "join pay"]).await;
-    assert_eq!(apps().await, ["PAY", "pay"]);
-}
-
-#[tokio::test(start_paused = true)]
 async fn an_unknown_name_and_a_wrong_secret_get_the_same_answer() {
     let server = secured();
     server.token("ci", "right", &["read *"]).await;

@@ -30,7 +30,6 @@ use roster_api::reads::shared_answers::{Compression, Question};
 use roster_api::route::{Routes, routes};
 use roster_api::state::Api;
 use roster_api::subscribers::Protocol;
-use roster_registry::access::{Grants, Level};
 use roster_registry::catalog::{App as AppEntry, Catalog};
 use roster_registry::events::{Event, EventFilter, Kind};
 use roster_registry::names::{AppName, Revision};
@@ -324,10 +323,6 @@ fn spellings(catalog: &Catalog, name: &AppName) -> BTreeSet<AppName> {
 
 /// Returns the apps that make up the service `name` for this caller: those with this name in any
 /// case that it may read. The usual spellings are included even if no such app exists yet.
-///
-/// An app of another spelling is left out if a token may join it, but not `name`, because that
-/// token could take the service's traffic. The usual spellings are exempt while the app `name` has
-/// nobody to take it, so that `cart` finds the `CART` of a Eureka client.
 fn apps_of_service(api: &Api, name: &AppName) -> BTreeSet<AppName> {
     let version = api.registry.newest();
     let catalog = &version.catalog;
@@ -335,20 +330,6 @@ fn apps_of_service(api: &Api, name: &AppName) -> BTreeSet<AppName> {
     let usual = [name.as_str().to_uppercase(), name.as_str().to_lowercase(), name.to_string()];
     names.extend(usual.iter().filter_map(|name| AppName::new(name.as_str()).ok()));
     names.retain(|name| api.registry.authorize(Subject::from(name)).is_ok());
-    let own = catalog.app(name).filter(|_| names.contains(name));
-    let is_vacant = || own.is_none_or(|app| app.instances.iter().all(|(_, live)| is_machine(live)));
-    let may_join =
-        |grants: &Grants, app: &AppName| grants.require(Level::Join, app.as_str()).is_ok();
-    let is_open_to_others = |other: &AppName| {
-        let mut grants = catalog.access().tokens.values().map(|token| &token.grants);
-        grants.any(|grants| may_join(grants, other) && !may_join(grants, name))
-    };
-    names.retain(|other| {
-        other == name
-            || catalog.app(other).is_none()
-            || (usual.iter().any(|usual| usual.as_str() == other.as_str()) && is_vacant())
-            || !is_open_to_others(other)
-    });
     names
 }
 
