@@ -7,14 +7,13 @@
 use roster_registry::names::{
     AppName, Incarnation, InstanceId, LockName, Revision, ShardId, ShardSetName, TokenName,
 };
-use serde::{Deserialize, Serialize};
-use serde_bytes::ByteBuf;
+use serde::{Deserialize, Deserializer, Serialize};
 use smol_str::SmolStr;
 use utoipa::{IntoParams, ToSchema};
 
 use crate::scalar::Millis;
 use crate::schemas::{
-    AuthorText, Flag, KindList, Limit, LongLimit, Name, Number, ReasonList, ReasonText, Replicas,
+    AuthorText, KindList, Limit, LongLimit, Name, Number, ReasonList, ReasonText, Replicas,
     SessionText, ShardText, StateList,
 };
 use crate::self_preservation::ScopeKind;
@@ -28,6 +27,17 @@ pub const LIMIT_MAX: usize = 10_000;
 /// Maximum number of times that a request may repeat a parameter, such as `?app=`. A client that
 /// needs the events of more apps or locks can subscribe to all of them instead.
 pub const VALUES_MAX: usize = 1_000;
+
+/// The only parameter whose value need not be UTF-8: the key of a ring.
+pub const BINARY_PARAMETER: &str = "key";
+
+/// Reads an optional number or flag whose value must not be empty. Otherwise `?epoch=` would be
+/// read as a request without that condition.
+fn not_empty<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
+    value: D,
+) -> Result<Option<T>, D::Error> {
+    T::deserialize(value).map(Some)
+}
 
 /// The consistency of a read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -104,6 +114,7 @@ pub struct DrainWaitParams {
 #[into_params(parameter_in = Query)]
 pub struct PageParams {
     /// Maximum number of items on a page [default: 500].
+    #[serde(deserialize_with = "not_empty")]
     #[param(value_type = Limit, inline)]
     pub limit: Option<u64>,
     /// Continues after the page that returned this `next_cursor`. The cursor pins that page's
@@ -117,6 +128,7 @@ pub struct PageParams {
 #[into_params(parameter_in = Query)]
 pub struct LongPageParams {
     /// Maximum number of items on a page [default: 10,000].
+    #[serde(deserialize_with = "not_empty")]
     #[param(value_type = LongLimit, inline)]
     pub limit: Option<u64>,
     /// Continues after the page that returned this `next_cursor`. The cursor pins that page's
@@ -146,7 +158,6 @@ pub struct ListAppsParams {
 pub struct DeleteAppParams {
     /// Also deletes the app's instances and documents.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    #[param(value_type = Flag, inline)]
     pub cascade: bool,
 }
 
@@ -178,7 +189,6 @@ pub struct SearchParams {
     pub state: Option<String>,
     /// Adds `last_heartbeat` and `observed` to each instance, which requires a call to the leader.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    #[param(value_type = Flag, inline)]
     pub heartbeats: bool,
 }
 
@@ -198,11 +208,11 @@ pub struct IncarnationParams {
 #[into_params(parameter_in = Query)]
 pub struct RegisterParams {
     /// Creates the app if it does not exist [default: true]. With `false`: 404 `unknown-app`.
-    #[param(value_type = Flag, inline)]
+    #[serde(deserialize_with = "not_empty")]
+    #[param(value_type = bool)]
     pub create_app: Option<bool>,
     /// Replaces a live instance of the same id by a new incarnation.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    #[param(value_type = Flag, inline)]
     pub takeover: bool,
 }
 
@@ -215,12 +225,12 @@ pub struct HeartbeatParams {
     #[param(value_type = Number)]
     pub incarnation: Option<Incarnation>,
     /// Creates the app if it does not exist [default: true]. With `false`: 404 `unknown-app`.
-    #[param(value_type = Flag, inline)]
+    #[serde(deserialize_with = "not_empty")]
+    #[param(value_type = bool)]
     pub create_app: Option<bool>,
     /// Set by a client that sends the heartbeat for another process, because it could reach that
     /// process. Keeps the instance registered, but does not count as its `last_heartbeat`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    #[param(value_type = Flag, inline)]
     pub observed: bool,
 }
 
@@ -254,7 +264,8 @@ pub struct ClearOverrideParams {
 #[into_params(parameter_in = Query)]
 pub struct CreateAppParams {
     /// Creates the app if it does not exist [default: true]. With `false`: 404 `unknown-app`.
-    #[param(value_type = Flag, inline)]
+    #[serde(deserialize_with = "not_empty")]
+    #[param(value_type = bool)]
     pub create_app: Option<bool>,
 }
 
@@ -275,11 +286,13 @@ pub struct AuthorParams {
 pub struct OwnersParams {
     /// The key: at most 65,536 arbitrary bytes, percent-encoded.
     #[param(value_type = String, required = true)]
-    pub key: Option<ByteBuf>,
+    pub key: Option<String>,
     /// Number of owners to return [default: that of the ring].
+    #[serde(deserialize_with = "not_empty")]
     #[param(value_type = Replicas)]
     pub replicas: Option<u64>,
     /// Only if the ring is at this epoch (else 409 `stale-epoch`).
+    #[serde(deserialize_with = "not_empty")]
     #[param(value_type = Number)]
     pub epoch: Option<u64>,
 }
@@ -303,11 +316,9 @@ pub struct ListAssignmentsParams {
     pub shard: Option<ShardId>,
     /// Includes deleted shards that are still held.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    #[param(value_type = Flag, inline)]
     pub deleted: bool,
     /// Adds the standby workers of each shard, best first.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    #[param(value_type = Flag, inline)]
     pub standbys: bool,
 }
 
@@ -456,7 +467,6 @@ pub struct ScopeParams {
 pub struct ShrinkParams {
     /// Allows fewer than three voters, so that the loss of one more node can stop the cluster.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    #[param(value_type = Flag, inline)]
     pub shrink: bool,
 }
 
@@ -467,7 +477,6 @@ pub struct ShrinkParams {
 pub struct DrainParams {
     /// Drains the node even if no majority of the voters remains available.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    #[param(value_type = Flag, inline)]
     pub force: bool,
 }
 

@@ -153,8 +153,6 @@ described! {
     /// A revision, which is the index of an entry in the Raft log. Incarnations, epochs (versions
     /// of rings and shard sets) and fencing tokens are revisions, too.
     Number = integer(0, u64::MAX);
-    /// A flag in a query.
-    Flag = words(["true", "false", "1", "0"]);
     /// The size of a page.
     Limit = integer(1, LIMIT_MAX as u64).default(Some(LIMIT_DEFAULT.into()));
     /// The size of a page of a list that clients usually read completely.

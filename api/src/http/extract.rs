@@ -526,7 +526,7 @@ fn classify_mismatch(path: &serde_path_to_error::Path, why: &str) -> FieldMismat
     FieldMismatch::Invalid(Invalid::new(field, format!("is not valid: {why}")))
 }
 
-fn quoted_after(text: &str, before: &str) -> Option<String> {
+pub(super) fn quoted_after(text: &str, before: &str) -> Option<String> {
     let rest = text.strip_prefix(before)?.strip_prefix('`')?;
     rest.split_once('`').map(|(name, _)| name.to_owned())
 }

@@ -1,22 +1,22 @@
 //! The extractor for query parameters.
 //!
-//! It has a deserializer of its own, because that of axum's `Query` can read neither a repeated
-//! parameter nor a value that is not UTF-8, such as the key of a ring.
+//! `serde_html_form` reads each group of parameters. This file adds what it lacks: several groups in
+//! one query, the refusal of unknown parameters and of invalid UTF-8, and names in the errors.
 
 use std::borrow::Cow;
-use std::fmt::Display;
+use std::collections::BTreeMap;
 
 use axum::extract::FromRequestParts;
+use http::Uri;
 use http::request::Parts;
 use percent_encoding::percent_decode;
-use roster_wire::query::VALUES_MAX;
-use serde::de::value::SeqDeserializer;
-use serde::de::{
-    DeserializeOwned, DeserializeSeed, Error as _, IntoDeserializer, MapAccess, SeqAccess, Visitor,
-};
+use roster_wire::query::{BINARY_PARAMETER, VALUES_MAX};
+use serde::de::{DeserializeOwned, DeserializeSeed, SeqAccess, Visitor};
 use serde::{Deserializer, forward_to_deserialize_any};
+use serde_html_form::de::Error;
 
 use crate::error::{ApiError, Invalid};
+use crate::http::extract::quoted_after;
 use crate::http::in_flight::InFlight;
 
 /// Length in bytes from which a query counts as in flight, and the memory of each of its parameters.
@@ -32,11 +32,18 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for Query<T> {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
-        let mut pairs = Pairs::parse(counted_query(parts)?)?;
-        let params = T::deserialize(&mut pairs).map_err(Invalid::from)?;
-        pairs.end()?;
+        let mut groups = Groups::of(counted_query(parts)?);
+        let params = T::deserialize(&mut groups)
+            .map_err(|error| groups.explain(&error, |alone| T::deserialize(alone).err()))?;
+        groups.check_rest()?;
         Ok(Self(params))
     }
+}
+
+/// Returns the value of [`BINARY_PARAMETER`], of which a [`Query`] has only the valid UTF-8.
+pub(crate) fn binary_parameter(uri: &Uri) -> Option<Cow<'_, [u8]>> {
+    let mut pairs = decoded_pairs(uri.query()?.as_bytes());
+    pairs.find(|(name, _)| **name == *BINARY_PARAMETER.as_bytes()).map(|(_, value)| value)
 }
 
 /// Returns a request's query, after counting the memory that it takes once it is parsed.
@@ -76,78 +83,61 @@ fn decoded(raw: &[u8]) -> Part<'_> {
     percent_decode(&spaced).collect()
 }
 
-/// The names and values of the parameters that no struct has taken yet.
-struct Pairs<'a>(Vec<(Part<'a>, Part<'a>)>);
-
-impl<'a> Pairs<'a> {
-    fn parse(query: &'a str) -> Result<Self, Invalid> {
-        let pairs: Vec<_> = decoded_pairs(query.as_bytes()).collect();
-        if pairs.iter().any(|(name, _)| str::from_utf8(name).is_err()) {
-            return Err(Invalid::new("query", NOT_UTF8));
-        }
-        Ok(Self(pairs))
-    }
-
-    fn has(&self, name: &str) -> bool {
-        self.0.iter().any(|(given, _)| **given == *name.as_bytes())
-    }
-
-    fn take(&mut self, name: &str) -> impl Iterator<Item = Part<'a>> {
-        self.0.extract_if(.., move |(given, _)| **given == *name.as_bytes()).map(|(_, value)| value)
-    }
-
-    /// Fails if a parameter is left.
-    fn end(self) -> Result<(), ApiError> {
-        let Some((name, value)) = self.0.first() else { return Ok(()) };
-        let name = String::from_utf8_lossy(name).into_owned();
-        if str::from_utf8(value).is_ok() {
-            return Err(ApiError::unknown_parameter(name));
-        }
-        let field = if is_safe_name(&name) { name } else { "query".to_owned() };
-        Err(Invalid::new(field, NOT_UTF8).into())
-    }
+/// Reads a struct, or each struct of a tuple, from the whole query.
+struct Groups<'a> {
+    query: &'a str,
+    /// The fields of the structs that were read.
+    known: Vec<&'static [&'static str]>,
 }
 
-/// Returns true if a parameter's name is safe to use in the error code `invalid-<name>`: only
-/// lower-case letters and underscores, like the names of all known parameters.
-fn is_safe_name(name: &str) -> bool {
-    !name.is_empty() && name.bytes().all(|b| b.is_ascii_lowercase() || b == b'_')
+impl<'a> Groups<'a> {
+    fn of(query: &'a str) -> Self {
+        Self { query, known: Vec::new() }
+    }
+
+    /// Refuses the parameters that the structs have ignored, or read in spite of a limit.
+    fn check_rest(&self) -> Result<(), ApiError> {
+        let mut counts = BTreeMap::new();
+        for (name, value) in decoded_pairs(self.query.as_bytes()) {
+            let name = str::from_utf8(&name).map_err(|_| Invalid::new("query", NOT_UTF8))?;
+            let known = self.known.iter().copied().flatten().find(|known| **known == name);
+            if name != BINARY_PARAMETER && str::from_utf8(&value).is_err() {
+                return Err(Invalid::new(*known.unwrap_or(&"query"), NOT_UTF8).into());
+            }
+            let name = *known.ok_or_else(|| ApiError::unknown_parameter(name.to_owned()))?;
+            let count = counts.entry(name).or_insert(0);
+            *count += 1;
+            if *count > VALUES_MAX {
+                let why = format!("is given more than {VALUES_MAX} times");
+                return Err(Invalid::new(name, why).into());
+            }
+        }
+        Ok(())
+    }
+
+    /// Names the parameter that caused `error`: the one with which alone `read` fails in that way.
+    fn explain(&self, error: &Error, read: fn(&mut Groups<'_>) -> Option<Error>) -> Invalid {
+        if let Some(name) = quoted_after(&error.to_string(), "missing field ") {
+            return Invalid::new(name, "is missing");
+        }
+        let fails = |query: &str| read(&mut Groups::of(query)).as_ref() == Some(error);
+        for name in self.known.last().copied().unwrap_or_default() {
+            let has_name = |pair: &&str| form_pairs(pair.as_bytes()).any(|(own, _)| own == *name);
+            let pairs: Vec<_> = self.query.split('&').filter(has_name).collect();
+            if pairs.iter().any(|pair| fails(pair)) {
+                return Invalid::new(*name, format!("is not valid: {error}"));
+            }
+            if fails(&pairs.join("&")) {
+                return Invalid::new(*name, "is given more than once");
+            }
+        }
+        Invalid::new("query", format!("is not valid: {error}"))
+    }
 }
 
 const NOT_UTF8: &str = "is not UTF-8";
 
-/// The reason why a parameter is invalid, as the rest of a sentence that begins with its name.
-#[derive(Debug, thiserror::Error)]
-#[error("{name} {why}")]
-struct Error {
-    name: &'static str,
-    why: String,
-}
-
-impl serde::de::Error for Error {
-    fn custom<T: Display>(why: T) -> Self {
-        Self { name: "query", why: why.to_string() }
-    }
-
-    fn missing_field(name: &'static str) -> Self {
-        Self { name, why: "is missing".to_owned() }
-    }
-
-    fn unknown_variant(_: &str, words: &'static [&'static str]) -> Self {
-        match words {
-            [only] => Self::custom(format_args!("can only be {only}")),
-            _ => Self::custom(format_args!("must be {}", words.join(" or "))),
-        }
-    }
-}
-
-impl From<Error> for Invalid {
-    fn from(Error { name, why }: Error) -> Self {
-        Self::new(name, why)
-    }
-}
-
-impl<'de> Deserializer<'de> for &mut Pairs<'_> {
+impl<'de> Deserializer<'de> for &mut Groups<'de> {
     type Error = Error;
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
@@ -164,7 +154,8 @@ impl<'de> Deserializer<'de> for &mut Pairs<'_> {
         names: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Error> {
-        visitor.visit_map(Fields { pairs: self, names: names.iter(), current: "" })
+        self.known.push(names);
+        serde_html_form::Deserializer::from_bytes(self.query.as_bytes()).deserialize_map(visitor)
     }
 
     forward_to_deserialize_any! {
@@ -173,8 +164,7 @@ impl<'de> Deserializer<'de> for &mut Pairs<'_> {
     }
 }
 
-/// Each struct of a tuple takes its parameters from the same pairs.
-impl<'de> SeqAccess<'de> for Pairs<'_> {
+impl<'de> SeqAccess<'de> for Groups<'de> {
     type Error = Error;
 
     fn next_element_seed<T: DeserializeSeed<'de>>(
@@ -182,107 +172,5 @@ impl<'de> SeqAccess<'de> for Pairs<'_> {
         seed: T,
     ) -> Result<Option<T::Value>, Error> {
         seed.deserialize(self).map(Some)
-    }
-}
-
-/// Goes through the fields of a struct that the query has parameters for.
-struct Fields<'p, 'a> {
-    pairs: &'p mut Pairs<'a>,
-    names: std::slice::Iter<'static, &'static str>,
-    current: &'static str,
-}
-
-impl<'de> MapAccess<'de> for Fields<'_, '_> {
-    type Error = Error;
-
-    fn next_key_seed<K: DeserializeSeed<'de>>(
-        &mut self,
-        seed: K,
-    ) -> Result<Option<K::Value>, Error> {
-        let Some(name) = self.names.find(|name| self.pairs.has(name)) else { return Ok(None) };
-        self.current = name;
-        seed.deserialize(self.current.into_deserializer()).map(Some)
-    }
-
-    fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, Error> {
-        let name = self.current;
-        seed.deserialize(Values(self.pairs.take(name))).map_err(|error| Error { name, ..error })
-    }
-}
-
-/// The values that a query has for one name.
-struct Values<I>(I);
-
-impl<'a, I: Iterator<Item = Part<'a>>> Values<I> {
-    fn single(mut self) -> Result<Part<'a>, Error> {
-        match (self.0.next(), self.0.next()) {
-            (Some(value), None) => Ok(value),
-            _ => Err(Error::custom("is given more than once")),
-        }
-    }
-}
-
-fn text(value: &[u8]) -> Result<&str, Error> {
-    str::from_utf8(value).map_err(|_| Error::custom(NOT_UTF8))
-}
-
-impl<'de, 'a, I: Iterator<Item = Part<'a>>> Deserializer<'de> for Values<I> {
-    type Error = Error;
-
-    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        visitor.visit_str(text(&self.single()?)?)
-    }
-
-    fn deserialize_byte_buf<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        visitor.visit_byte_buf(self.single()?.into_owned())
-    }
-
-    fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        match text(&self.single()?)? {
-            "true" | "1" => visitor.visit_bool(true),
-            "false" | "0" => visitor.visit_bool(false),
-            _ => Err(Error::custom("must be true or false")),
-        }
-    }
-
-    fn deserialize_u64<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        let number = text(&self.single()?)?.parse();
-        visitor.visit_u64(number.map_err(|_| Error::custom("is not a number"))?)
-    }
-
-    fn deserialize_enum<V: Visitor<'de>>(
-        self,
-        _: &str,
-        _: &[&str],
-        visitor: V,
-    ) -> Result<V::Value, Error> {
-        visitor.visit_enum(text(&self.single()?)?.into_deserializer())
-    }
-
-    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        let values: Vec<_> = self.0.collect();
-        if values.len() > VALUES_MAX {
-            let why = format!("is given {} times; the limit is {VALUES_MAX}", values.len());
-            return Err(Error::custom(why));
-        }
-        let texts: Vec<_> = values.iter().map(|value| text(value)).collect::<Result<_, _>>()?;
-        visitor.visit_seq(SeqDeserializer::new(texts.into_iter()))
-    }
-
-    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        visitor.visit_some(self)
-    }
-
-    fn deserialize_newtype_struct<V: Visitor<'de>>(
-        self,
-        _: &str,
-        visitor: V,
-    ) -> Result<V::Value, Error> {
-        visitor.visit_newtype_struct(self)
-    }
-
-    forward_to_deserialize_any! {
-        i8 i16 i32 i64 u8 u16 u32 f32 f64 char str string bytes unit unit_struct tuple tuple_struct
-        map struct identifier ignored_any
     }
 }

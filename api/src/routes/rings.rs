@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use http::Uri;
 use roster_registry::catalog::{Catalog, State as Seen};
 use roster_registry::command::{CompactRing, DeleteRing, Refusal, RingPut};
 use roster_registry::events::Kind;
@@ -23,7 +24,7 @@ use crate::convert::ring::{
 use crate::error::{ApiError, Invalid};
 use crate::http::answer::{Answer, HandlerResult};
 use crate::http::extract::{App, Content, When};
-use crate::http::query::Query;
+use crate::http::query::{Query, binary_parameter};
 use crate::openapi::refusals::{
     BODY, NO_RING, PRECONDITION_FAILED, READ, RING_EXISTS, Refused, STALE_EPOCH, UNKNOWN_APP, WRITE,
 };
@@ -241,11 +242,12 @@ async fn owners(
     api: Api,
     App(app): App,
     encoding: Encoding,
+    uri: Uri,
     Query((reading, params)): Query<(ReadParams, OwnersParams)>,
 ) -> HandlerResult {
-    let OwnersParams { key, replicas: named, epoch } = params;
-    let key =
-        key.ok_or_else(|| Invalid::new("key", "is missing: give the key, percent-encoded"))?;
+    let OwnersParams { key: _, replicas: named, epoch } = params;
+    let key = binary_parameter(&uri)
+        .ok_or_else(|| Invalid::new("key", "is missing: give the key, percent-encoded"))?;
     key_within_limit(&key)?;
     let named = named.map(replicas).transpose()?;
     let version = api.read(&app, reading).await?;

@@ -8,6 +8,7 @@ use http::header::{
     ACCEPT, CONTENT_SECURITY_POLICY, HeaderValue, LOCATION, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS,
 };
 use http::{HeaderMap, StatusCode};
+use include_dir::{Dir, include_dir};
 use twox_hash::XxHash64;
 
 use crate::error::ApiError;
@@ -23,63 +24,9 @@ const POLICY: HeaderValue = HeaderValue::from_static(
      connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
 );
 
-const HTML: &str = "text/html; charset=utf-8";
-const CSS: &str = "text/css; charset=utf-8";
-const SCRIPT: &str = "text/javascript; charset=utf-8";
-const SVG: &str = "image/svg+xml";
-
-struct File {
-    /// The path below `/ui/`.
-    name: &'static str,
-    content_type: &'static str,
-    body: &'static [u8],
-}
-
-macro_rules! files {
-    ($($content_type:ident $name:literal,)*) => {
-        &[$(File {
-            name: $name,
-            content_type: $content_type,
-            body: include_bytes!(concat!("../../../ui/", $name)),
-        }),*]
-    };
-}
-
-/// All files of the dashboard, embedded in the binary. Requests are served only from this list, so
-/// no path can reach the file system.
-const FILES: &[File] = files![
-    HTML "index.html",
-    CSS "style.css",
-    SVG "icon.svg",
-    SCRIPT "main.js",
-    SCRIPT "api.js",
-    SCRIPT "chart.js",
-    SCRIPT "cluster.js",
-    SCRIPT "colour.js",
-    SCRIPT "dialogs.js",
-    SCRIPT "dom.js",
-    SCRIPT "events.js",
-    SCRIPT "json.js",
-    SCRIPT "live.js",
-    SCRIPT "problems.js",
-    SCRIPT "requests.js",
-    SCRIPT "scaling.js",
-    SCRIPT "table.js",
-    SCRIPT "tokens.js",
-    SCRIPT "pages/app.js",
-    SCRIPT "pages/apps.js",
-    SCRIPT "pages/cluster.js",
-    SCRIPT "pages/documents.js",
-    SCRIPT "pages/events.js",
-    SCRIPT "pages/instance.js",
-    SCRIPT "pages/locks.js",
-    SCRIPT "pages/overview.js",
-    SCRIPT "pages/ring.js",
-    SCRIPT "pages/search.js",
-    SCRIPT "pages/sessions.js",
-    SCRIPT "pages/shards.js",
-    SCRIPT "pages/subscribers.js",
-];
+/// All files of the dashboard, embedded in the binary. Requests are served only from these, so no
+/// path can reach the file system.
+static FILES: Dir<'_> = include_dir!("$CARGO_MANIFEST_DIR/../ui");
 
 pub(super) fn routes() -> Routes {
     routes! {
@@ -172,12 +119,24 @@ async fn file(Path(name): Path<String>, headers: HeaderMap) -> Result<Response, 
 }
 
 fn serve(name: &str, asked: &HeaderMap) -> Result<Response, ApiError> {
-    let file = FILES.iter().find(|file| file.name == name).ok_or_else(ApiError::unknown_route)?;
-    let tag = format!("\"{:016x}\"", XxHash64::oneshot(0, file.body));
-    let mut response = cacheable(asked, &tag, file.content_type, Bytes::from_static(file.body));
+    // `get_file` also finds other spellings of a path, such as `pages//app.js`.
+    let file = FILES.get_file(name).filter(|file| file.path().as_os_str() == name);
+    let (file, content_type) = file.zip(content_type(name)).ok_or_else(ApiError::unknown_route)?;
+    let tag = format!("\"{:016x}\"", XxHash64::oneshot(0, file.contents()));
+    let mut response = cacheable(asked, &tag, content_type, Bytes::from_static(file.contents()));
     let headers = response.headers_mut();
     headers.insert(CONTENT_SECURITY_POLICY, POLICY);
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     headers.insert(REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
     Ok(response)
+}
+
+fn content_type(name: &str) -> Option<&'static str> {
+    match name.rsplit_once('.')?.1 {
+        "html" => Some("text/html; charset=utf-8"),
+        "css" => Some("text/css; charset=utf-8"),
+        "js" => Some("text/javascript; charset=utf-8"),
+        "svg" => Some("image/svg+xml"),
+        _ => None,
+    }
 }

@@ -702,18 +702,27 @@ async fn an_invalid_parameter_is_named_with_what_is_wrong() {
     let server = Server::new();
     let many = format!("GET /v1/events?{}", "app=a&".repeat(1_001));
     for (line, detail) in [
-        ("GET /v1/apps?limit=many", "limit is not a number"),
-        ("GET /v1/apps?limit=", "limit is not a number"),
+        ("GET /v1/apps?limit=many", "limit is not valid: invalid digit found in string"),
+        ("GET /v1/apps?limit=", "limit is not valid: cannot parse integer from empty string"),
         ("GET /v1/apps?limit=1&limit=1", "limit is given more than once"),
-        ("GET /v1/apps?after=", "after must not be empty"),
+        ("GET /v1/apps?after=", "after is not valid: must not be empty"),
         ("GET /v1/apps?q=%FF", "q is not UTF-8"),
         ("GET /v1/apps?%FF=1", "query is not UTF-8"),
-        ("GET /v1/apps?consistency=maybe", "consistency must be linearizable or stale"),
-        ("GET /v1/watch?restart=never", "restart can only be initial-state"),
-        ("GET /v1/events?app=a&app=", "app must not be empty"),
-        (&many, "app is given 1001 times; the limit is 1000"),
+        (
+            "GET /v1/apps?consistency=maybe",
+            "consistency is not valid: unknown variant `maybe`, expected `linearizable` or `stale`",
+        ),
+        (
+            "GET /v1/watch?restart=never",
+            "restart is not valid: unknown variant `never`, expected `initial-state`",
+        ),
+        ("GET /v1/events?app=a&app=", "app is not valid: must not be empty"),
+        (&many, "app is given more than 1000 times"),
         ("GET /v1/locks/a/check", "fencing_token is missing"),
-        ("DELETE /v1/apps/a?cascade=yes", "cascade must be true or false"),
+        (
+            "DELETE /v1/apps/a?cascade=yes",
+            r#"cascade is not valid: invalid value: string "yes", expected "true", "on" or "false""#,
+        ),
     ] {
         let reply = server.call(line, "").await;
         let (field, _) = detail.split_once(' ').expect("a sentence");

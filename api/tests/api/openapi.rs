@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 
 use crate::support::Server;
 use crate::support::document::{Document, Operation};
-use crate::support::schema::Schemas;
+use crate::support::schema::validate;
 use roster_api::ApiOptions;
 use serde_json::{Value, json};
 
@@ -227,7 +227,7 @@ fn probes(document: &Document, schema: &Value) -> Vec<Value> {
     for (name, field) in fields.map(|(name, field)| (name.clone(), field)).chain(keys) {
         found.extend(probes(document, field).into_iter().map(|probe| json!({&name: probe})));
         if field.is_object() && !among("required").any(|required| *required == *name) {
-            let fits = Schemas(&document.0).fits(field, &Value::Null);
+            let fits = validate(&document.0, field, &Value::Null);
             fits.unwrap_or_else(|why| panic!("{name} is optional, but not null: {why}"));
             found.push(json!({name: null}));
         }
@@ -307,7 +307,7 @@ fn examples_match_their_schemas() {
     let shapes = document.0["components"]["schemas"].as_object().expect("schemas");
     for (name, schema) in shapes {
         for example in schema["examples"].as_array().into_iter().flatten() {
-            let fits = Schemas(&document.0).fits(schema, example);
+            let fits = validate(&document.0, schema, example);
             fits.unwrap_or_else(|why| panic!("the example of {name}: {why}"));
         }
     }

@@ -47,7 +47,7 @@ async fn every_file_is_served_unchanged_with_its_type_and_the_security_policy() 
     assert!(files.len() > 5, "the folder has moved: {files:?}");
     for name in files {
         let reply = server.get(&format!("/ui/{name}")).await;
-        assert_eq!(reply.status, 200, "{name} is not in the table of files");
+        assert_eq!(reply.status, 200, "{name} is not served");
         assert_eq!(reply.body, fs::read(folder().join(&name)).expect("a file"), "{name}");
         let content_type = match name.rsplit_once('.').expect("an ending").1 {
             "html" => "text/html; charset=utf-8",

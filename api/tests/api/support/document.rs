@@ -5,7 +5,7 @@ use std::sync::OnceLock;
 use http::{HeaderMap, StatusCode};
 use serde_json::Value;
 
-use super::schema::Schemas;
+use super::schema::validate;
 
 /// The OpenAPI document of this build.
 pub struct Document(pub Value);
@@ -99,7 +99,7 @@ impl Document {
         if media_type != "application/x-ndjson" && media_type.ends_with("json") && method != "HEAD"
         {
             let value: Value = serde_json::from_slice(body).expect("JSON");
-            let fits = Schemas(&self.0).fits(&content["schema"], &value);
+            let fits = validate(&self.0, &content["schema"], &value);
             fits.unwrap_or_else(|why| {
                 panic!("{method} {path}: {status} does not match its description: {why}")
             });
