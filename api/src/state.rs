@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::{FromRef, FromRequestParts};
+use futures::future::BoxFuture;
 use http::request::Parts;
 use http::{Extensions, HeaderMap, StatusCode};
 use parking_lot::Mutex;
@@ -140,9 +141,17 @@ impl FromRequestParts<Arc<ApiState>> for Api {
 impl Api {
     /// Returns a version of the state, after checking that the caller may read `subject`. Also
     /// records the version's revision for the response's `Roster-Revision` header.
-    pub async fn read(
+    pub fn read<'a>(
+        &'a self,
+        subject: impl Into<Subject<'a>>,
+        reading: ReadParams,
+    ) -> BoxFuture<'a, Result<Arc<Version>, ApiError>> {
+        Box::pin(self.read_subject(subject.into(), reading))
+    }
+
+    async fn read_subject(
         &self,
-        subject: impl Into<Subject<'_>>,
+        subject: Subject<'_>,
         reading: ReadParams,
     ) -> Result<Arc<Version>, ApiError> {
         let version = self.registry.read(subject, reading).await?;

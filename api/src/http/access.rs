@@ -13,6 +13,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use http::header::{ACCEPT, AUTHORIZATION, HOST, HeaderName, ORIGIN, REFERER, USER_AGENT};
 use http::{Extensions, HeaderMap};
 use roster_registry::access::{
@@ -574,12 +575,20 @@ impl GuardedRegistry {
     }
 
     /// See [`crate::registry::Store::read`].
-    pub async fn read(
+    pub fn read<'a>(
+        &'a self,
+        subject: impl Into<Subject<'a>>,
+        reading: ReadParams,
+    ) -> BoxFuture<'a, Result<Arc<Version>, ApiError>> {
+        Box::pin(self.read_subject(subject.into(), reading))
+    }
+
+    async fn read_subject(
         &self,
-        subject: impl Into<Subject<'_>>,
+        subject: Subject<'_>,
         reading: ReadParams,
     ) -> Result<Arc<Version>, ApiError> {
-        let (subject, access) = (subject.into(), self.access());
+        let access = self.access();
         self.caller.check_grants(&access, |grants| subject.authorize(grants))?;
         let ReadParams { consistency, min_revision } = reading;
         let version = self.registry.read(consistency, min_revision).await;

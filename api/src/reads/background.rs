@@ -5,6 +5,8 @@
 use std::future::Future;
 use std::time::Duration;
 
+use futures::FutureExt;
+use futures::future::BoxFuture;
 use tokio::sync::oneshot;
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep};
@@ -34,10 +36,15 @@ impl Api {
     /// Runs long work in the background; fails with `overloaded` if the queue is full. The work
     /// must not wait for the leader or for a change, because it would block the queued work
     /// meanwhile.
-    pub async fn run_in_background<T: Send + 'static>(
+    pub fn run_in_background<T: Send + 'static>(
         &self,
         work: impl Future<Output = T> + Send + 'static,
-    ) -> Result<T, ApiError> {
+    ) -> impl Future<Output = Result<T, ApiError>> {
+        let (work, result) = boxed(work);
+        outcome(self.run_long(work).boxed(), result)
+    }
+
+    async fn run_long(&self, work: Work) -> Result<(), ApiError> {
         let _place = tokio::select! {
             biased;
             place = self.registry.budget.background_place(IfBusy::Refuse) => place?,
@@ -46,7 +53,7 @@ impl Api {
                  try again",
             )),
         };
-        run(&*self.registry, work, IfBusy::Refuse).await
+        run_on(&*self.registry, work, IfBusy::Refuse).await
     }
 
     /// Waits until as much has been replaced or removed as the state may have. Work that waits keeps
@@ -60,28 +67,51 @@ impl Api {
     }
 
     /// Like [`Self::run_in_background`], for short work that waits as long as needed.
-    pub async fn run_when_free<T: Send + 'static>(
+    pub fn run_when_free<T: Send + 'static>(
         &self,
         work: impl Future<Output = T> + Send + 'static,
-    ) -> Result<T, ApiError> {
+    ) -> impl Future<Output = Result<T, ApiError>> {
+        let (work, result) = boxed(work);
+        outcome(self.run_short(work).boxed(), result)
+    }
+
+    async fn run_short(&self, work: Work) -> Result<(), ApiError> {
         let _place = self.registry.budget.background_place(IfBusy::Wait).await?;
-        run(&*self.registry, work, IfBusy::Wait).await
+        run_on(&*self.registry, work, IfBusy::Wait).await
     }
 }
 
 /// Runs long work in the background and returns its result. It counts for no token's share, so use
 /// this only for work on whose result callers with different tokens wait.
-pub async fn run<T: Send + 'static>(
+pub fn run<T: Send + 'static>(
     threads: &dyn Background,
     work: impl Future<Output = T> + Send + 'static,
     if_busy: IfBusy,
-) -> Result<T, ApiError> {
+) -> impl Future<Output = Result<T, ApiError>> {
+    let (work, result) = boxed(work);
+    outcome(run_on(threads, work, if_busy).boxed(), result)
+}
+
+async fn run_on(threads: &dyn Background, work: Work, if_busy: IfBusy) -> Result<(), ApiError> {
+    threads.run_in_background(work, if_busy).await.map_err(ApiError::of_read)
+}
+
+/// Work without its type, so that the code that waits for a thread is compiled only once.
+type Work = BoxFuture<'static, ()>;
+
+fn boxed<T: Send + 'static>(
+    work: impl Future<Output = T> + Send + 'static,
+) -> (Work, oneshot::Receiver<T>) {
     let (done, result) = oneshot::channel();
-    let work = async move {
-        // The receiver is gone if the client closed the connection.
-        drop(done.send(work.await));
-    };
-    threads.run_in_background(Box::pin(work), if_busy).await.map_err(ApiError::of_read)?;
+    // The receiver is gone if the client closed the connection.
+    (work.map(|value| drop(done.send(value))).boxed(), result)
+}
+
+async fn outcome<T>(
+    running: BoxFuture<'_, Result<(), ApiError>>,
+    result: oneshot::Receiver<T>,
+) -> Result<T, ApiError> {
+    running.await?;
     let failed = |_| Unavailable::Unknown("the background task failed".into());
     result.await.map_err(failed).map_err(ApiError::of_read)
 }

@@ -14,7 +14,8 @@ use axum::extract::FromRequestParts;
 use axum::response::IntoResponse;
 use bytes::Bytes;
 use flate2::write::GzEncoder;
-use futures::TryStreamExt;
+use futures::future::BoxFuture;
+use futures::{FutureExt, TryStreamExt};
 use http::header::{ACCEPT_ENCODING, CONTENT_ENCODING, VARY};
 use http::request::Parts;
 use http::{HeaderValue, Response};
@@ -93,17 +94,29 @@ type Queue = tokio::sync::Mutex<Option<LastAnswer>>;
 /// The questions that requests are asking. An answer is freed with the last of its requests.
 type Questions = WeakMap<(String, Compression), Queue>;
 
+/// Makes an answer. It is boxed, so that the code that shares answers is compiled only once.
+type Render = dyn FnOnce(Api, Arc<Version>) -> BoxFuture<'static, HandlerResult> + Send;
+
 impl Api {
     /// Runs `answer` in the background, unless another request with the same question has an answer
     /// that is at least as new as `read`, the state that this request was permitted to read.
     ///
     /// `answer` may get a newer state than `read`. It must not depend on the caller, and must not
     /// wait for the leader or for a change.
-    pub async fn shared_answer<F: Future<Output = HandlerResult> + Send + 'static>(
+    pub fn shared_answer<F: Future<Output = HandlerResult> + Send + 'static>(
+        &self,
+        question: Question,
+        read: Arc<Version>,
+        answer: impl FnOnce(Api, Arc<Version>) -> F + Send + 'static,
+    ) -> BoxFuture<'_, HandlerResult> {
+        self.share(question, read, Box::new(|api, version| answer(api, version).boxed())).boxed()
+    }
+
+    async fn share(
         &self,
         Question { text, compression, if_busy }: Question,
         read: Arc<Version>,
-        answer: impl FnOnce(Api, Arc<Version>) -> F + Send + 'static,
+        answer: Box<Render>,
     ) -> HandlerResult {
         let (asked, wanted) = (Instant::now(), read.revision());
         // A request may wait long, and must not keep all that changes meanwhile.
