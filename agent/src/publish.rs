@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use futures::stream::{self, StreamExt};
 use roster_client::{
-    Call, Client, Error, Incarnation, Instance, KeptSession, Registration, SessionSettings, path,
-    session_number,
+    Call, Client, Code, Error, Incarnation, Instance, KeptSession, Registration, SessionSettings,
+    path, session_number,
 };
 use roster_wire::instance::service_id;
 use tokio::sync::watch;
@@ -114,7 +114,7 @@ impl Publisher {
         if !due.is_empty() {
             let result = self.register(due).await;
             if let Err(why) = &result
-                && why.code() == "unknown-session"
+                && why.is(Code::UnknownSession)
             {
                 self.forget_session(why);
             }
@@ -160,7 +160,7 @@ impl Publisher {
                     (sent.incarnation, sent.refusal) = (Some(done.incarnation), None);
                     sent.revision = done.revision.0;
                 }
-                Err(why) if may_pass(&why) || why.code() == "unknown-session" => return Err(why),
+                Err(why) if may_pass(&why) || why.is(Code::UnknownSession) => return Err(why),
                 Err(why) => {
                     tracing::error!(
                         app = key.0,
@@ -177,7 +177,7 @@ impl Publisher {
 
     /// `failure` counts as a refusal of all services if it is about the token.
     fn report(&self, wanted: &Wanted, failure: Option<&Error>) {
-        let of_all = failure.filter(|why| !why.is_retryable() && why.code() != "unknown-session");
+        let of_all = failure.filter(|why| !why.is_retryable() && !why.is(Code::UnknownSession));
         let refusals = wanted.instances.keys().filter_map(|key| {
             let refusal = self.sent.get(key).and_then(|sent| sent.refusal.as_ref()).or(of_all)?;
             Some((service_id(&key.1, &self.name)?.to_owned(), refusal.clone()))

@@ -17,7 +17,7 @@ use roster_registry::names::{
     ShardSetName,
 };
 use roster_wire::error::{self, FieldError};
-pub use roster_wire::error::{Code, ProblemDocument, sets};
+pub use roster_wire::error::{Code, ProblemDocument};
 use roster_wire::token::PREFIX;
 
 use crate::registry::{HeartbeatError, NodeRefusal, SubscribeError, Unavailable};
@@ -29,7 +29,7 @@ pub struct ApiError(Arc<Problem>);
 #[derive(Clone, Debug)]
 struct Problem {
     status: StatusCode,
-    code: Cow<'static, str>,
+    code: Code,
     detail: String,
     /// True if a write may still take effect.
     unknown: bool,
@@ -69,17 +69,13 @@ impl Invalid {
         move |why| Self::new(field, why)
     }
 
-    pub fn code(&self) -> String {
-        invalid_code(&self.field)
+    pub fn code(&self) -> Code {
+        Code::invalid(&self.field)
     }
 
     pub fn detail(&self) -> String {
         format!("{} {}", self.field, self.why)
     }
-}
-
-fn invalid_code(field: &str) -> String {
-    Code::Invalid.as_str().replace("<field>", field)
 }
 
 /// Minimum length of the secret in a token's text, `rst_NAME_SECRET`. A shorter one is taken for
@@ -107,7 +103,7 @@ impl ApiError {
     pub fn new(code: Code, detail: impl Into<String>) -> Self {
         Self(Arc::new(Problem {
             status: code.status(),
-            code: code.as_str().into(),
+            code,
             detail: without_secrets(&detail.into()),
             unknown: false,
             client: None,
@@ -128,12 +124,7 @@ impl ApiError {
 
     fn field(self, field: Cow<'static, str>, why: String) -> Self {
         let (field, detail) = (without_secrets(&field), without_secrets(&why));
-        self.with(|p| p.fields.push(FieldError { field, code: p.code.to_string(), detail }))
-    }
-
-    /// Adds an invalid field, and puts the field's name into the error's code.
-    fn invalid(self, field: Cow<'static, str>, why: String) -> Self {
-        self.with(|p| p.code = invalid_code(&field).into()).field(field, why)
+        self.with(|p| p.fields.push(FieldError { field, code: p.code.clone(), detail }))
     }
 
     pub fn malformed(detail: impl Into<String>) -> Self {
@@ -361,8 +352,7 @@ impl ApiError {
     /// the process that holds the instance id, looked up in `catalog`. Adds nothing if the error is
     /// about another registration of that id, for example because this node lags behind.
     pub fn with_current_owner(self, catalog: &Catalog, key: &InstanceKey) -> Self {
-        let because_of_it = [Code::InstanceExists, Code::StaleIncarnation];
-        let is_due = because_of_it.iter().any(|code| code.as_str() == self.code());
+        let is_due = matches!(self.code(), Code::InstanceExists | Code::StaleIncarnation);
         let Some(live) = catalog.instance(key).filter(|_| is_due) else { return self };
         let (current, owner) = (live.incarnation, described(live));
         let detail = match self.0.incarnation {
@@ -393,7 +383,7 @@ impl ApiError {
         self.0.status
     }
 
-    pub fn code(&self) -> &str {
+    pub fn code(&self) -> &Code {
         &self.0.code
     }
 
@@ -403,7 +393,7 @@ impl ApiError {
 
     /// Returns true if this node cannot serve yet.
     pub fn is_not_ready(&self) -> bool {
-        self.0.code == Code::NotReady.as_str()
+        self.0.code == Code::NotReady
     }
 
     pub fn outcome(&self) -> error::Outcome {
@@ -429,10 +419,10 @@ impl ApiError {
         let p = &*self.0;
         let document = ProblemDocument {
             kind: format!("urn:roster:problem:{}", p.code),
-            title: p.code.replace('-', " "),
+            title: p.code.as_str().replace('-', " "),
             status: p.status.as_u16(),
             detail: p.detail.clone(),
-            code: p.code.to_string(),
+            code: p.code.clone(),
             outcome: self.outcome(),
             retryable: self.is_temporary() || p.status == StatusCode::GATEWAY_TIMEOUT,
             leader: leader.map(|id| id.to_string()),
@@ -458,7 +448,7 @@ impl IntoResponse for ApiError {
 
 impl From<Invalid> for ApiError {
     fn from(invalid: Invalid) -> Self {
-        Self::new(Code::Invalid, invalid.detail()).invalid(invalid.field, invalid.why)
+        Self::new(invalid.code(), invalid.detail()).field(invalid.field, invalid.why)
     }
 }
 
@@ -508,6 +498,9 @@ impl From<HeartbeatError> for ApiError {
 
 impl From<Refusal> for ApiError {
     fn from(why: Refusal) -> Self {
+        let invalid = |field: &'static str| {
+            Self::new(Code::invalid(field), why.to_string()).field(field.into(), why.to_string())
+        };
         let code = match &why {
             Refusal::UnknownApp(_) => Code::UnknownApp,
             Refusal::UnknownInstance { .. } => Code::UnknownInstance,
@@ -520,8 +513,10 @@ impl From<Refusal> for ApiError {
             Refusal::PreconditionFailed { .. } => Code::PreconditionFailed,
             Refusal::AppNotEmpty { .. } => Code::AppNotEmpty,
             Refusal::StaleIncarnation { .. } => Code::StaleIncarnation,
-            Refusal::TtlOutOfBounds { .. } => Code::Invalid,
-            Refusal::MetadataTooLarge { .. } | Refusal::TooMuchMetadata { .. } => Code::Invalid,
+            Refusal::TtlOutOfBounds { .. } => return invalid("ttl"),
+            Refusal::MetadataTooLarge { .. } | Refusal::TooMuchMetadata { .. } => {
+                return invalid("metadata");
+            }
             Refusal::SessionFull { .. } | Refusal::TooManyKeys => Code::RateLimited,
             Refusal::QuotaReached { .. } => Code::RateLimited,
             Refusal::SessionOfOtherToken { .. } => Code::Forbidden,
@@ -530,7 +525,7 @@ impl From<Refusal> for ApiError {
             Refusal::UnknownShardSet(_) => Code::UnknownShardSet,
             Refusal::RingExists(_) => Code::RingExists,
             Refusal::ShardSetExists(_) => Code::ShardSetExists,
-            Refusal::RingSeedFixed { .. } => Code::Invalid,
+            Refusal::RingSeedFixed { .. } => return invalid("seed"),
             Refusal::TooManyShardSets { .. } | Refusal::TooManyAppsWithMetrics { .. } => {
                 Code::RateLimited
             }
@@ -541,32 +536,23 @@ impl From<Refusal> for ApiError {
                 LockKind::Lock => Code::UnknownLock,
                 LockKind::Election => Code::UnknownElection,
             },
-            Refusal::TokenShared { .. } => Code::Invalid,
+            Refusal::TokenShared { .. } => return invalid("owner"),
             Refusal::LockQueueFull { .. } | Refusal::TooManyTokens { .. } => Code::RateLimited,
             Refusal::UnknownToken(_) => Code::UnknownToken,
             Refusal::TokenRestricted(_) => Code::Unauthenticated,
             Refusal::TokenExists(_) => Code::TokenExists,
-            Refusal::TokenWithoutSecret(_) => Code::Invalid,
+            Refusal::TokenWithoutSecret(_) => return invalid("sha256"),
         };
         let error = Self::new(code, why.to_string());
-        let field = match why {
-            Refusal::StaleIncarnation { current } => {
-                return error.with(|p| p.incarnation = Some(current));
-            }
+        match why {
+            Refusal::StaleIncarnation { current } => error.with(|p| p.incarnation = Some(current)),
             Refusal::StaleLockToken { current, .. }
             | Refusal::LockHeld { fencing_token: current, .. } => {
                 let known = Some(current).filter(|current| *current > Revision(0));
-                return error.with(|p| p.fencing_token = known);
+                error.with(|p| p.fencing_token = known)
             }
-            Refusal::TtlOutOfBounds { .. } => "ttl",
-            Refusal::RingSeedFixed { .. } => "seed",
-            Refusal::MetadataTooLarge { .. } | Refusal::TooMuchMetadata { .. } => "metadata",
-            Refusal::TokenShared { .. } => "owner",
-            Refusal::TokenWithoutSecret(_) => "sha256",
-            _ => return error,
-        };
-        let detail = error.detail().to_owned();
-        error.invalid(field.into(), detail)
+            _ => error,
+        }
     }
 }
 

@@ -6,7 +6,7 @@ use roster_registry::shards::{Shard, ShardTable, Share};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::error::Outcome;
+use crate::error::{Code, Outcome};
 use crate::scalar::{Integer, present};
 use crate::schemas::{InstanceState, Name, ShardText};
 
@@ -185,7 +185,8 @@ pub struct ReleaseView {
 pub struct ReleasedView {
     pub shard: String,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub code: Option<String>,
+    #[schema(value_type = Option<String>)]
+    pub code: Option<Code>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub detail: Option<String>,
     /// The effect of a failed release: `none`, or `unknown` if it may still take effect.

@@ -135,7 +135,8 @@ pub enum ItemView {
 /// The error of an item that had no effect, or whose outcome is unknown.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct ItemFailed {
-    pub code: String,
+    #[schema(value_type = String)]
+    pub code: Code,
     pub detail: String,
     pub outcome: Outcome,
 }
@@ -151,6 +152,6 @@ impl ItemFailed {
     /// The error for an item without a result from the leader, which would be a bug.
     pub fn missing() -> Self {
         let detail = "the leader returned no result for this item".to_owned();
-        Self { code: Code::Timeout.as_str().to_owned(), detail, outcome: Outcome::Unknown }
+        Self { code: Code::Timeout, detail, outcome: Outcome::Unknown }
     }
 }

@@ -1,51 +1,85 @@
 //! Errors: their codes, and the body of an error answer.
 
+use std::fmt;
+
 use http::StatusCode;
 use roster_registry::names::{Incarnation, Revision};
 use serde::{Deserialize, Serialize};
+use smol_str::{SmolStr, format_smolstr};
 use utoipa::ToSchema;
 use utoipa::openapi::Ref;
 
+const INVALID_PREFIX: &str = "invalid-";
+
 macro_rules! codes {
     ($(#[doc = $meaning:literal] $name:ident $($set:ident)? = $word:literal, $status:ident;)*) => {
-        /// The machine-readable code of an error. This table is the only list of them: both error
-        /// answers and the OpenAPI document are generated from it.
-        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        /// The machine-readable code of an error. This table is the only list of them: error answers
+        /// and the OpenAPI document are generated from it, and clients match on it.
+        #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+        #[serde(from = "SmolStr", into = "SmolStr")]
         pub enum Code {
+            /// A field, parameter or header has an invalid value. Holds the whole code, which
+            /// [`Code::invalid`] makes.
+            Invalid(SmolStr),
             $(#[doc = $meaning] $name,)*
+            /// A code that this version does not know, such as one of a newer node.
+            Other(SmolStr),
         }
 
-        /// One bit mask per code. A handler's OpenAPI annotation combines the masks with `|` to
-        /// declare the errors that the handler can return.
+        /// One bit mask per code, by its position in [`Code::ALL`]. A handler's OpenAPI annotation
+        /// combines the masks with `|` to declare the errors that the handler can return.
+        #[cfg(feature = "openapi")]
         pub mod sets {
-            use super::Code;
+            #[expect(dead_code, reason = "no operation declares `method-not-allowed`")]
+            enum Position {
+                Invalid,
+                $($name,)*
+            }
 
-            $($(pub const $set: u64 = 1 << Code::$name as u64;)?)*
+            pub const INVALID: u64 = 1 << Position::Invalid as u64;
+            $($(pub const $set: u64 = 1 << Position::$name as u64;)?)*
+        }
+
+        impl From<SmolStr> for Code {
+            fn from(word: SmolStr) -> Self {
+                match word.as_str() {
+                    $($word => Self::$name,)*
+                    other if other.starts_with(INVALID_PREFIX) => Self::Invalid(word),
+                    _ => Self::Other(word),
+                }
+            }
         }
 
         impl Code {
-            /// All codes.
-            pub const ALL: &[Self] = &[$(Self::$name),*];
+            /// All known codes. `invalid-<field>` stands for those of all fields.
+            pub const ALL: &[Self] =
+                &[Self::Invalid(SmolStr::new_static("invalid-<field>")), $(Self::$name),*];
 
-            /// The code as it appears in answers. In `invalid-<field>`, the name of the invalid
-            /// field replaces `<field>`.
-            pub fn as_str(self) -> &'static str {
+            /// The code as it appears in answers.
+            pub fn as_str(&self) -> &str {
                 match self {
                     $(Self::$name => $word,)*
+                    Self::Invalid(word) | Self::Other(word) => word,
                 }
             }
 
             /// Returns the human-readable explanation of the code.
-            pub fn meaning(self) -> &'static str {
+            pub fn meaning(&self) -> &'static str {
                 match self {
                     $(Self::$name => $meaning.trim_ascii(),)*
+                    Self::Invalid(_) => {
+                        "A field, parameter or header has an invalid value; `errors` says which and why."
+                    }
+                    Self::Other(_) => "This version of Roster does not know the code.",
                 }
             }
 
             /// Returns the HTTP status of the errors with this code.
-            pub fn status(self) -> StatusCode {
+            pub fn status(&self) -> StatusCode {
                 match self {
                     $(Self::$name => StatusCode::$status,)*
+                    Self::Invalid(_) => StatusCode::BAD_REQUEST,
+                    Self::Other(_) => StatusCode::INTERNAL_SERVER_ERROR,
                 }
             }
         }
@@ -57,8 +91,6 @@ codes! {
     Malformed MALFORMED = "malformed", BAD_REQUEST;
     /// The request has an unknown field or query parameter.
     UnknownField UNKNOWN_FIELD = "unknown-field", BAD_REQUEST;
-    /// A field, parameter or header has an invalid value; `errors` says which and why.
-    Invalid INVALID = "invalid-<field>", BAD_REQUEST;
     /// The request has no token, or one that is not valid.
     Unauthenticated UNAUTHENTICATED = "unauthenticated", UNAUTHORIZED;
     /// The token lacks a grant, which `detail` names.
@@ -147,6 +179,42 @@ codes! {
     Timeout TIMEOUT = "timeout", GATEWAY_TIMEOUT;
 }
 
+impl Code {
+    /// Returns the code `invalid-<field>`.
+    pub fn invalid(field: &str) -> Self {
+        Self::Invalid(format_smolstr!("{INVALID_PREFIX}{field}"))
+    }
+
+    /// Returns whether the code says that an object, such as an app or a lock, does not exist.
+    pub fn is_unknown_object(&self) -> bool {
+        matches!(
+            self,
+            Self::UnknownApp
+                | Self::UnknownInstance
+                | Self::UnknownSession
+                | Self::UnknownOverride
+                | Self::UnknownDocument
+                | Self::UnknownShardSet
+                | Self::UnknownLock
+                | Self::UnknownElection
+                | Self::UnknownNode
+                | Self::UnknownToken
+        )
+    }
+}
+
+impl From<Code> for SmolStr {
+    fn from(code: Code) -> Self {
+        code.as_str().into()
+    }
+}
+
+impl fmt::Display for Code {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.as_str())
+    }
+}
+
 /// The effect that a failed write may have had.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
@@ -194,7 +262,7 @@ pub struct ProblemDocument {
     #[schema(required)]
     pub detail: String,
     #[schema(schema_with = any_code)]
-    pub code: String,
+    pub code: Code,
     pub outcome: Outcome,
     /// True if the same request may succeed later.
     pub retryable: bool,
@@ -235,7 +303,8 @@ pub struct ProblemDocument {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct FieldError {
     pub field: String,
-    pub code: String,
+    #[schema(value_type = String)]
+    pub code: Code,
     pub detail: String,
 }
 
@@ -243,4 +312,18 @@ pub struct FieldError {
 /// defines that schema.
 fn any_code() -> Ref {
     Ref::from_schema_name("Code")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_code_is_read_as_it_was_written_also_one_of_a_newer_node() {
+        for code in Code::ALL.iter().chain(&[Code::invalid("ttl"), Code::Other("new".into())]) {
+            let json = serde_json::to_string(code).expect("encodes");
+            assert_eq!(json, format!("\"{code}\""));
+            assert_eq!(serde_json::from_str::<Code>(&json).expect("decodes"), *code);
+        }
+    }
 }

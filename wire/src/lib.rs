@@ -3,8 +3,8 @@
 //! that the state machine can change without changing the API.
 //!
 //! A type named `…Body` is the body of a request, and refuses unknown fields. The node checks its
-//! values. Answers ignore unknown fields, and keep the words that a newer node may add to (error
-//! codes, kinds of events, states and reasons) as strings.
+//! values. Answers ignore unknown fields, and keep the words that a newer node may add to (kinds
+//! of events, states and reasons) as strings. An unknown error code is [`error::Code::Other`].
 //!
 //! The doc comments of the messages and their fields are part of the OpenAPI document.
 

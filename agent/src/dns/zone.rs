@@ -123,12 +123,12 @@ impl Zone {
         let zone = Arc::new(Self { settings, origin, salt, known, is_loaded });
         let (of_cluster, client) = (zone.clone(), agent.0.client.clone());
         agent.spawn(async move {
-            let mut last = String::new();
+            let mut last = None;
             loop {
                 let Err(why) = of_cluster.follow_cluster(&client).await;
-                if last != why.code() {
+                if last.as_ref() != why.code() {
                     tracing::warn!("DNS gets no changes, and keeps trying: {why}");
-                    last = why.code().into();
+                    last = why.code().cloned();
                 }
                 sleep(RETRY_AFTER).await;
             }

@@ -7,7 +7,6 @@ use roster_registry::command::{BatchItem, Condition, Deregister, ItemReply};
 use roster_registry::limits::BATCH_ITEMS_MAX;
 use roster_registry::names::{Incarnation, InstanceKey, Revision};
 use roster_wire::batch::{BatchBody, ItemBody, ItemFailed, ItemView, Op};
-use roster_wire::error::Outcome;
 use roster_wire::instance::{ChangedView, InstanceBody};
 use roster_wire::scalar::Integer;
 use serde::de::{SeqAccess, Visitor};
@@ -75,12 +74,8 @@ pub(crate) fn items(
 }
 
 fn item(raw: &RawValue, session_ids: SessionIds) -> Result<BatchItem, ItemFailed> {
-    let body: ItemBody = item_from_json(raw.get()).map_err(|(code, detail)| ItemFailed {
-        code,
-        detail,
-        outcome: Outcome::Nothing,
-    })?;
-    into_item(body, session_ids).map_err(|why| (&why).into())
+    let item = item_from_json(raw.get()).and_then(|body| into_item(body, session_ids));
+    item.map_err(|why| (&why).into())
 }
 
 fn into_item(body: ItemBody, session_ids: SessionIds) -> Result<BatchItem, ApiError> {
@@ -127,7 +122,7 @@ fn into_item(body: ItemBody, session_ids: SessionIds) -> Result<BatchItem, ApiEr
 impl From<&ApiError> for ItemFailed {
     fn from(error: &ApiError) -> Self {
         Self {
-            code: error.code().to_owned(),
+            code: error.code().clone(),
             detail: error.detail().to_owned(),
             outcome: error.outcome(),
         }

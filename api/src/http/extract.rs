@@ -29,7 +29,7 @@ use smol_str::{SmolStr, ToSmolStr};
 use tokio::time::timeout;
 use twox_hash::XxHash64;
 
-use crate::error::{ApiError, Invalid};
+use crate::error::{ApiError, Code, Invalid};
 use crate::http::in_flight::InFlight;
 use crate::registry::{Consistency, Encoding};
 
@@ -546,20 +546,20 @@ fn last_name(path: &serde_path_to_error::Path) -> Option<String> {
     name
 }
 
-/// Parses one item of a batch. On failure, returns the error's code and detail; the other items of
-/// the batch are not affected.
-pub(crate) fn item_from_json<'a, T: Deserialize<'a>>(raw: &'a str) -> Result<T, (String, String)> {
+/// Parses one item of a batch. On failure, the other items of the batch are not affected.
+pub(crate) fn item_from_json<'a, T: Deserialize<'a>>(raw: &'a str) -> Result<T, ApiError> {
     if raw.starts_with('[') {
-        let invalid = Invalid::new("item", "must be a JSON object");
-        return Err((invalid.code(), invalid.detail()));
+        return Err(Invalid::new("item", "must be a JSON object").into());
     }
     serde_json::from_str(raw).or_else(|_| {
         // Parse the item again, with a slower parser that reports where the error is.
         let mut reader = serde_json::Deserializer::from_str(raw);
         serde_path_to_error::deserialize(&mut reader).map_err(|e| {
             match classify_mismatch(e.path(), &e.inner().to_string()) {
-                FieldMismatch::Unknown(_) => ("unknown-field".to_owned(), e.inner().to_string()),
-                FieldMismatch::Invalid(invalid) => (invalid.code(), invalid.detail()),
+                FieldMismatch::Unknown(_) => {
+                    ApiError::new(Code::UnknownField, e.inner().to_string())
+                }
+                FieldMismatch::Invalid(invalid) => invalid.into(),
             }
         })
     })

@@ -33,7 +33,8 @@ impl FailureLog {
         let Some(suppressed_lines) = self.0.admit(()) else { return };
         let suppressed_lines = Some(suppressed_lines).filter(|count| *count > 0);
         let status = error.status().as_u16();
-        let (code, detail, outcome) = (error.code(), error.detail(), error.outcome().as_str());
+        let (code, detail, outcome) =
+            (error.code().as_str(), error.detail(), error.outcome().as_str());
         let (term, revision) = (header.term, header.applied.0);
         tracing::warn!(
             request_id,
@@ -58,7 +59,7 @@ impl FailureLog {
         let Some(suppressed_lines) = self.0.admit(()) else { return };
         let suppressed_lines = Some(suppressed_lines).filter(|count| *count > 0);
         let client = error.client().map(tracing::field::display);
-        let code = error.code();
+        let code = error.code().as_str();
         tracing::warn!(
             target: AUDIT,
             request_id,

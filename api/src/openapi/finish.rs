@@ -113,9 +113,9 @@ fn refusal(name: &str) -> Value {
 /// pattern if they include `invalid-<field>`.
 fn code_schema(codes: &[Code]) -> Value {
     let words: Vec<_> =
-        codes.iter().filter(|code| **code != Code::Invalid).map(|code| code.as_str()).collect();
+        codes.iter().filter(|code| !matches!(code, Code::Invalid(_))).map(Code::as_str).collect();
     let any = json!({"type": "string", "pattern": "^invalid-."});
-    match (codes.contains(&Code::Invalid), words.is_empty()) {
+    match (words.len() < codes.len(), words.is_empty()) {
         (false, _) => json!({"type": "string", "enum": words}),
         (true, true) => any,
         (true, false) => json!({"anyOf": [{"type": "string", "enum": words}, any]}),

@@ -3,11 +3,11 @@
 
 use std::collections::BTreeMap;
 
+pub use roster_wire::error::sets::*;
 use utoipa::IntoResponses;
 use utoipa::openapi::{Ref, RefOr, Response};
 
 use crate::error::Code;
-pub use crate::error::sets::*;
 
 /// The error responses of an operation, for use in `responses(...)` of `#[utoipa::path]`. `CODES`
 /// is a bit set of error codes; codes with the same HTTP status share one response.
@@ -41,8 +41,8 @@ impl<const CODES: u64> IntoResponses for Refused<CODES> {
 
 fn responses(codes: u64) -> BTreeMap<String, RefOr<Response>> {
     let mut of_status: BTreeMap<u16, Vec<&str>> = BTreeMap::new();
-    for code in Code::ALL.iter().filter(|code| codes & (1 << **code as u64) != 0) {
-        of_status.entry(code.status().as_u16()).or_default().push(name(*code));
+    for (_, code) in Code::ALL.iter().enumerate().filter(|(at, _)| codes & (1 << at) != 0) {
+        of_status.entry(code.status().as_u16()).or_default().push(name(code));
     }
     let named = |(status, codes): (u16, Vec<&str>)| {
         let name = Ref::from_response_name(codes.join("."));
@@ -53,16 +53,14 @@ fn responses(codes: u64) -> BTreeMap<String, RefOr<Response>> {
 
 /// Returns an error code as it appears in the name of an OpenAPI response component. Such a name
 /// lists the response's codes, as in `no-leader.not-ready`.
-fn name(code: Code) -> &'static str {
+fn name(code: &Code) -> &str {
     match code {
-        Code::Invalid => "invalid",
+        Code::Invalid(_) => "invalid",
         named => named.as_str(),
     }
 }
 
 /// Parses the name that [`Refused`] gave to an error response back into its codes.
 pub(super) fn codes_of(response: &str) -> impl Iterator<Item = Code> {
-    response
-        .split('.')
-        .filter_map(|word| Code::ALL.iter().copied().find(|code| name(*code) == word))
+    response.split('.').filter_map(|word| Code::ALL.iter().find(|code| name(code) == word).cloned())
 }

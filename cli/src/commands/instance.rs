@@ -6,7 +6,7 @@ mod register;
 use std::collections::BTreeMap;
 use std::fmt::Display;
 
-use roster_client::{
+use roster_client::{Code, 
     Action, Call, Client, Error, Event, EventsRequest, HealthStatus, Incarnation, Item,
     WatchRequest, path,
 };
@@ -465,7 +465,7 @@ impl List {
 impl Show {
     async fn run(self) -> Result<(), CommandError> {
         match self.show().await {
-            Err(CommandError::Client(error)) if error.code().starts_with("unknown-") => {
+            Err(CommandError::Client(error)) if error.code().is_some_and(Code::is_unknown_object) => {
                 Err(self.explain(error).await?)
             }
             result => result,

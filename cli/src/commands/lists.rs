@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
 
-use roster_client::{Answer, Call, Client, Error, Item, Revision, Watch, WatchRequest};
+use roster_client::{Code, Answer, Call, Client, Error, Item, Revision, Watch, WatchRequest};
 use roster_wire::list::Page;
 use roster_wire::query::PageParams;
 use serde::Serialize;
@@ -293,7 +293,7 @@ impl Position {
                 PageParams { limit: Some(size.min(PAGE) as u64), cursor: self.cursor.take() };
             let call = if is_paged { call.clone().params(&page)? } else { call.clone() };
             match client.send(call).await {
-                Err(error) if error.code() == "compacted" && self.restarts < RESTARTS_MAX => {
+                Err(error) if error.is(Code::Compacted) && self.restarts < RESTARTS_MAX => {
                     self.restarts += 1;
                 }
                 result => {
@@ -360,7 +360,7 @@ async fn show_each_answer(
     let mut shown: Option<Result<_, String>> = None;
     show_each(client, request, read, |answer: Result<Answer, Error>| {
         let now = answer.as_ref().map(|answer| answer.body.clone());
-        let now = now.map_err(|error| error.code().to_owned());
+        let now = now.map_err(|error| error.code().cloned());
         if shown.as_ref() == Some(&now) {
             return Ok(());
         }
@@ -417,7 +417,7 @@ pub(super) fn changes_of(kinds: &[&str]) -> WatchRequest {
 }
 
 fn is_gone(error: &Error) -> bool {
-    error.code().starts_with("unknown-")
+    error.code().is_some_and(Code::is_unknown_object)
 }
 
 /// The table rows of one object, each a list of cells. An object can have several rows, such as a

@@ -1,6 +1,6 @@
 //! `roster ring`: owners of keys on an app's hash ring.
 
-use roster_client::{Answer, Call, Client, Error, Revision, RingDescription, WatchRequest, path};
+use roster_client::{Code, Answer, Call, Client, Error, Revision, RingDescription, WatchRequest, path};
 use roster_registry::limits::RING_REPLICAS_MAX;
 use roster_registry::names::InstanceId;
 use roster_wire::ring::{
@@ -308,14 +308,14 @@ impl Create {
         loop {
             match client.send(self.put(self.seed, self.replicas)?.if_absent()).await {
                 Ok(answer) => return self.print_changed(&answer, "was created"),
-                Err(error) if error.code() == "ring-exists" => {}
+                Err(error) if error.is(Code::RingExists) => {}
                 Err(error) => return Err(error.into()),
             }
             match self.change(&client).await {
                 // The ring has changed since it was read, perhaps only because a worker joined. Try
                 // again.
                 Err(CommandError::Client(error))
-                    if ["precondition-failed", "no-ring"].contains(&error.code()) => {}
+                    if matches!(error.code(), Some(Code::PreconditionFailed | Code::NoRing)) => {}
                 end => return end,
             }
         }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures::stream::{StreamExt, TryStreamExt, iter};
 use parking_lot::Mutex;
-use roster_client::{
+use roster_client::{Code, 
     Call, Client, Error, KeepAlive, Options, Registration, ShardToken, ShardWork, ShardWorker,
     ShardWorkerSettings, path,
 };
@@ -368,7 +368,7 @@ impl Fleet {
         let deleted = async { self.client(0).send(call?).await };
         match deleted.await {
             Ok(_) => {}
-            Err(error) if error.code().starts_with("unknown-") => {}
+            Err(error) if error.code().is_some_and(Code::is_unknown_object) => {}
             Err(error) => left.push(format!("{what} ({error})")),
         }
     }

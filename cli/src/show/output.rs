@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use clap::ValueEnum;
 use futures::future::LocalBoxFuture;
-use roster_client::{Answer, Error};
+use roster_client::{Code, Answer, Error};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde::Serialize;
 
@@ -115,10 +115,10 @@ fn advice(error: &Error) -> Option<&'static str> {
              makes tokens with `roster token create`; on the machine of a node, that needs none if \
              ROSTER_DATA_DIR names the node's data directory",
         ),
-        Error::Refused(problem) if problem.code == "token-exists" => Some(
+        Error::Refused(problem) if problem.code == Code::TokenExists => Some(
             "`roster token rotate` gives a token another secret, and `roster token update` other grants",
         ),
-        Error::Untrusted { detail, .. } if detail.contains("CA file") => {
+        Error::Untrusted { needs_ca_file: true, .. } => {
             Some("--ca-file or ROSTER_CA_FILE names the CA file")
         }
         _ => None,
@@ -285,7 +285,7 @@ mod tests {
         let refused = |status| {
             let problem = Problem {
                 status,
-                code: String::new(),
+                code: Code::Other("new".into()),
                 detail: String::new(),
                 outcome: Outcome::Nothing,
                 retryable: false,
@@ -299,7 +299,7 @@ mod tests {
         let codes = [400, 403, 404, 409, 412, 429, 500, 503, 504].map(refused);
         assert_eq!(codes, [2, 1, 3, 4, 4, 1, 1, 5, 5]);
         let (endpoint, detail) = (String::new(), String::new());
-        assert_eq!(code_of(&Error::NoAnswer { endpoint, detail, outcome: Outcome::Nothing }), 5);
+        assert_eq!(code_of(&Error::NoAnswer { endpoint, detail, is_closed: true, outcome: Outcome::Nothing }), 5);
         assert_eq!(code_of(&Error::Unacknowledged { session: "4".into() }), 5);
         assert_eq!(code_of(&Error::Background("a task failed".into())), 1);
     }

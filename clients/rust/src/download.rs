@@ -42,6 +42,7 @@ impl Download {
     /// The connection broke, or the node sent nothing for `Options::idle_timeout`.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Error> {
         let broken = |detail: String| Error::NoAnswer {
+            is_closed: false,
             endpoint: self.endpoint.clone(),
             detail,
             outcome: Outcome::Nothing,

@@ -33,6 +33,8 @@ pub enum Error {
         endpoint: String,
         /// The cause of the last failure.
         detail: String,
+        /// True if the node refused the connection or closed it without an answer.
+        is_closed: bool,
         /// The effect that the call may have had; [`Outcome::Nothing`] if it never connected.
         outcome: Outcome,
     },
@@ -44,6 +46,8 @@ pub enum Error {
         endpoint: String,
         /// The problem, and what to change.
         detail: String,
+        /// True if no CA file is set, and no CA of the system has issued the certificate.
+        needs_ca_file: bool,
     },
     /// The response is not what a Roster node would send. Probably another program listens on this
     /// address.
@@ -105,14 +109,18 @@ impl Error {
         }
     }
 
-    /// Returns the error code of the problem document, such as `unknown-app`; empty if there is
-    /// none.
-    pub fn code(&self) -> &str {
+    /// Returns the error code of the problem document, if there is one.
+    pub fn code(&self) -> Option<&Code> {
         match self {
-            Self::Refused(problem) => &problem.code,
-            Self::Compacted { .. } => Code::Compacted.as_str(),
-            _ => "",
+            Self::Refused(problem) => Some(&problem.code),
+            Self::Compacted { .. } => Some(&Code::Compacted),
+            _ => None,
         }
+    }
+
+    /// Returns whether the error has this code.
+    pub fn is(&self, code: Code) -> bool {
+        self.code() == Some(&code)
     }
 
     /// Returns whether the call may succeed on another node or later.
@@ -158,14 +166,15 @@ impl Error {
     /// Creates the error for a watch that a node ended because of missing rights.
     pub(super) fn forbidden(detail: &str) -> Self {
         let problem = Problem::of_status(StatusCode::FORBIDDEN, detail.into());
-        Self::Refused(Box::new(Problem { code: Code::Forbidden.as_str().into(), ..problem }))
+        Self::Refused(Box::new(Problem { code: Code::Forbidden, ..problem }))
     }
 
     pub(super) fn no_response(endpoint: &dyn std::fmt::Display, e: &Cause) -> Self {
         let is_unsent = e.downcast_ref().is_some_and(legacy::Error::is_connect);
         let outcome = if is_unsent { Outcome::Nothing } else { Outcome::Unknown };
-        let detail = if has_no_connection(e) { NO_CONNECTION.into() } else { root_cause(e) };
-        Self::NoAnswer { endpoint: endpoint.to_string(), detail, outcome }
+        let is_closed = has_no_connection(e);
+        let detail = if is_closed { NO_CONNECTION.into() } else { root_cause(e) };
+        Self::NoAnswer { endpoint: endpoint.to_string(), detail, is_closed, outcome }
     }
 }
 
@@ -200,13 +209,18 @@ fn has_no_connection(e: &Cause) -> bool {
 }
 
 /// Explains a failed TLS handshake and says what to change; `None` for other errors.
-pub(super) fn tls_problem(e: &Cause, ca_file: Option<&Path>) -> Option<String> {
+pub(super) fn tls_problem(
+    endpoint: &dyn std::fmt::Display,
+    e: &Cause,
+    ca_file: Option<&Path>,
+) -> Option<Error> {
     let mut cause = innermost(e);
     // `source()` of an I/O error skips the error that it wraps, which is the one from rustls.
     while let Some(inner) = cause.downcast_ref::<io::Error>().and_then(io::Error::get_ref) {
         cause = inner;
     }
-    Some(match cause.downcast_ref::<rustls::Error>()? {
+    let mut needs_ca_file = false;
+    let detail = match cause.downcast_ref::<rustls::Error>()? {
         // rustls reports a bad signature if the client trusts another CA with the same name.
         rustls::Error::InvalidCertificate(
             CertificateError::UnknownIssuer | CertificateError::BadSignature,
@@ -215,9 +229,12 @@ pub(super) fn tls_problem(e: &Cause, ca_file: Option<&Path>) -> Option<String> {
                 let file = file.display();
                 format!("no CA in {file} has issued its certificate; use the ca.crt of its cluster")
             }
-            None => "no CA that this system trusts has issued its certificate; set the CA file to \
+            None => {
+                needs_ca_file = true;
+                "no CA that this system trusts has issued its certificate; set the CA file to \
                      the ca.crt of the cluster"
-                .into(),
+                    .into()
+            }
         },
         rustls::Error::InvalidMessage(_) => {
             "it does not use TLS, so check the address and the port; without a token, http:// is \
@@ -226,7 +243,8 @@ pub(super) fn tls_problem(e: &Cause, ca_file: Option<&Path>) -> Option<String> {
         }
         rustls::Error::InvalidCertificate(why) => format!("its certificate is not valid: {why}"),
         other => format!("the TLS handshake failed: {other}"),
-    })
+    };
+    Some(Error::Untrusted { endpoint: endpoint.to_string(), detail, needs_ca_file })
 }
 
 /// Returns the innermost cause; the outer ones only say that a request failed.
@@ -253,7 +271,7 @@ pub struct Problem {
     /// The HTTP status.
     pub status: u16,
     /// The stable error code, such as `unknown-instance`; `http-<status>` if the response had none.
-    pub code: String,
+    pub code: Code,
     /// The explanation, for people.
     pub detail: String,
     /// The effect that this call, or an earlier attempt of it, may have had.
@@ -305,7 +323,7 @@ impl Problem {
     fn of_status(status: StatusCode, detail: String) -> Self {
         Self {
             status: status.as_u16(),
-            code: format!("http-{}", status.as_u16()),
+            code: Code::Other(format!("http-{}", status.as_u16()).into()),
             detail,
             outcome: if status.is_client_error() { Outcome::Nothing } else { Outcome::Unknown },
             retryable: [429, 502, 503, 504].contains(&status.as_u16()),
@@ -329,9 +347,9 @@ mod tests {
             (p.code, p.outcome, p.retryable)
         };
         let document = r#"{"code":"timeout","outcome":"none","retryable":true,"new":[1]}"#;
-        assert_eq!(read(504, document), ("timeout".into(), Outcome::Nothing, true));
-        assert_eq!(read(502, "<html>"), ("http-502".into(), Outcome::Unknown, true));
-        assert_eq!(read(404, ""), ("http-404".into(), Outcome::Nothing, false));
-        assert_eq!(read(500, "[]"), ("http-500".into(), Outcome::Unknown, false));
+        assert_eq!(read(504, document), (Code::Timeout, Outcome::Nothing, true));
+        assert_eq!(read(502, "<html>"), (Code::Other("http-502".into()), Outcome::Unknown, true));
+        assert_eq!(read(404, ""), (Code::Other("http-404".into()), Outcome::Nothing, false));
+        assert_eq!(read(500, "[]"), (Code::Other("http-500".into()), Outcome::Unknown, false));
     }
 }

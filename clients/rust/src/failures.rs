@@ -5,7 +5,7 @@
 //! says more than two that are unreachable, regardless of the order in which they were asked.
 
 use crate::endpoints::Endpoints;
-use crate::error::{Error, NO_CONNECTION, Outcome};
+use crate::error::{Error, Outcome};
 
 /// The latest failure at each node, indexed like the list of endpoints.
 #[derive(Debug)]
@@ -126,14 +126,14 @@ fn summarize(group: Group, others: &str, names_nodes: bool) -> Error {
             }
             Error::Refused(problem)
         }
-        Error::NoAnswer { detail, outcome, .. } => {
-            Error::NoAnswer { endpoint: nodes, detail: detail + others, outcome }
+        Error::NoAnswer { detail, is_closed, outcome, .. } => {
+            Error::NoAnswer { endpoint: nodes, detail: detail + others, is_closed, outcome }
         }
         Error::NotRoster { detail, outcome, .. } => {
             Error::NotRoster { endpoint: nodes, detail: detail + others, outcome }
         }
-        Error::Untrusted { detail, .. } => {
-            Error::Untrusted { endpoint: nodes, detail: detail + others }
+        Error::Untrusted { detail, needs_ca_file, .. } => {
+            Error::Untrusted { endpoint: nodes, detail: detail + others, needs_ca_file }
         }
         error => error,
     }
@@ -142,7 +142,7 @@ fn summarize(group: Group, others: &str, names_nodes: bool) -> Error {
 fn kind(error: &Error) -> FailureKind {
     match error {
         Error::NoAnswer { outcome: Outcome::Nothing, .. } => FailureKind::NotReached,
-        Error::NoAnswer { detail, .. } if detail == NO_CONNECTION => FailureKind::NotReached,
+        Error::NoAnswer { is_closed: true, .. } => FailureKind::NotReached,
         Error::NoAnswer { outcome: Outcome::Unknown, .. } => FailureKind::Silent,
         Error::Untrusted { .. } => FailureKind::Untrusted,
         Error::NotRoster { .. } => FailureKind::NotRoster,
@@ -162,17 +162,27 @@ fn detail(error: &Error) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::super::error::Problem;
+    use super::super::error::{NO_CONNECTION, Problem};
     use super::*;
 
     fn unreachable_node() -> Error {
         let detail = NO_CONNECTION.into();
-        Error::NoAnswer { endpoint: String::new(), detail, outcome: Outcome::Nothing }
+        Error::NoAnswer {
+            endpoint: String::new(),
+            detail,
+            is_closed: true,
+            outcome: Outcome::Nothing,
+        }
     }
 
     fn silent_node() -> Error {
         let detail = "no answer within 2s".into();
-        Error::NoAnswer { endpoint: String::new(), detail, outcome: Outcome::Unknown }
+        Error::NoAnswer {
+            endpoint: String::new(),
+            detail,
+            is_closed: false,
+            outcome: Outcome::Unknown,
+        }
     }
 
     fn no_leader() -> Error {

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use roster_registry::health::Health;
 use roster_registry::names::{Incarnation, Revision};
+use roster_wire::error::Code;
 use roster_wire::heartbeat::RenewedView;
 use roster_wire::instance::{HealthBody, InstanceBody};
 use roster_wire::list::InstanceList;
@@ -165,12 +166,19 @@ impl Client {
         for _ in 1..TAKEOVER_ATTEMPTS_MAX {
             match self.replace(app, id, &registration, replaces).await {
                 Err(error)
-                    if ["instance-exists", "precondition-failed"].contains(&error.code()) => {}
+                    if matches!(
+                        error.code(),
+                        Some(Code::InstanceExists | Code::PreconditionFailed)
+                    ) => {}
                 result => return result,
             }
             replaces = match self.record(app, id, self.timeouts()).await {
                 Ok(record) => Some(record.revision),
-                Err(error) if ["unknown-instance", "unknown-app"].contains(&error.code()) => None,
+                Err(error)
+                    if matches!(error.code(), Some(Code::UnknownInstance | Code::UnknownApp)) =>
+                {
+                    None
+                }
                 Err(error) => return Err(error),
             };
         }
@@ -213,7 +221,7 @@ impl Client {
             match self.all_pages(&list, &search).await {
                 // The request for a later page went to another node, but only the node that sent
                 // the first page keeps the list at that revision. Start again.
-                Err(error) if error.code() == "compacted" => {}
+                Err(error) if error.is(Code::Compacted) => {}
                 result => return result,
             }
         }
@@ -257,7 +265,7 @@ impl Client {
     ) -> Result<(), Error> {
         let params = DeregisterParams { incarnation, reason: None };
         let call = Call::delete(instance(app, id)?).params(&params)?;
-        self.delete(call, "unknown-instance").await
+        self.delete(call, Code::UnknownInstance).await
     }
 
     /// Sends a heartbeat.

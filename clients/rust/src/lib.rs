@@ -98,7 +98,7 @@ pub use roster_registry::health::{Health, HealthStatus};
 pub use roster_registry::names::{Incarnation, Revision};
 pub use roster_registry::ring::{Description as RingDescription, View as RingView};
 pub use roster_wire as wire;
-pub use roster_wire::error::Outcome;
+pub use roster_wire::error::{Code, Outcome};
 pub use roster_wire::event::Action;
 pub use roster_wire::instance::{InstanceView as Instance, RegisteredView as Registered};
 pub use roster_wire::lock::{AcquiredView as AcquiredLock, LockMode};

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use roster_registry::names::{Incarnation, Revision};
+use roster_wire::error::Code;
 use roster_wire::heartbeat::RenewedView;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
@@ -198,7 +199,7 @@ impl KeepAlive {
         }
         let Registered { app, id, incarnation, .. } = registered;
         match self.client.deregister(&app, &id, Some(incarnation)).await {
-            Err(error) if is_gone(&error) || error.code() == "stale-incarnation" => Ok(()),
+            Err(error) if is_gone(&error) || error.is(Code::StaleIncarnation) => Ok(()),
             result => result,
         }
     }
@@ -213,7 +214,7 @@ pub(super) fn heartbeat_timeouts(interval: Duration, options: &Options) -> Timeo
 
 /// Returns whether the cluster does not know the instance or session.
 fn is_gone(error: &Error) -> bool {
-    ["unknown-instance", "unknown-app", "unknown-session"].contains(&error.code())
+    matches!(error.code(), Some(Code::UnknownInstance | Code::UnknownApp | Code::UnknownSession))
 }
 
 /// The background task that sends the heartbeats.
@@ -337,7 +338,7 @@ impl HeartbeatTask {
                 self.report_alive();
                 Ok(())
             }
-            Err(error) if error.code() == "instance-exists" => self.handle_existing_instance(error),
+            Err(error) if error.is(Code::InstanceExists) => self.handle_existing_instance(error),
             Err(error) => {
                 if error.outcome() == Outcome::Unknown {
                     let gone_after =
@@ -363,7 +364,7 @@ impl HeartbeatTask {
     }
 
     fn not_renewed(&mut self, error: Error) -> Result<(), Ended> {
-        if error.code() == "stale-incarnation" {
+        if error.is(Code::StaleIncarnation) {
             return Err(replaced(&error));
         }
         if !error.is_retryable() && !error.is_about_access() {

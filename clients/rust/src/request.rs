@@ -13,6 +13,7 @@ use http::{Method, StatusCode};
 use http_body_util::Full;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use roster_registry::names::{InvalidName, Revision};
+use roster_wire::error::Code;
 use roster_wire::headers::{IDEMPOTENCY_KEY, REVISION};
 use roster_wire::query::{Consistency, EventFilterParams, ReadParams};
 use serde::Serialize;
@@ -348,9 +349,11 @@ impl Client {
     /// Sends a deletion. `unknown` is the error code for a missing object, such as
     /// `unknown-session`. That error counts as success if an earlier attempt may have deleted the
     /// object.
-    pub(super) async fn delete(&self, call: Call, unknown: &str) -> Result<(), Error> {
+    pub(super) async fn delete(&self, call: Call, unknown: Code) -> Result<(), Error> {
         match self.send(call).await {
-            Err(error) if error.code() == unknown && error.outcome() == Outcome::Unknown => Ok(()),
+            Err(error) if error.code() == Some(&unknown) && error.outcome() == Outcome::Unknown => {
+                Ok(())
+            }
             result => result.map(drop),
         }
     }
@@ -417,7 +420,7 @@ impl Client {
                     (silence, false)
                 }
             };
-            if error.code() == "lock-held" {
+            if error.is(Code::LockHeld) {
                 // `lock-held` normally means that the wait has timed out. But the cluster also
                 // removes a waiter from the queue when it notices that the connection of an earlier
                 // attempt broke. If that may be the cause and time is left, ask again.
@@ -549,10 +552,8 @@ impl Client {
         let mut request = call.request(endpoint)?;
         request.headers_mut().extend(token.map(|token| (AUTHORIZATION, token)));
         http.send(request, call.idempotent && !call.new_connection).await.map_err(|e| {
-            match tls_problem(&e, self.options.ca_file.as_deref()) {
-                Some(detail) => Error::Untrusted { endpoint: endpoint.to_string(), detail },
-                None => Error::no_response(endpoint, &e),
-            }
+            tls_problem(endpoint, &e, self.options.ca_file.as_deref())
+                .unwrap_or_else(|| Error::no_response(endpoint, &e))
         })
     }
 }
@@ -653,6 +654,7 @@ fn no_response_within(endpoint: &endpoints::Endpoint, limit: Duration) -> Error 
     // Round the limit to milliseconds for the message.
     let limit = Duration::from_millis(u64::try_from(limit.as_millis()).unwrap_or(u64::MAX));
     Error::NoAnswer {
+        is_closed: false,
         endpoint: endpoint.to_string(),
         detail: format!("no answer within {}", humantime::format_duration(limit)),
         outcome: Outcome::Unknown,

@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use roster_registry::names::Incarnation;
+use roster_wire::error::Code;
 use roster_wire::heartbeat::RenewedView;
 use roster_wire::scalar::Millis;
 use roster_wire::session::SessionBody;
@@ -66,7 +67,7 @@ impl Client {
     /// See [`Client::send`]. `unknown-session` if the session does not exist, unless an earlier
     /// attempt of this call may have closed it, which counts as success.
     pub async fn close_session(&self, session: &str) -> Result<(), Error> {
-        self.delete(Call::delete(path(&["v1", "sessions", session])?), "unknown-session").await
+        self.delete(Call::delete(path(&["v1", "sessions", session])?), Code::UnknownSession).await
     }
 
     /// Opens a session and keeps it alive with heartbeats at the interval that the cluster asks
@@ -233,7 +234,7 @@ impl KeptSession {
         // Stop the heartbeats first, since they would fail with `unknown-session`.
         drop(self.task);
         match self.client.close_session(&self.id).await {
-            Err(error) if error.code() == "unknown-session" => Ok(()),
+            Err(error) if error.is(Code::UnknownSession) => Ok(()),
             result => result,
         }
     }

@@ -11,6 +11,7 @@ use futures::stream::{FuturesUnordered, StreamExt};
 use roster_registry::limits::RELEASES_MAX;
 use roster_registry::names::Incarnation;
 use roster_wire::assignment::{ReleasedView, WorkerView};
+use roster_wire::error::Code;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -242,12 +243,19 @@ fn publish_if_changed(views: &watch::Sender<Option<WorkerView>>, view: WorkerVie
 /// Returns whether an error means that this worker holds no shards, because its registration has
 /// ended or the shard set was deleted.
 fn is_no_worker(error: &Error) -> bool {
-    let codes = ["unknown-instance", "unknown-app", "unknown-shard-set", "stale-incarnation"];
-    codes.contains(&error.code())
+    matches!(
+        error.code(),
+        Some(
+            Code::UnknownInstance
+                | Code::UnknownApp
+                | Code::UnknownShardSet
+                | Code::StaleIncarnation
+        )
+    )
 }
 
 fn not_released(one: &ReleasedView) -> Error {
-    let code = one.code.as_deref().unwrap_or_default();
+    let code = one.code.as_ref().map_or("", Code::as_str);
     let detail = one.detail.as_deref().unwrap_or_default();
     Error::Background(format!("shard {} was not released: {code}: {detail}", one.shard))
 }

@@ -38,7 +38,7 @@ impl ShardToken {
 
 /// Returns whether the worker no longer holds the shard under the fencing token that it released.
 pub(super) fn is_done(released: &ReleasedView) -> bool {
-    released.code.as_deref().is_none_or(|code| code == Code::StaleToken.as_str())
+    matches!(released.code, None | Some(Code::StaleToken))
 }
 
 fn worker_path(set: &str, worker: &str, more: &[&str]) -> Result<String, Error> {

@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures::stream::{BoxStream, StreamExt, unfold};
 use http::header::CONTENT_TYPE;
 use roster_registry::names::Revision;
+use roster_wire::error::Code;
 use roster_wire::query::{Restart, SubscriberParams, WatchParams};
 use roster_wire::scalar::Millis;
 use tokio::time::{Instant, sleep};
@@ -309,7 +310,7 @@ impl WatchConnection {
                 }
                 Ok(())
             }
-            Err(Error::Refused(problem)) if problem.code == "compacted" => {
+            Err(Error::Refused(problem)) if problem.code == Code::Compacted => {
                 let restart_from = problem.restart_from.unwrap_or_default();
                 self.compacted(restart_from, problem.detail, None)
             }
@@ -481,7 +482,7 @@ impl WatchConnection {
             self.client.endpoints.answered();
         }
         let (endpoint, outcome) = (self.endpoint(), Outcome::Nothing);
-        self.failed(Error::NoAnswer { endpoint, detail: why, outcome })
+        self.failed(Error::NoAnswer { endpoint, detail: why, is_closed: false, outcome })
     }
 
     /// Moves on to the next node after a pause, unless the error is final.

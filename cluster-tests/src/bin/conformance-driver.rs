@@ -148,7 +148,9 @@ async fn main() -> Result<(), Failure> {
         let answer = driver.run(&client, &Vec::from_iter(line?.split(' '))).await;
         let answer =
             answer.unwrap_or_else(|why| match why.downcast_ref::<roster_client::Error>() {
-                Some(error) => format!("error {} {error}", error.code()),
+                Some(error) => {
+                    format!("error {} {error}", error.code().map_or("", |code| code.as_str()))
+                }
                 None => format!("error {why}"),
             });
         writeln!(stdout(), "{answer}")?;

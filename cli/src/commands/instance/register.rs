@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use indicatif::ProgressBar;
-use roster_client::{
+use roster_client::{Code, 
     Call, Client, Ended, Error, Incarnation, KeptSession, Outcome, Registered, Registration,
     SessionSettings, Status,
 };
@@ -488,7 +488,7 @@ impl<'a> Batches<'a> {
             return Ok(());
         }
         self.send().await?;
-        let failed = ItemFailed { code: "invalid-item".into(), detail, outcome: Outcome::Nothing };
+        let failed = ItemFailed { code: Code::invalid("item"), detail, outcome: Outcome::Nothing };
         self.progress.suspend(|| print_json(&json_line(&failed)?))
     }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::response::Response;
 use roster_client::{
-    Call, Client, Error, Incarnation, LockMode, Options, Outcome, Registration, Revision,
+    Call, Client, Code, Error, Incarnation, LockMode, Options, Outcome, Registration, Revision,
     WatchRequest,
 };
 use serde_json::json;
@@ -98,7 +98,7 @@ async fn a_refusal_after_an_attempt_of_unknown_outcome_has_an_unknown_outcome() 
     let first = Scripted::start([Action::Broken]).await;
     let second = Scripted::start([problem(409, "app-not-empty", "none")]).await;
     let error = client(&[&first, &second]).send(put()).await.expect_err("a refusal");
-    assert_eq!((error.code(), error.outcome()), ("app-not-empty", Outcome::Unknown));
+    assert_eq!((error.code(), error.outcome()), (Some(&Code::AppNotEmpty), Outcome::Unknown));
 }
 
 #[apply(simulated)]
@@ -111,7 +111,7 @@ async fn a_deregistration_succeeds_if_an_earlier_attempt_may_have_done_it() {
 
     let node = Scripted::start([problem(404, "unknown-instance", "none")]).await;
     let error = client(&[&node]).deregister("pay", "a", None).await.expect_err("it never was");
-    assert_eq!((error.code(), error.outcome()), ("unknown-instance", Outcome::Nothing));
+    assert_eq!((error.code(), error.outcome()), (Some(&Code::UnknownInstance), Outcome::Nothing));
 }
 
 #[apply(simulated)]
@@ -174,7 +174,7 @@ async fn when_every_node_fails_a_refusal_is_reported_before_unreachable_nodes() 
     let no_retries = Options { retry_timeout: Duration::ZERO, ..fast_options() };
     let client = Client::with(&list, no_retries).expect("a client");
     let error = client.send(Call::get("/v1/apps".into())).await.expect_err("no node serves");
-    assert_eq!((error.code(), error.is_retryable()), ("not-ready", true));
+    assert_eq!((error.code(), error.is_retryable()), (Some(&Code::NotReady), true));
     let expected = format!(
         "not-ready: {}: said not-ready; not reached: {first}, {last} (connection refused or \
          closed)",
@@ -235,7 +235,11 @@ async fn the_only_node_that_is_left_gets_the_time_to_say_why_it_fails() {
             tokio::time::sleep(Duration::from_secs(8)).await;
             timed_out.notify_one();
         });
-        assert_eq!(sent.expect_err("there is no leader").code(), "no-leader", "{retry_timeout:?}");
+        assert_eq!(
+            sent.expect_err("there is no leader").code(),
+            Some(&Code::NoLeader),
+            "{retry_timeout:?}"
+        );
     }
 }
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::thread;
 
 use rcgen::{CertifiedKey, KeyPair, generate_simple_self_signed};
-use roster_client::{Call, Client, Error, Item, Options, Token, WatchRequest};
+use roster_client::{Call, Client, Code, Error, Item, Options, Token, WatchRequest};
 use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::pki_types::PrivatePkcs8KeyDer;
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
@@ -52,7 +52,7 @@ async fn a_call_is_repeated_once_if_the_file_has_another_token() {
     assert_eq!(tokens(&node), ["rst_ci_1", "rst_ci_2"]);
 
     let error = client.send(call()).await.expect_err("the file has no other token");
-    assert_eq!(error.code(), "unauthenticated");
+    assert_eq!(error.code(), Some(&Code::Unauthenticated));
     assert_eq!(tokens(&node).len(), 3);
 }
 
@@ -78,7 +78,7 @@ async fn a_watch_that_lost_its_access_is_resumed_once_with_the_token_in_the_file
         }
     };
     let (resumed, error) = within("the end", end).await;
-    assert!(resumed && error.code() == "forbidden", "{error}");
+    assert!(resumed && error.is(Code::Forbidden), "{error}");
     assert_eq!(tokens(&node), ["rst_ci_1", "rst_ci_2"]);
 }
 

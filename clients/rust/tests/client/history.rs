@@ -1,6 +1,6 @@
 //! Reading past events page by page.
 
-use roster_client::{Event, EventsRequest, Order, Page, Revision};
+use roster_client::{Code, Event, EventsRequest, Order, Page, Revision};
 use serde_json::json;
 use simulator::{apply, simulated};
 
@@ -81,7 +81,7 @@ async fn a_failed_page_can_be_retried() {
     let node = Scripted::start([page(&[9], Some("c")), gone, page(&[8], None)]).await;
     let mut events = client(&[&node]).events(EventsRequest::default());
     events.next_page().await.expect("a page");
-    assert_eq!(events.next_page().await.expect_err("gone").code(), "compacted");
+    assert_eq!(events.next_page().await.expect_err("gone").code(), Some(&Code::Compacted));
     let again = events.next_page().await.expect("a page").expect("a second one");
     assert_eq!(revisions(&again), [8]);
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use roster_client::{Ended, Incarnation, Options, Outcome, Registration, Status};
+use roster_client::{Code, Ended, Incarnation, Options, Outcome, Registration, Status};
 use serde_json::json;
 use simulator::{apply, simulated};
 use tokio::sync::Notify;
@@ -90,7 +90,7 @@ async fn a_process_does_not_take_over_if_that_is_not_wanted() {
     let node = Scripted::start([problem(412, "instance-exists", "none")]).await;
     let registration = Registration { only_if_absent: true, ..Registration::default() };
     let kept = client(&[&node]).keep_alive("pay", "a", registration).await;
-    assert_eq!(kept.expect_err("the id is taken").code(), "instance-exists");
+    assert_eq!(kept.expect_err("the id is taken").code(), Some(&Code::InstanceExists));
     assert_eq!(node.lines(), [REGISTER]);
 }
 
@@ -222,7 +222,7 @@ async fn a_refused_instance_stops_and_reports_the_error() {
     let node = Scripted::start([registered(7), gone("unknown-instance"), refused]).await;
     let kept = client(&[&node]).keep_alive("pay", "a", Registration::default()).await;
     let ended = within("the end", kept.expect("registered").ended()).await;
-    assert!(matches!(&ended, Ended::Refused(error) if error.code() == "invalid-ttl"), "{ended:?}");
+    assert!(matches!(&ended, Ended::Refused(error) if error.is(Code::invalid("ttl"))), "{ended:?}");
 }
 
 #[apply(simulated)]

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::FutureExt;
-use roster_client::{Client, Error, Item, Options, Revision, Watch, WatchRequest};
+use roster_client::{Client, Code, Error, Item, Options, Revision, Watch, WatchRequest};
 use serde_json::json;
 use simulator::{apply, simulated};
 
@@ -229,7 +229,7 @@ async fn an_invalid_request_ends_the_watch_at_once() {
     let second = Scripted::start([]).await;
     let mut watch = client(&[&first, &second]).watch(WatchRequest::default());
     let error = next(&mut watch).await.expect_err("a refusal");
-    assert_eq!(error.code(), "invalid-kind");
+    assert_eq!(error.code(), Some(&Code::invalid(Some(&Code::invalid("")))));
     assert!(second.lines().is_empty());
 }
 

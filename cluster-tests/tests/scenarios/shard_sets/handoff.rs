@@ -7,6 +7,7 @@ use cluster_tests::wait::{holds_throughout, until};
 use cluster_tests::{apply, simulated};
 use roster_client::Revision;
 use roster_wire::assignment::HeldShard;
+use roster_wire::error::Code;
 use std::time::Duration;
 
 use super::{PLANNED_WITHIN, wait_until_assigned};
@@ -66,7 +67,7 @@ async fn a_new_worker_gets_shards_only_after_their_release() {
     ];
     let results = release(&client.at(followers[1]), SET, "old", &releases).await.expect("results");
     assert_eq!(results.len(), 3, "{results:?}");
-    assert_eq!(results[0].code.as_deref(), Some("stale-fencing-token"), "{results:?}");
+    assert_eq!(results[0].code, Some(Code::StaleToken), "{results:?}");
     assert_eq!(results[0].holder, Some(Some("old".into())), "{results:?}");
     assert_eq!(results[0].fencing_token, Some(late.fencing_token), "{results:?}");
     assert!(results[1].code.is_some(), "{results:?}");
@@ -85,7 +86,7 @@ async fn a_new_worker_gets_shards_only_after_their_release() {
     // Repeating the release changes nothing: the shard has a new holder.
     let again =
         release(&at, SET, "old", &[(&good.shard, good.fencing_token)]).await.expect("results");
-    assert_eq!(again[0].code.as_deref(), Some("stale-fencing-token"), "{again:?}");
+    assert_eq!(again[0].code, Some(Code::StaleToken), "{again:?}");
     assert_eq!(again[0].holder, Some(Some("new".into())), "{again:?}");
 }
 
