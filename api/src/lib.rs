@@ -17,6 +17,7 @@ pub mod convert;
 pub mod error;
 pub mod http;
 pub mod log_limiter;
+#[cfg(feature = "openapi")]
 pub mod openapi;
 pub mod reads;
 pub mod registry;

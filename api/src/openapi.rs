@@ -2,9 +2,9 @@
 //! their handlers, schemas and query parameters on their types, other parameters in `parameters`,
 //! and errors in the table of codes in `error`.
 //!
-//! A table of routes does not compile unless each handler has a description. `finish` adds the
-//! parts that all operations have in common: headers and error answers. The node serves the result
-//! from `openapi.json`, which a test keeps current.
+//! With the feature `openapi`, which the tests have, a table of routes does not compile unless each
+//! handler has a description. `finish` adds the parts that all operations have in common: headers
+//! and error answers. The node serves the result from `openapi.json`, which a test keeps current.
 
 mod finish;
 pub mod parameters;

@@ -32,10 +32,13 @@ macro_rules! routes_table {
             let class = $crate::http::class::Class { $($($flag: true,)+)? ..Default::default() };
             routes.add($crate::route::routes!(@method $method), $path, class, $handler);
         )+
-        #[derive(::utoipa::OpenApi)]
-        #[openapi(paths($($handler),+))]
-        struct Operations;
-        routes.descriptions.push(<Operations as ::utoipa::OpenApi>::openapi);
+        #[cfg(feature = "openapi")]
+        {
+            #[derive(::utoipa::OpenApi)]
+            #[openapi(paths($($handler),+))]
+            struct Operations;
+            routes.descriptions.push(<Operations as ::utoipa::OpenApi>::openapi);
+        }
         routes
     }};
 }
@@ -87,6 +90,7 @@ pub struct Routes {
     routes: Vec<Route>,
     fallbacks: Vec<Fallback>,
     /// The routes' parts of the OpenAPI document.
+    #[cfg(feature = "openapi")]
     pub descriptions: Vec<fn() -> utoipa::openapi::OpenApi>,
 }
 
@@ -168,6 +172,7 @@ impl FromIterator<Self> for Routes {
         for table in tables {
             all.routes.extend(table.routes);
             all.fallbacks.extend(table.fallbacks);
+            #[cfg(feature = "openapi")]
             all.descriptions.extend(table.descriptions);
         }
         all

@@ -50,6 +50,7 @@ pub fn routes() -> Routes {
 }
 
 /// Returns the OpenAPI document of all [`routes`].
+#[cfg(feature = "openapi")]
 pub fn openapi_document() -> serde_json::Value {
     #[derive(utoipa::OpenApi)]
     #[openapi(tags(

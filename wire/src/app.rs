@@ -4,20 +4,22 @@ use roster_registry::catalog::{App, Catalog, Counts, State};
 use roster_registry::command::AppPolicy;
 use roster_registry::names::{AppName, Revision};
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::scalar::{Integer, Millis};
+
+#[cfg(feature = "openapi")]
 use crate::schemas::AppKind;
 
 /// The policy of an app. Fields that are left out get their default values.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
-#[schema(examples(json!({
+#[cfg_attr(feature = "openapi", schema(examples(json!({
     "kind": 0, "ttl": "15s", "ttl_min": "5s", "ttl_max": "1m", "remove_when_empty_after": "1h",
-})))]
+}))))]
 pub struct PolicyBody {
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<AppKind>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<AppKind>))]
     pub kind: Option<Integer<i32>>,
     /// Default TTL of the app's instances.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -47,30 +49,31 @@ pub struct PolicyBody {
 }
 
 /// An app with its policy and the number of its instances.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct AppView {
     pub app: String,
     /// The first label of the app's name in DNS. Null if the app's name cannot be one.
-    #[schema(required)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub dns_label: Option<String>,
     pub kind: i32,
-    #[schema(required)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub ttl: Option<Millis>,
-    #[schema(required)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub ttl_min: Option<Millis>,
-    #[schema(required)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub ttl_max: Option<Millis>,
-    #[schema(required)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub remove_when_empty_after: Option<Millis>,
     pub metrics: bool,
-    #[schema(required)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub self_preservation: Option<bool>,
     /// Absent if the app's instances need no warm-up.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub warm_up: Option<Millis>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub counts: Option<CountsView>,
-    #[schema(value_type = u64)]
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub revision: Revision,
 }
 
@@ -99,7 +102,8 @@ impl AppView {
 }
 
 /// Number of live instances by state.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CountsView {
     pub up: u64,
     pub suspect: u64,
@@ -157,12 +161,13 @@ pub fn dns_label(app: &str) -> Option<String> {
 }
 
 /// An app in a list.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct AppLine {
     pub app: String,
     pub kind: i32,
     pub counts: CountsView,
-    #[schema(value_type = u64)]
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub revision: Revision,
 }
 
@@ -178,11 +183,12 @@ impl AppLine {
 }
 
 /// The answer to the deletion of an app.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct AppDeleted {
     pub app: String,
     /// Number of instances that were deleted with the app.
     pub instances: u64,
-    #[schema(value_type = u64)]
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub revision: Revision,
 }

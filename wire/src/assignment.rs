@@ -4,38 +4,40 @@ use roster_registry::catalog::{Catalog, Instance, State};
 use roster_registry::names::{InstanceId, InstanceKey, Revision, ShardId};
 use roster_registry::shards::{Shard, ShardTable, Share};
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::error::{Code, Outcome};
 use crate::scalar::{Integer, present};
+
+#[cfg(feature = "openapi")]
 use crate::schemas::{InstanceState, Name, ShardText};
 
 /// A shard of a set with its assignment. A deleted shard has no address.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SetShardView {
     pub shard: String,
-    #[schema(required)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub app: Option<String>,
-    #[schema(required)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub instance: Option<String>,
-    #[schema(required)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub ip: Option<String>,
-    #[schema(required)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub port: Option<u32>,
     /// The worker that holds the shard.
-    #[schema(required)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub holder: Option<String>,
     /// The fencing token of the assignment; 0 if the shard was never assigned.
-    #[schema(value_type = u64)]
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub fencing_token: Revision,
     /// The worker that gets the shard after the holder has released it.
-    #[schema(required)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub next: Option<String>,
     /// True if the shard is deleted and its holder has not released it yet.
     pub deleted: bool,
     /// Workers that should take the shard over if its holder fails, best first.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<Vec<Name>>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Vec<Name>>))]
     pub standbys: Option<Vec<InstanceId>>,
 }
 
@@ -65,14 +67,15 @@ impl SetShardView {
 }
 
 /// A worker with the number of its shards.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct WorkerLine {
     pub id: String,
     pub ip: String,
     pub port: u32,
     pub weight: u16,
     pub zone: String,
-    #[schema(value_type = InstanceState)]
+    #[cfg_attr(feature = "openapi", schema(value_type = InstanceState))]
     pub state: String,
     /// Number of shards that the worker holds, including those being revoked.
     pub held: usize,
@@ -103,29 +106,31 @@ impl WorkerLine {
 }
 
 /// The shards that a worker holds, including those that it has to release.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct WorkerView {
-    #[schema(value_type = u64)]
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub epoch: Revision,
     pub worker: String,
     pub shards: Vec<HeldShard>,
 }
 
 /// A shard that a worker holds.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct HeldShard {
     pub shard: String,
-    #[schema(required)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub app: Option<String>,
-    #[schema(required)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub instance: Option<String>,
     /// The address of the instance; null if the shard is deleted.
-    #[schema(required)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub ip: Option<String>,
-    #[schema(required)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub port: Option<u32>,
     /// The fencing token of the assignment.
-    #[schema(value_type = u64)]
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub fencing_token: Revision,
     /// True if the shard is being revoked: the worker has to stop using it and release it.
     pub revoking: bool,
@@ -155,37 +160,41 @@ impl WorkerView {
 }
 
 /// The shards to release, at most 10,000.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ReleaseBody {
     pub shards: Vec<Releasing>,
 }
 
 /// A shard to release, with the fencing token under which it is held.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Releasing {
-    #[schema(value_type = ShardText)]
+    #[cfg_attr(feature = "openapi", schema(value_type = ShardText))]
     pub shard: ShardId,
-    #[schema(value_type = u64)]
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub fencing_token: Integer<u64>,
 }
 
 /// The results of a request to release shards, in the order of the shards in the request.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ReleaseView {
     pub results: Vec<ReleasedView>,
-    #[schema(value_type = u64)]
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub revision: Revision,
 }
 
 /// The result for one shard. `code` is absent if the shard was released.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
-#[schema(as = Released)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", schema(as = Released))]
 pub struct ReleasedView {
     pub shard: String,
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<String>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     pub code: Option<Code>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub detail: Option<String>,
@@ -194,10 +203,10 @@ pub struct ReleasedView {
     pub outcome: Option<Outcome>,
     /// The current holder, if the fencing token was not the current one.
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<String>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     pub holder: Option<Option<String>>,
     /// The current fencing token, if the request named another one.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<u64>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>))]
     pub fencing_token: Option<Revision>,
 }

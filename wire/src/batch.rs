@@ -3,29 +3,32 @@
 use roster_registry::names::{AppName, InstanceId, Revision};
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
-use utoipa::ToSchema;
 
 use crate::error::{Code, Outcome};
 use crate::instance::{ChangedView, HealthBody, RegisteredView};
 use crate::metadata::Metadata;
 use crate::scalar::{Integer, Millis};
+
+#[cfg(feature = "openapi")]
 use crate::schemas::{Address, Name, Payload, Port, SessionText, ShortText, Weight};
 
 /// Up to 5,000 registrations and deregistrations. An invalid item does not affect the others.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
-#[schema(examples(json!({"items": [
+#[cfg_attr(feature = "openapi", schema(examples(json!({"items": [
     {"op": "register", "app": "pay", "id": "10.0.0.1:8719", "ip": "10.0.0.1", "port": 8719, "ttl": "30s"},
     {"op": "deregister", "app": "pay", "id": "10.0.0.2:8719"},
-]})))]
-#[schema(bound = "")]
+]}))))]
+#[cfg_attr(feature = "openapi", schema(bound = ""))]
 pub struct BatchBody<I = Vec<ItemBody>> {
     // A node parses the items one by one, so that an invalid one does not affect the others.
-    #[schema(value_type = Vec<ItemBody>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<ItemBody>))]
     pub items: I,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum Op {
     Register,
@@ -36,50 +39,51 @@ pub enum Op {
 //
 // Repeats the fields of `InstanceBody`, since serde cannot reject unknown fields of a flattened
 // struct.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ItemBody {
     pub op: Op,
-    #[schema(value_type = Name)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Name))]
     pub app: AppName,
-    #[schema(value_type = Name)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Name))]
     pub id: InstanceId,
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<u64>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>))]
     pub incarnation: Option<Integer<u64>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub takeover: Option<bool>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub create_app: Option<bool>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<Address>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Address>))]
     pub ip: Option<SmolStr>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<Port>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Port>))]
     pub port: Option<Integer<u16>>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<ShortText>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<ShortText>))]
     pub hostname: Option<SmolStr>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<ShortText>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<ShortText>))]
     pub version: Option<SmolStr>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<ShortText>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<ShortText>))]
     pub zone: Option<SmolStr>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<Weight>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Weight>))]
     pub weight: Option<Integer<u64>>,
     /// A key whose value is null counts as absent.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<BTreeMap<String, Option<String>>>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<BTreeMap<String, Option<String>>>))]
     pub metadata: Option<Metadata>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<Payload>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Payload>))]
     pub payload: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ttl: Option<Millis>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<SessionText>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<SessionText>))]
     pub session: Option<SmolStr>,
     /// If left out, the instance is healthy.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -117,14 +121,16 @@ impl ItemBody {
 }
 
 /// The results of a batch, in the order of its items.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct BatchView {
     pub results: Vec<ItemView>,
-    #[schema(value_type = u64)]
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub revision: Revision,
 }
 
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(untagged)]
 pub enum ItemView {
     Registered(RegisteredView),
@@ -133,9 +139,10 @@ pub enum ItemView {
 }
 
 /// The error of an item that had no effect, or whose outcome is unknown.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ItemFailed {
-    #[schema(value_type = String)]
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub code: Code,
     pub detail: String,
     pub outcome: Outcome,

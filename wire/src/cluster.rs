@@ -3,13 +3,13 @@
 use roster_registry::names::Revision;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
-use utoipa::ToSchema;
 
 use crate::app::CountsView;
 use crate::scalar::{Hex, Integer, Moment};
 use crate::self_preservation::SelfPreservationView;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum Role {
     Leader,
@@ -35,13 +35,14 @@ impl Role {
 }
 
 /// The status of a node.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct NodeView {
     pub id: String,
-    #[schema(required)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub cluster_id: Option<String>,
     pub role: Role,
-    #[schema(required)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub leader: Option<String>,
     pub term: u64,
     /// The highest log index that the node knows to be committed.
@@ -63,23 +64,25 @@ pub struct NodeView {
 }
 
 /// Settings and log lines of a node, to find out why it does not work as expected.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DiagnosticsView {
     /// The time by the node's clock.
     pub time: Moment,
     /// The node's settings, including those left at their defaults.
-    #[schema(value_type = HashMap<String, Value>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = HashMap<String, Value>))]
     pub settings: Map<String, Value>,
     /// The node's most recent log messages, oldest first.
     pub log: Vec<String>,
 }
 
 /// The cluster as seen by the node that answers.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ClusterView {
-    #[schema(required)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub cluster_id: Option<String>,
-    #[schema(required)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub leader: Option<String>,
     pub term: u64,
     /// The cluster's level: the newest version of commands that it may write to its log. Operators
@@ -93,16 +96,17 @@ pub struct ClusterView {
     pub alarms: Vec<AlarmView>,
     /// The state of self-preservation, including operators' orders to allow or suspend evictions.
     /// Null if it is inactive and there are no such orders.
-    #[schema(required)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub self_preservation: Option<SelfPreservationView>,
     pub counts: CountsView,
     /// Number of successful heartbeats in the last second; null if the leader did not answer.
-    #[schema(required)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub heartbeats_per_second: Option<u64>,
 }
 
 /// The cluster's load in the last day.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SamplesView {
     /// The samples, oldest first. They are 5 seconds apart for the last 10 minutes, and 2 minutes
     /// apart before that.
@@ -110,7 +114,8 @@ pub struct SamplesView {
 }
 
 /// The load of the cluster at one time.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SampleView {
     pub time: Moment,
     /// Number of instances that are up.
@@ -118,53 +123,58 @@ pub struct SampleView {
     pub instances: u64,
     /// Number of successful heartbeats in the second before `time`; null if the leader did not
     /// answer.
-    #[schema(required)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub heartbeats_per_second: Option<u64>,
 }
 
 /// The answer to an upgrade. `level` is the newest command version that the cluster may write to
 /// its Raft log from now on.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct UpgradedView {
     pub level: u32,
-    #[schema(value_type = u64)]
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub revision: Revision,
 }
 
 /// The number of nodes that should vote.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
-#[schema(examples(json!({"count": 5})))]
+#[cfg_attr(feature = "openapi", schema(examples(json!({"count": 5}))))]
 pub struct VotersBody {
     /// The number of voters: 1, 3, 5 or 7.
-    #[schema(value_type = u32)]
+    #[cfg_attr(feature = "openapi", schema(value_type = u32))]
     pub count: Integer<u32>,
 }
 
 /// The answer to setting the number of voters.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct VotersChanged {
     pub count: u32,
-    #[schema(value_type = u64)]
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub revision: Revision,
 }
 
 /// The answer to draining, resuming or removing a node, or to making it the leader.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct NodeChanged {
     pub node: String,
     /// The current leader.
-    #[schema(required)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub leader: Option<String>,
 }
 
 /// A node of the cluster. Fields that only the node itself knows are null if it did not answer.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct MemberView {
     pub id: String,
     pub api: String,
     pub peer: String,
-    #[schema(required)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub role: Option<Role>,
     /// True for a Raft voter. False for a standby, which has all data but no vote.
     pub votes: bool,
@@ -172,29 +182,30 @@ pub struct MemberView {
     pub drained: bool,
     /// True if a majority of the voters would remain available if this node stopped now.
     pub may_stop: bool,
-    #[schema(required)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub commit: Option<u64>,
-    #[schema(required)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub applied: Option<u64>,
     /// Number of log entries by which the node lags behind the highest commit index of all nodes;
     /// null until the node has applied a snapshot or a log entry.
-    #[schema(required)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub lag: Option<u64>,
-    #[schema(required)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub state_hash: Option<Hex>,
     /// The log index at which the node's state had the hash `state_hash`.
-    #[schema(required)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub state_hash_at: Option<u64>,
-    #[schema(required)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub version: Option<String>,
     /// The time at which the node last sent a complete backup; null if it has sent none since its
     /// start.
-    #[schema(required)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub last_backup: Option<Moment>,
 }
 
 /// An alarm of the cluster.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct AlarmView {
     pub code: String,
     pub since: Moment,

@@ -6,7 +6,8 @@ use http::StatusCode;
 use roster_registry::names::{Incarnation, Revision};
 use serde::{Deserialize, Serialize};
 use smol_str::{SmolStr, format_smolstr};
-use utoipa::ToSchema;
+
+#[cfg(feature = "openapi")]
 use utoipa::openapi::Ref;
 
 const INVALID_PREFIX: &str = "invalid-";
@@ -240,76 +241,79 @@ impl Outcome {
 //
 // A reader needs only `code`, `outcome` and `retryable` to decide what to do next, so it accepts a
 // document that lacks the other members.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
-#[schema(as = Problem, examples(json!({
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", schema(as = Problem, examples(json!({
     "type": "urn:roster:problem:unknown-app", "title": "unknown app", "status": 404,
     "detail": "there is no app \"pay\"", "code": "unknown-app", "outcome": "none", "retryable": false,
     "leader": "2", "revision": 812, "request_id": "7c1f0e", "errors": [],
-})))]
+}))))]
 pub struct ProblemDocument {
     #[serde(rename = "type", default)]
-    #[schema(required)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub kind: String,
     #[serde(default)]
-    #[schema(required)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub title: String,
     /// The HTTP status.
     #[serde(default)]
-    #[schema(required)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub status: u16,
     /// A human-readable description of the error and of what to do about it.
     #[serde(default)]
-    #[schema(required)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub detail: String,
-    #[schema(schema_with = any_code)]
+    #[cfg_attr(feature = "openapi", schema(schema_with = any_code))]
     pub code: Code,
     pub outcome: Outcome,
     /// True if the same request may succeed later.
     pub retryable: bool,
     /// The leader's node id, null if none is known.
-    #[schema(required)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub leader: Option<String>,
     /// The revision at which the request was refused or the state was read; otherwise the last
     /// revision that this node applied.
     #[serde(default)]
-    #[schema(value_type = u64, required)]
+    #[cfg_attr(feature = "openapi", schema(value_type = u64, required))]
     pub revision: Revision,
     #[serde(default)]
-    #[schema(required)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub request_id: String,
     /// The instance's current incarnation (the revision at which its registration began). Only in
     /// the errors `stale-incarnation` and `instance-exists`.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<u64>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>))]
     pub incarnation: Option<Incarnation>,
     /// The ring's current epoch (the revision of its last change). Only with `stale-epoch`.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<u64>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>))]
     pub epoch: Option<Revision>,
     /// The current fencing token. Only in errors about locks and elections.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<u64>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>))]
     pub fencing_token: Option<Revision>,
     /// The revision from which to continue. Only in the error `compacted`.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<u64>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>))]
     pub restart_from: Option<Revision>,
     /// The fields, parameters or headers that are invalid.
     #[serde(default)]
-    #[schema(required)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub errors: Vec<FieldError>,
 }
 
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct FieldError {
     pub field: String,
-    #[schema(value_type = String)]
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub code: Code,
     pub detail: String,
 }
 
 /// Returns a reference to the OpenAPI schema that lists all error codes. The API
 /// defines that schema.
+#[cfg(feature = "openapi")]
 fn any_code() -> Ref {
     Ref::from_schema_name("Code")
 }

@@ -10,28 +10,29 @@ use serde::de::value::StrDeserializer;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use smol_str::SmolStr;
-use utoipa::ToSchema;
 
 use crate::app::AppView;
 use crate::document::DocumentView;
 use crate::instance::InstanceView;
 use crate::lock::LockRequestView;
-use crate::ring::RingDescription;
 use crate::scalar::Moment;
-use crate::schemas::EventKind;
 use crate::self_preservation::AlarmView;
 use crate::shard::ShardView;
 
+#[cfg(feature = "openapi")]
+use {crate::ring::RingDescription, crate::schemas::EventKind};
+
 /// A change to one object.
-#[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct EventView {
     /// `put` or `delete`.
     #[serde(rename = "event")]
-    #[schema(value_type = String)]
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub action: Action,
-    #[schema(value_type = EventKind)]
+    #[cfg_attr(feature = "openapi", schema(value_type = EventKind))]
     pub kind: String,
-    #[schema(value_type = u64)]
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub revision: Revision,
     /// The leader's wall-clock time of the change; absent in the initial state.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -42,7 +43,7 @@ pub struct EventView {
     /// The id or name of the object within its app.
     pub id: String,
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<u64>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>))]
     pub incarnation: Option<Incarnation>,
     /// The shard set. Only present in events about a worker's assignments, and about deleted shards
     /// that were in a set.
@@ -59,12 +60,12 @@ pub struct EventView {
     pub also_held: Vec<HeldView>,
     /// In the event about the end of a shard's assignment to a worker: its fencing token.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<u64>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>))]
     pub fencing_token: Option<Revision>,
     /// The object after the change. Absent in `delete` events, except for locks, elections and
     /// alarms: there it is the lock request, candidacy or alarm that ended.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<EventValue>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<EventValue>))]
     pub value: Option<Box<RawValue>>,
     /// The reason for a deletion, or for a change of state, in one word.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -78,7 +79,7 @@ pub struct EventView {
     pub by: Option<String>,
     /// In a watch: true if more events of this revision follow.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    #[schema(ignore)]
+    #[cfg_attr(feature = "openapi", schema(ignore))]
     pub more: bool,
 }
 
@@ -113,14 +114,15 @@ impl Action {
 }
 
 // The `kind` of an event says which type its value has, so readers use `EventView::value_as`.
-#[derive(Clone, Debug, Serialize, ToSchema)]
+#[derive(Clone, Debug, Serialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(untagged)]
 pub enum EventValue {
     App(AppView),
     Instance(Box<InstanceView>),
     Shard(ShardView),
     Document(DocumentView),
-    #[schema(value_type = RingDescription)]
+    #[cfg_attr(feature = "openapi", schema(value_type = RingDescription))]
     Ring(Description),
     Work(AssignmentView),
     LockRequest(LockRequestView),
@@ -129,7 +131,8 @@ pub enum EventValue {
 }
 
 /// A token's grants after a change.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct GrantedView {
     pub name: String,
     pub grants: Vec<String>,
@@ -137,47 +140,50 @@ pub struct GrantedView {
 
 /// Part of the event about a shard's deletion: a shard set that contained the shard, and the worker
 /// that held it in that set.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct HeldView {
     pub set: String,
-    #[schema(required)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub holder: Option<String>,
 }
 
 /// The assignment of a shard to a worker.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct AssignmentView {
     pub set: String,
     pub worker: String,
     pub shard: String,
-    #[schema(required)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub app: Option<String>,
-    #[schema(required)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub instance: Option<String>,
     /// The address of the instance; null if the shard is deleted.
-    #[schema(required)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub ip: Option<String>,
-    #[schema(required)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub port: Option<u32>,
     /// The fencing token of the assignment.
-    #[schema(value_type = u64)]
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub fencing_token: Revision,
     /// True if the shard is being revoked: the worker has to stop using it and release it.
     pub revoking: bool,
 }
 
 /// A marker in a watch: its progress, or the reason for its end.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct MarkView {
-    #[schema(value_type = String)]
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub event: MarkKind,
     /// The revision of the initial state, or the revision up to which all changes were sent.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<u64>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>))]
     pub revision: Option<Revision>,
     /// The revision from which to continue with a new watch.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<u64>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>))]
     pub restart_from: Option<Revision>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub detail: Option<String>,
@@ -251,38 +257,41 @@ impl WatchLine {
 }
 
 /// A page of events from the history.
-#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
-#[schema(bound = "")]
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", schema(bound = ""))]
 pub struct EventList<E = EventView> {
     // `E` is `Box<RawValue>` where the events are wanted as JSON.
-    #[schema(value_type = Vec<EventView>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<EventView>))]
     pub events: Vec<E>,
     /// Null on the last page.
-    #[schema(required)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub next_cursor: Option<String>,
     /// The ranges of revisions, each as `[first, last]`, for which this node has stored every
     /// event.
-    #[schema(value_type = Vec<(u64, u64)>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<(u64, u64)>))]
     pub covered: Vec<(Revision, Revision)>,
     /// The cluster's first revision. If the first range in `covered` begins with it, no older
     /// events are missing.
-    #[schema(value_type = u64)]
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub first_revision: Revision,
 }
 
 /// The objects that changed after a revision.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ChangesView {
     /// The revision up to which changes are included. Pass it as `?index=` in the next request.
-    #[schema(value_type = u64)]
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub revision: Revision,
     pub changed: BTreeSet<Changed>,
 }
 
 /// An object that changed or was deleted.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Changed {
-    #[schema(value_type = EventKind)]
+    #[cfg_attr(feature = "openapi", schema(value_type = EventKind))]
     pub kind: String,
     /// Absent for locks and elections, which do not belong to an app.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -2,23 +2,23 @@
 
 use roster_registry::names::Revision;
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::scalar::Millis;
 
 /// The answer to one heartbeat.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
-#[schema(examples(json!({
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", schema(examples(json!({
     "ttl": "30s", "heartbeat_interval": "10s", "revision": 812,
-})))]
+}))))]
 pub struct RenewedView {
     pub ttl: Millis,
     pub heartbeat_interval: Millis,
-    #[schema(value_type = u64)]
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub revision: Revision,
     /// The revision at which the instance's record last changed, as far as the answering node
     /// knows. Only present for heartbeats of an instance.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<u64>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>))]
     pub record_revision: Option<Revision>,
 }

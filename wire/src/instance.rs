@@ -9,48 +9,50 @@ use roster_registry::limits::{HEARTBEATS_PER_TTL, TTL_MS_MAX, TTL_MS_PERSISTENT}
 use roster_registry::names::{AppName, Incarnation, InstanceId, InstanceKey, Revision, SessionId};
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
-use utoipa::ToSchema;
 
 use crate::metadata::Metadata;
 use crate::scalar::{Base64, Integer, Millis, Moment, Text, present};
+use crate::subscriber::DrainView;
+
+#[cfg(feature = "openapi")]
 use crate::schemas::{
     Address, Expires, HealthDetail, HealthWord, InstanceState, MetadataText, Payload, Port,
     ReasonText, SessionText, ShortText, Weight,
 };
-use crate::subscriber::DrainView;
 
 /// The full record of an instance, for its registration.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
-#[schema(examples(json!({
+#[cfg_attr(feature = "openapi", schema(examples(json!({
     "ip": "10.0.0.1", "port": 8719, "hostname": "host-1", "version": "1.8.9", "zone": "a",
     "metadata": {"build": "47"}, "ttl": "30s",
-})))]
+}))))]
 pub struct InstanceBody {
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<Address>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Address>))]
     pub ip: Option<SmolStr>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<Port>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Port>))]
     pub port: Option<Integer<u16>>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<ShortText>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<ShortText>))]
     pub hostname: Option<SmolStr>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<ShortText>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<ShortText>))]
     pub version: Option<SmolStr>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<ShortText>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<ShortText>))]
     pub zone: Option<SmolStr>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<Weight>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Weight>))]
     pub weight: Option<Integer<u64>>,
     /// A key whose value is null counts as absent.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<BTreeMap<String, Option<String>>>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<BTreeMap<String, Option<String>>>))]
     pub metadata: Option<Metadata>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<Payload>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Payload>))]
     pub payload: Option<String>,
     /// TTL of the instance. If left out, the instance gets the default TTL of its app. Cannot be
     /// combined with `session`, because a session has its own TTL.
@@ -59,7 +61,7 @@ pub struct InstanceBody {
     /// The session that owns the instance. If left out, a private session is created for this
     /// instance alone.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<SessionText>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<SessionText>))]
     pub session: Option<SmolStr>,
     /// If left out, the instance is healthy.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -72,14 +74,15 @@ pub struct InstanceBody {
 
 /// What an instance says about its own ability to serve. Only a healthy one gets calls, keys of a
 /// ring and shards.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
-#[schema(examples(json!({"status": "unhealthy", "detail": "GET /health: 503 Service Unavailable"})))]
+#[cfg_attr(feature = "openapi", schema(examples(json!({"status": "unhealthy", "detail": "GET /health: 503 Service Unavailable"}))))]
 pub struct HealthBody {
-    #[schema(value_type = HealthWord)]
+    #[cfg_attr(feature = "openapi", schema(value_type = HealthWord))]
     pub status: HealthStatus,
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<HealthDetail>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<HealthDetail>))]
     pub detail: Option<SmolStr>,
 }
 
@@ -96,40 +99,42 @@ impl From<HealthBody> for Health {
 }
 
 /// A JSON merge patch, in which null resets a field.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct PatchBody {
     /// Metadata to change. A key whose value is null is removed. Null instead of the object removes
     /// all keys.
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<BTreeMap<String, Option<String>>>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<BTreeMap<String, Option<String>>>))]
     pub metadata: Option<Option<BTreeMap<SmolStr, Option<SmolStr>>>>,
     /// Null resets the weight to 1.
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<Weight>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Weight>))]
     pub weight: Option<Option<Integer<u64>>>,
     /// Null removes the payload.
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<Payload>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Payload>))]
     pub payload: Option<Option<String>>,
 }
 
 /// The answer to a registration.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[schema(examples(json!({
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", schema(examples(json!({
     "app": "pay", "id": "10.0.0.1:8719", "incarnation": 812, "session": "1", "ttl": "30s",
     "heartbeat_interval": "10s", "revision": 812,
-})))]
+}))))]
 pub struct RegisteredView {
     pub app: String,
     pub id: String,
-    #[schema(value_type = u64)]
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub incarnation: Incarnation,
-    #[schema(value_type = SessionText)]
+    #[cfg_attr(feature = "openapi", schema(value_type = SessionText))]
     pub session: String,
     pub ttl: Millis,
     pub heartbeat_interval: Millis,
-    #[schema(value_type = u64)]
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub revision: Revision,
 }
 
@@ -141,13 +146,14 @@ pub fn heartbeat_interval(ttl_ms: u64) -> Millis {
 }
 
 /// The answer to a change or a deregistration.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ChangedView {
     pub app: String,
     pub id: String,
-    #[schema(value_type = u64)]
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub incarnation: Incarnation,
-    #[schema(value_type = u64)]
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub revision: Revision,
     /// The end of the wait for the app's subscribers, if the request had `wait`.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -164,28 +170,29 @@ impl ChangedView {
 /// An instance with its record and state.
 //
 // Lists have thousands of these, so the texts are `SmolStr`s, which mostly need no allocation.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct InstanceView {
-    #[schema(value_type = String)]
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub app: SmolStr,
-    #[schema(value_type = String)]
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub id: SmolStr,
-    #[schema(value_type = u64)]
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub incarnation: Incarnation,
-    #[schema(value_type = String)]
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub ip: SmolStr,
     pub port: u32,
-    #[schema(value_type = String)]
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub hostname: SmolStr,
-    #[schema(value_type = String)]
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub version: SmolStr,
-    #[schema(value_type = String)]
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub zone: SmolStr,
     pub weight: u16,
-    #[schema(value_type = MetadataText)]
+    #[cfg_attr(feature = "openapi", schema(value_type = MetadataText))]
     pub metadata: Metadata,
     pub payload: Base64,
-    #[schema(value_type = InstanceState)]
+    #[cfg_attr(feature = "openapi", schema(value_type = InstanceState))]
     pub state: SmolStr,
     /// The override with which an operator has set `state` to `draining` or `maintenance`, if any.
     /// Always absent in events.
@@ -198,10 +205,10 @@ pub struct InstanceView {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub persistent: bool,
     pub ttl: Millis,
-    #[schema(value_type = SessionText)]
+    #[cfg_attr(feature = "openapi", schema(value_type = SessionText))]
     pub session: Text<SessionId>,
     pub registered_at: Moment,
-    #[schema(value_type = u64)]
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub revision: Revision,
     /// The time of the last heartbeat that the instance sent itself. In lists, only present with
     /// `heartbeats=true`. Null if the leader does not know the session, or in a stale read of a
@@ -257,20 +264,22 @@ impl InstanceView {
 }
 
 /// An override, with which an operator sets an instance's state to `draining` or `maintenance`.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct OverrideBody {
     pub state: OutOfServiceState,
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<ReasonText>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<ReasonText>))]
     pub reason: Option<SmolStr>,
     /// The expiry of the override: a duration from now (`"2h"`), or an RFC 3339 time.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<Expires>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Expires>))]
     pub expires: Option<SmolStr>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum OutOfServiceState {
     Draining,
@@ -306,11 +315,12 @@ impl From<OutOfServiceState> for OverrideState {
 }
 
 /// The reason why an operator has overridden an instance's state, and the override's start and end.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SetOverrideView {
     pub reason: String,
     pub since: Moment,
-    #[schema(required)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub expires: Option<Moment>,
 }
 
@@ -325,14 +335,15 @@ impl From<&Override> for SetOverrideView {
 }
 
 /// An override, with which an operator sets an instance's state to `draining` or `maintenance`.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct OverrideView {
     pub app: String,
     pub id: String,
     pub state: OutOfServiceState,
     #[serde(flatten)]
     pub set: SetOverrideView,
-    #[schema(value_type = u64)]
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub revision: Revision,
 }
 
@@ -349,13 +360,14 @@ impl OverrideView {
 }
 
 /// The answer to setting or removing an instance's override (`draining` or `maintenance`).
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct OverrideChanged {
     pub app: String,
     pub id: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub state: Option<OutOfServiceState>,
-    #[schema(value_type = u64)]
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub revision: Revision,
     /// The end of the wait for the app's subscribers, if the request had `wait`.
     #[serde(skip_serializing_if = "Option::is_none")]

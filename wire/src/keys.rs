@@ -5,7 +5,6 @@ use std::fmt::Write as _;
 use serde::de::{DeserializeSeed, Error, SeqAccess, Visitor};
 use serde::ser::SerializeSeq;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use utoipa::ToSchema;
 
 use crate::scalar::Base64;
 
@@ -125,7 +124,8 @@ impl Visitor<'_> for Next<'_> {
 }
 
 /// A key in an answer: `key` if it is UTF-8, else `key_base64`.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct KeyView {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key: Option<String>,

@@ -6,7 +6,8 @@
 //! values. Answers ignore unknown fields, and keep the words that a newer node may add to (kinds
 //! of events, states and reasons) as strings. An unknown error code is [`error::Code::Other`].
 //!
-//! The doc comments of the messages and their fields are part of the OpenAPI document.
+//! The doc comments of the messages and their fields are part of the OpenAPI document, which is
+//! generated with the feature `openapi`.
 
 pub mod app;
 pub mod assignment;
@@ -25,6 +26,7 @@ pub mod metadata;
 pub mod query;
 pub mod ring;
 pub mod scalar;
+#[cfg(feature = "openapi")]
 pub mod schemas;
 pub mod self_preservation;
 pub mod session;

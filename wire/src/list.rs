@@ -6,7 +6,6 @@
 use roster_registry::names::Revision;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::app::AppLine;
 use crate::assignment::{SetShardView, WorkerLine};
@@ -31,14 +30,15 @@ pub trait Page: Serialize + DeserializeOwned {
 macro_rules! lists {
     ($($(#[$doc:meta])+ $list:ident { $items:ident: $item:ident })*) => {$(
         $(#[$doc])+
-        #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
-        #[schema(bound = "")]
+        #[derive(Clone, Debug, Serialize, Deserialize)]
+        #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+        #[cfg_attr(feature = "openapi", schema(bound = ""))]
         pub struct $list<I = Vec<$item>> {
-            #[schema(value_type = Vec<$item>)]
+            #[cfg_attr(feature = "openapi", schema(value_type = Vec<$item>))]
             pub $items: I,
-            #[schema(required)]
+            #[cfg_attr(feature = "openapi", schema(required))]
             pub next_cursor: Option<String>,
-            #[schema(value_type = u64)]
+            #[cfg_attr(feature = "openapi", schema(value_type = u64))]
             pub revision: Revision,
         }
 

@@ -4,9 +4,10 @@ use roster_registry::lock::{LockQueue, LockRequest, Mode};
 use roster_registry::names::{LockKind, LockName, Revision, SessionId};
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
-use utoipa::ToSchema;
 
 use crate::scalar::{Integer, Millis, Text};
+
+#[cfg(feature = "openapi")]
 use crate::schemas::{CandidateValue, Name, OwnerText, SessionText};
 
 /// Maximum number of a lock's holders that an answer lists. The rest are only counted.
@@ -16,16 +17,17 @@ const HOLDERS_SHOWN: usize = 100;
 const CANDIDATES_SHOWN: usize = 100;
 
 /// A request for a lock on behalf of a session.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
-#[schema(examples(json!({
+#[cfg_attr(feature = "openapi", schema(examples(json!({
     "session": "1", "owner": "nightly", "mode": "exclusive", "wait": "10s",
-})))]
+}))))]
 pub struct AcquireBody {
-    #[schema(value_type = SessionText)]
+    #[cfg_attr(feature = "openapi", schema(value_type = SessionText))]
     pub session: SmolStr,
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<OwnerText>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<OwnerText>))]
     pub owner: Option<SmolStr>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mode: Option<LockMode>,
@@ -34,7 +36,8 @@ pub struct AcquireBody {
     pub wait: Option<Millis>,
 }
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum LockMode {
     #[default]
@@ -71,13 +74,14 @@ impl From<LockMode> for Mode {
 }
 
 /// The candidacy of a session.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct CampaignBody {
-    #[schema(value_type = SessionText)]
+    #[cfg_attr(feature = "openapi", schema(value_type = SessionText))]
     pub session: SmolStr,
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<CandidateValue>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<CandidateValue>))]
     pub value: Option<String>,
     /// Maximum time to wait for the leadership, at most 10m [default: 0s].
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -86,91 +90,99 @@ pub struct CampaignBody {
 
 /// A request to resign from an election. It names either the leader's fencing token, or the session
 /// whose candidacy should end.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ResignBody {
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<u64>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>))]
     pub fencing_token: Option<Integer<u64>>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<SessionText>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<SessionText>))]
     pub session: Option<SmolStr>,
 }
 
 /// A request to release a lock or to stop waiting for it. It names either the holder's fencing
 /// token, or the `session` and `owner` with which the lock was requested.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
-#[schema(as = ReleaseLockBody)]
+#[cfg_attr(feature = "openapi", schema(as = ReleaseLockBody))]
 pub struct ReleaseBody {
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<u64>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>))]
     pub fencing_token: Option<Integer<u64>>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<SessionText>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<SessionText>))]
     pub session: Option<SmolStr>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<OwnerText>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<OwnerText>))]
     pub owner: Option<SmolStr>,
 }
 
 /// An acquired lock with its fencing token.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct AcquiredView {
-    #[schema(value_type = Name)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Name))]
     pub name: String,
-    #[schema(value_type = u64)]
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub fencing_token: Revision,
     pub mode: LockMode,
-    #[schema(value_type = u64)]
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub revision: Revision,
 }
 
 /// The state of a candidacy, with the fencing token if it leads.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CampaignView {
-    #[schema(value_type = Name)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Name))]
     pub name: String,
     pub leader: bool,
-    #[schema(value_type = Option<u64>, required)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>, required))]
     pub fencing_token: Option<Revision>,
-    #[schema(value_type = u64)]
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub revision: Revision,
 }
 
 /// The answer to a release or a resignation.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct LockChanged {
-    #[schema(value_type = Name)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Name))]
     pub name: String,
-    #[schema(value_type = u64)]
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub revision: Revision,
 }
 
 /// The result of checking a fencing token.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CheckView {
     /// True if the fencing token is the current one.
     pub holds: bool,
-    #[schema(value_type = u64)]
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub revision: Revision,
 }
 
 /// The answer to forcibly releasing a lock or deposing an election's leader. `broken` lists the
 /// former holders or the former leader.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct BrokenView {
-    #[schema(value_type = Name)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Name))]
     pub name: String,
     pub broken: Vec<LockRequestView>,
-    #[schema(value_type = u64)]
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub revision: Revision,
 }
 
 /// A holder or waiter of a lock, or a candidate in an election.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct LockRequestView {
-    #[schema(value_type = SessionText)]
+    #[cfg_attr(feature = "openapi", schema(value_type = SessionText))]
     pub session: Text<SessionId>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub owner: Option<String>,
@@ -179,7 +191,7 @@ pub struct LockRequestView {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub value: Option<String>,
     /// The holder's or leader's fencing token; null for a request that still waits.
-    #[schema(value_type = Option<u64>, required)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>, required))]
     pub fencing_token: Option<Revision>,
 }
 
@@ -198,16 +210,17 @@ impl LockRequestView {
 }
 
 /// A lock with its holders and the number of waiters.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct LockView {
-    #[schema(value_type = Name)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Name))]
     pub name: String,
     pub holders: Vec<LockRequestView>,
     /// Number of holders.
     pub holding: usize,
     /// Number of waiters.
     pub waiting: usize,
-    #[schema(value_type = u64)]
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub revision: Revision,
 }
 
@@ -227,27 +240,29 @@ impl LockView {
 }
 
 /// An election with its leader, the value that the leader publishes, and the next candidates.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ElectionView {
-    #[schema(value_type = Name)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Name))]
     pub name: String,
-    #[schema(value_type = Option<SessionText>, required)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<SessionText>, required))]
     pub leader: Option<Text<SessionId>>,
-    #[schema(required)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub value: Option<String>,
-    #[schema(value_type = Option<u64>, required)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>, required))]
     pub fencing_token: Option<Revision>,
     /// The candidates in the order of the queue, without the leader.
     pub candidates: Vec<CandidateView>,
     pub waiting: usize,
-    #[schema(value_type = u64)]
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub revision: Revision,
 }
 
 /// A candidate that does not lead.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CandidateView {
-    #[schema(value_type = SessionText)]
+    #[cfg_attr(feature = "openapi", schema(value_type = SessionText))]
     pub session: Text<SessionId>,
     pub value: String,
 }
@@ -277,22 +292,24 @@ impl ElectionView {
 }
 
 /// A lock that a session holds or waits for.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct HeldLockView {
-    #[schema(value_type = Name)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Name))]
     pub name: String,
     pub owner: String,
     pub mode: LockMode,
-    #[schema(value_type = Option<u64>, required)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>, required))]
     pub fencing_token: Option<Revision>,
 }
 
 /// An election in which a session leads or is a candidate.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CandidacyView {
-    #[schema(value_type = Name)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Name))]
     pub name: String,
     pub value: String,
-    #[schema(value_type = Option<u64>, required)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>, required))]
     pub fencing_token: Option<Revision>,
 }

@@ -9,14 +9,15 @@ use roster_registry::names::{
 };
 use serde::{Deserialize, Deserializer, Serialize};
 use smol_str::SmolStr;
-use utoipa::{IntoParams, ToSchema};
 
 use crate::scalar::Millis;
+use crate::self_preservation::ScopeKind;
+
+#[cfg(feature = "openapi")]
 use crate::schemas::{
     AuthorText, KindList, Limit, LongLimit, Name, Number, ReasonList, ReasonText, Replicas,
     SessionText, ShardText, StateList,
 };
-use crate::self_preservation::ScopeKind;
 
 /// Default page size.
 pub const LIMIT_DEFAULT: usize = 500;
@@ -40,7 +41,8 @@ fn not_empty<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
 }
 
 /// The consistency of a read.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum Consistency {
     /// Uses a Raft read index, so the read sees every write acknowledged before the request
@@ -62,46 +64,50 @@ impl Consistency {
 }
 
 /// The options of a read.
-#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize, IntoParams)]
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(default)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
 pub struct ReadParams {
     /// `linearizable` (default): reflects everything acknowledged before the request. `stale`:
     /// reads this node's memory, which may lag behind.
-    #[param(inline)]
+    #[cfg_attr(feature = "openapi", param(inline))]
     pub consistency: Consistency,
     /// Waits until this node has reached this revision, else 504 `timeout`.
-    #[param(value_type = Number)]
+    #[cfg_attr(feature = "openapi", param(value_type = Number))]
     pub min_revision: Option<Revision>,
 }
 
 /// Makes a read a long poll.
-#[derive(Clone, Debug, Default, Serialize, Deserialize, IntoParams)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(default)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
 pub struct PollParams {
     /// Long poll: answers when the result has changed after this revision, or unchanged when `wait`
     /// is over. Use the `Roster-Revision` of your last answer.
-    #[param(value_type = Number)]
+    #[cfg_attr(feature = "openapi", param(value_type = Number))]
     pub index: Option<Revision>,
     /// Maximum wait of a long poll, at most 10m [default: 30s]. Requires `index`.
     pub wait: Option<Millis>,
 }
 
 /// Describes a client that follows the instances of apps.
-#[derive(Clone, Debug, Default, Serialize, Deserialize, IntoParams)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(default)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
 pub struct SubscriberParams {
     /// The app that the caller belongs to, for the subscribers of the apps that it follows.
-    #[param(value_type = Name)]
+    #[cfg_attr(feature = "openapi", param(value_type = Name))]
     pub subscriber_app: Option<AppName>,
 }
 
 /// Makes a change of an instance wait for the subscribers of its app.
-#[derive(Clone, Debug, Default, Serialize, Deserialize, IntoParams)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(default)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
 pub struct DrainWaitParams {
     /// Answers when every subscriber of the app has the change, or after this time, at most 10m.
     /// `drain` in the answer says which it was.
@@ -109,13 +115,14 @@ pub struct DrainWaitParams {
 }
 
 /// Selects a page of a list.
-#[derive(Clone, Debug, Default, Serialize, Deserialize, IntoParams)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(default)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
 pub struct PageParams {
     /// Maximum number of items on a page [default: 500].
     #[serde(deserialize_with = "not_empty")]
-    #[param(value_type = Limit, inline)]
+    #[cfg_attr(feature = "openapi", param(value_type = Limit, inline))]
     pub limit: Option<u64>,
     /// Continues after the page that returned this `next_cursor`. The cursor pins that page's
     /// revision for one minute, on the node that returned it (else 410 `compacted`).
@@ -123,13 +130,14 @@ pub struct PageParams {
 }
 
 /// Selects a page of a list that clients usually read completely.
-#[derive(Clone, Debug, Default, Serialize, Deserialize, IntoParams)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(default)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
 pub struct LongPageParams {
     /// Maximum number of items on a page [default: 10,000].
     #[serde(deserialize_with = "not_empty")]
-    #[param(value_type = LongLimit, inline)]
+    #[cfg_attr(feature = "openapi", param(value_type = LongLimit, inline))]
     pub limit: Option<u64>,
     /// Continues after the page that returned this `next_cursor`. The cursor pins that page's
     /// revision for one minute, on the node that returned it (else 410 `compacted`).
@@ -137,24 +145,26 @@ pub struct LongPageParams {
 }
 
 /// Selects apps.
-#[derive(Clone, Debug, Default, Serialize, Deserialize, IntoParams)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(default)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
 pub struct ListAppsParams {
     /// Starts after this item, at the newest revision. Cannot be combined with `cursor`.
-    #[param(value_type = Name)]
+    #[cfg_attr(feature = "openapi", param(value_type = Name))]
     pub after: Option<AppName>,
     /// Only apps whose name contains this text, ignoring case.
     pub q: Option<String>,
     /// Only apps with at least one instance in one of these states, separated by commas.
-    #[param(value_type = StateList, inline)]
+    #[cfg_attr(feature = "openapi", param(value_type = StateList, inline))]
     pub state: Option<String>,
 }
 
 /// The options of an app's deletion.
-#[derive(Clone, Debug, Default, Serialize, Deserialize, IntoParams)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(default)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
 pub struct DeleteAppParams {
     /// Also deletes the app's instances and documents.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -162,19 +172,21 @@ pub struct DeleteAppParams {
 }
 
 /// The instance after which the list of an app's instances starts.
-#[derive(Clone, Debug, Default, Serialize, Deserialize, IntoParams)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(default)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
 pub struct AfterParams {
     /// Starts after this item, at the newest revision. Cannot be combined with `cursor`.
-    #[param(value_type = Name)]
+    #[cfg_attr(feature = "openapi", param(value_type = Name))]
     pub after: Option<InstanceId>,
 }
 
 /// Selects instances.
-#[derive(Clone, Debug, Default, Serialize, Deserialize, IntoParams)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(default)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
 pub struct SearchParams {
     /// Only instances that match this label selector, such as `zone=a,version in (1,2),!canary`. A
     /// key is `app`, `id`, `ip`, `port`, `hostname`, `version`, `zone`, `weight`, `state`, or a key
@@ -185,7 +197,7 @@ pub struct SearchParams {
     pub q: Option<String>,
     /// Only instances in these states, separated by commas: `up,suspect` for those that may receive
     /// requests.
-    #[param(value_type = StateList, inline)]
+    #[cfg_attr(feature = "openapi", param(value_type = StateList, inline))]
     pub state: Option<String>,
     /// Adds `last_heartbeat` and `observed` to each instance, which requires a call to the leader.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -193,23 +205,25 @@ pub struct SearchParams {
 }
 
 /// Keeps a request meant for an earlier incarnation from affecting the current one.
-#[derive(Clone, Debug, Default, Serialize, Deserialize, IntoParams)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(default)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
 pub struct IncarnationParams {
     /// Only if this is the current incarnation (else 409 `stale-incarnation`).
-    #[param(value_type = Number)]
+    #[cfg_attr(feature = "openapi", param(value_type = Number))]
     pub incarnation: Option<Incarnation>,
 }
 
 /// The options of a registration.
-#[derive(Clone, Debug, Default, Serialize, Deserialize, IntoParams)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(default)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
 pub struct RegisterParams {
     /// Creates the app if it does not exist [default: true]. With `false`: 404 `unknown-app`.
     #[serde(deserialize_with = "not_empty")]
-    #[param(value_type = bool)]
+    #[cfg_attr(feature = "openapi", param(value_type = bool))]
     pub create_app: Option<bool>,
     /// Replaces a live instance of the same id by a new incarnation.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -217,16 +231,17 @@ pub struct RegisterParams {
 }
 
 /// The options of an instance's heartbeat.
-#[derive(Clone, Debug, Default, Serialize, Deserialize, IntoParams)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(default)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
 pub struct HeartbeatParams {
     /// Only if this is the current incarnation (else 409 `stale-incarnation`).
-    #[param(value_type = Number)]
+    #[cfg_attr(feature = "openapi", param(value_type = Number))]
     pub incarnation: Option<Incarnation>,
     /// Creates the app if it does not exist [default: true]. With `false`: 404 `unknown-app`.
     #[serde(deserialize_with = "not_empty")]
-    #[param(value_type = bool)]
+    #[cfg_attr(feature = "openapi", param(value_type = bool))]
     pub create_app: Option<bool>,
     /// Set by a client that sends the heartbeat for another process, because it could reach that
     /// process. Keeps the instance registered, but does not count as its `last_heartbeat`.
@@ -235,84 +250,90 @@ pub struct HeartbeatParams {
 }
 
 /// The options of a deregistration.
-#[derive(Clone, Debug, Default, Serialize, Deserialize, IntoParams)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(default)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
 pub struct DeregisterParams {
     /// Only if this is the current incarnation (else 409 `stale-incarnation`).
-    #[param(value_type = Number)]
+    #[cfg_attr(feature = "openapi", param(value_type = Number))]
     pub incarnation: Option<Incarnation>,
     /// The reason of an operator who removes the instance, for the history. An instance that
     /// deregisters itself gives none.
-    #[param(value_type = ReasonText)]
+    #[cfg_attr(feature = "openapi", param(value_type = ReasonText))]
     pub reason: Option<String>,
 }
 
 /// The options of an override's removal.
-#[derive(Clone, Debug, Default, Serialize, Deserialize, IntoParams)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(default)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
 pub struct ClearOverrideParams {
     /// The reason, for the history.
-    #[param(value_type = ReasonText)]
+    #[cfg_attr(feature = "openapi", param(value_type = ReasonText))]
     pub reason: Option<String>,
 }
 
 /// Decides whether a document creates its app.
-#[derive(Clone, Debug, Default, Serialize, Deserialize, IntoParams)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(default)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
 pub struct CreateAppParams {
     /// Creates the app if it does not exist [default: true]. With `false`: 404 `unknown-app`.
     #[serde(deserialize_with = "not_empty")]
-    #[param(value_type = bool)]
+    #[cfg_attr(feature = "openapi", param(value_type = bool))]
     pub create_app: Option<bool>,
 }
 
 /// The author of a change to a document.
-#[derive(Clone, Debug, Default, Serialize, Deserialize, IntoParams)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(default)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
 pub struct AuthorParams {
     /// The author of the change, at most 1,024 bytes [default: the client's address].
-    #[param(value_type = AuthorText, inline)]
+    #[cfg_attr(feature = "openapi", param(value_type = AuthorText, inline))]
     pub by: Option<SmolStr>,
 }
 
 /// The key whose owners are requested.
-#[derive(Clone, Debug, Default, Serialize, Deserialize, IntoParams)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(default)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
 pub struct OwnersParams {
     /// The key: at most 65,536 arbitrary bytes, percent-encoded.
-    #[param(value_type = String, required = true)]
+    #[cfg_attr(feature = "openapi", param(value_type = String, required = true))]
     pub key: Option<String>,
     /// Number of owners to return [default: that of the ring].
     #[serde(deserialize_with = "not_empty")]
-    #[param(value_type = Replicas)]
+    #[cfg_attr(feature = "openapi", param(value_type = Replicas))]
     pub replicas: Option<u64>,
     /// Only if the ring is at this epoch (else 409 `stale-epoch`).
     #[serde(deserialize_with = "not_empty")]
-    #[param(value_type = Number)]
+    #[cfg_attr(feature = "openapi", param(value_type = Number))]
     pub epoch: Option<u64>,
 }
 
 /// Selects among the shards of a set.
-#[derive(Clone, Debug, Default, Serialize, Deserialize, IntoParams)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(default)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
 pub struct ListAssignmentsParams {
     /// Starts after this shard, at the newest revision. Cannot be combined with `cursor`.
-    #[param(value_type = ShardText)]
+    #[cfg_attr(feature = "openapi", param(value_type = ShardText))]
     pub after: Option<ShardId>,
     /// Only shards of this app's instances.
-    #[param(value_type = Name)]
+    #[cfg_attr(feature = "openapi", param(value_type = Name))]
     pub app: Option<AppName>,
     /// Only shards held by this worker.
-    #[param(value_type = Name)]
+    #[cfg_attr(feature = "openapi", param(value_type = Name))]
     pub worker: Option<InstanceId>,
     /// Only this shard.
-    #[param(value_type = ShardText)]
+    #[cfg_attr(feature = "openapi", param(value_type = ShardText))]
     pub shard: Option<ShardId>,
     /// Includes deleted shards that are still held.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -323,111 +344,118 @@ pub struct ListAssignmentsParams {
 }
 
 /// The fencing token to check.
-#[derive(Clone, Debug, Default, Serialize, Deserialize, IntoParams)]
-#[into_params(parameter_in = Query)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
+#[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
 pub struct CheckParams {
     /// The fencing token to check.
-    #[param(value_type = Number)]
+    #[cfg_attr(feature = "openapi", param(value_type = Number))]
     pub fencing_token: Revision,
     /// Only if this session is the holder.
-    #[param(value_type = Option<SessionText>)]
+    #[cfg_attr(feature = "openapi", param(value_type = Option<SessionText>))]
     pub session: Option<SmolStr>,
     /// Only if this owner within the session is the holder. Requires `session`.
-    #[param(value_type = Option<String>)]
+    #[cfg_attr(feature = "openapi", param(value_type = Option<String>))]
     pub owner: Option<SmolStr>,
 }
 
 /// The options of an operator who takes a lock away from its holders.
-#[derive(Clone, Debug, Default, Serialize, Deserialize, IntoParams)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(default)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
 pub struct BreakParams {
     /// Only if held under this fencing token (else 409 `stale-fencing-token`).
-    #[param(value_type = Number)]
+    #[cfg_attr(feature = "openapi", param(value_type = Number))]
     pub fencing_token: Option<Revision>,
     /// The operator's reason, for the history.
-    #[param(value_type = ReasonText)]
+    #[cfg_attr(feature = "openapi", param(value_type = ReasonText))]
     pub reason: Option<String>,
 }
 
 /// Selects the events of a watch, a list of changes or the history.
-#[derive(Clone, Debug, Default, Serialize, Deserialize, IntoParams)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(default)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
 pub struct EventFilterParams {
     /// Only events of these apps, at most 1,000 [default: all].
-    #[param(value_type = Vec<Name>, max_items = 1000)]
+    #[cfg_attr(feature = "openapi", param(value_type = Vec<Name>, max_items = 1000))]
     pub app: Vec<AppName>,
     /// Only events of these kinds, repeated or separated by commas [default: all].
-    #[param(value_type = Vec<KindList>, max_items = 1000, inline)]
+    #[cfg_attr(feature = "openapi", param(value_type = Vec<KindList>, max_items = 1000, inline))]
     pub kind: Vec<String>,
     /// Only events of these locks, at most 1,000.
-    #[param(value_type = Vec<Name>, max_items = 1000)]
+    #[cfg_attr(feature = "openapi", param(value_type = Vec<Name>, max_items = 1000))]
     pub lock: Vec<LockName>,
     /// Only events of these elections, at most 1,000.
-    #[param(value_type = Vec<Name>, max_items = 1000)]
+    #[cfg_attr(feature = "openapi", param(value_type = Vec<Name>, max_items = 1000))]
     pub election: Vec<LockName>,
 }
 
 /// The options of a watch.
-#[derive(Clone, Debug, Default, Serialize, Deserialize, IntoParams)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(default)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
 pub struct WatchParams {
     /// Only the instance (with its shard), document or worker with this id.
-    #[param(value_type = Name)]
+    #[cfg_attr(feature = "openapi", param(value_type = Name))]
     pub id: Option<InstanceId>,
     /// Only the assignments of workers in this shard set.
-    #[param(value_type = Name)]
+    #[cfg_attr(feature = "openapi", param(value_type = Name))]
     pub set: Option<ShardSetName>,
     /// Only instances that match this label selector, as in lists.
     pub filter: Option<String>,
     /// Starts with the changes after this revision; without it, the initial state is sent first.
-    #[param(value_type = Number)]
+    #[cfg_attr(feature = "openapi", param(value_type = Number))]
     pub from: Option<Revision>,
     /// Maximum time for this node to reach `from`, at most 10m [default: 5s].
     pub wait: Option<Millis>,
     /// Sends the initial state in the same stream if the changes after `from` are no longer kept.
-    #[param(inline)]
+    #[cfg_attr(feature = "openapi", param(inline))]
     pub restart: Option<Restart>,
     /// A name that no other watch of this token has. Drains then send `ack-request` into the watch,
     /// and wait for `PUT /v1/subscribers/{id}`.
-    #[param(value_type = Name)]
+    #[cfg_attr(feature = "openapi", param(value_type = Name))]
     pub subscriber: Option<InstanceId>,
 }
 
 /// The way in which a watch goes on if it cannot resume.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum Restart {
     InitialState,
 }
 
 /// Selects a part of the history.
-#[derive(Clone, Debug, Default, Serialize, Deserialize, IntoParams)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(default)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
 pub struct HistoryParams {
     /// Only events of instances with this id, and of their shards.
-    #[param(value_type = Name)]
+    #[cfg_attr(feature = "openapi", param(value_type = Name))]
     pub instance: Option<InstanceId>,
     /// Only events after this revision or time (RFC 3339).
     pub since: Option<String>,
     /// Only events up to this revision or time (RFC 3339).
     pub until: Option<String>,
     /// Only changes made with this token.
-    #[param(value_type = Name)]
+    #[cfg_attr(feature = "openapi", param(value_type = Name))]
     pub by: Option<TokenName>,
     /// Only events with these reasons, repeated or separated by commas.
-    #[param(value_type = Vec<ReasonList>, max_items = 1000, inline)]
+    #[cfg_attr(feature = "openapi", param(value_type = Vec<ReasonList>, max_items = 1000, inline))]
     pub reason: Vec<String>,
     /// `desc` (default) returns the newest events first, `asc` the oldest.
-    #[param(inline)]
+    #[cfg_attr(feature = "openapi", param(inline))]
     pub order: Order,
 }
 
 /// The order of events.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum Order {
     Asc,
@@ -436,34 +464,37 @@ pub enum Order {
 }
 
 /// The revision after which a list of changes starts, and the wait for the first change.
-#[derive(Clone, Debug, Default, Serialize, Deserialize, IntoParams)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(default)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
 pub struct ChangesParams {
     /// The revision after which changes are listed.
-    #[param(value_type = Number, required = true)]
+    #[cfg_attr(feature = "openapi", param(value_type = Number, required = true))]
     pub index: Option<Revision>,
     /// Maximum wait for the first change, at most 10m [default: 0s].
     pub wait: Option<Millis>,
 }
 
 /// Selects an override of self-preservation: that for all apps, or that for one.
-#[derive(Clone, Debug, Default, Serialize, Deserialize, IntoParams)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(default)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
 pub struct ScopeParams {
     /// `all` apps, or one `app`.
-    #[param(inline)]
+    #[cfg_attr(feature = "openapi", param(inline))]
     pub scope: Option<ScopeKind>,
     /// The app, with scope `app`.
-    #[param(value_type = Name)]
+    #[cfg_attr(feature = "openapi", param(value_type = Name))]
     pub app: Option<SmolStr>,
 }
 
 /// The options of a change that leaves fewer voters.
-#[derive(Clone, Debug, Default, Serialize, Deserialize, IntoParams)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(default)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
 pub struct ShrinkParams {
     /// Allows fewer than three voters, so that the loss of one more node can stop the cluster.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -471,9 +502,10 @@ pub struct ShrinkParams {
 }
 
 /// The options of a node's maintenance.
-#[derive(Clone, Debug, Default, Serialize, Deserialize, IntoParams)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(default)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
 pub struct DrainParams {
     /// Drains the node even if no majority of the voters remains available.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -481,9 +513,10 @@ pub struct DrainParams {
 }
 
 /// The kind and the details of a readiness check. Only the presence of a parameter matters.
-#[derive(Clone, Debug, Default, Serialize, Deserialize, IntoParams)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(default)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
 pub struct ReadinessParams {
     /// Checks only whether the node has data for stale reads and is not drained. Succeeds without a
     /// leader, too.

@@ -4,40 +4,43 @@ use roster_registry::catalog::Instance;
 use roster_registry::names::{Incarnation, InstanceId, Revision};
 use roster_registry::ring::Description;
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::keys::{KeyView, Keys};
 use crate::scalar::Integer;
+
+#[cfg(feature = "openapi")]
 use crate::schemas::{Name, Replicas, Seed, Weight};
 
 /// The settings of a ring. Fields that are left out get their default values.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
-#[schema(examples(json!({"seed": 0, "replicas": 2})))]
+#[cfg_attr(feature = "openapi", schema(examples(json!({"seed": 0, "replicas": 2}))))]
 pub struct RingBody {
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<Seed>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Seed>))]
     pub seed: Option<Integer<u64>>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<Replicas>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Replicas>))]
     pub replicas: Option<Integer<u64>>,
 }
 
 /// The answer to a change of a ring.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RingChanged {
     pub app: String,
     /// The revision of the ring's last change. Absent if the ring was deleted.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<u64>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>))]
     pub epoch: Option<Revision>,
-    #[schema(value_type = u64)]
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub revision: Revision,
 }
 
 /// The description of a ring, from which clients compute owners. All numbers are integers below
 /// 2^53.
-#[derive(ToSchema)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[expect(dead_code, reason = "it is the schema of `Description`")]
 pub(crate) struct RingDescription {
     /// The version of this format.
@@ -59,15 +62,16 @@ pub(crate) struct RingDescription {
     slots: Vec<i64>,
     /// Instances that are up but not on the ring, because adding them would exceed the ring's limit
     /// on total weight.
-    #[schema(required = false)]
+    #[cfg_attr(feature = "openapi", schema(required = false))]
     left_out: Vec<String>,
 }
 
 /// The description of a ring, from which clients compute owners.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RingView {
     #[serde(flatten)]
-    #[schema(value_type = RingDescription)]
+    #[cfg_attr(feature = "openapi", schema(value_type = RingDescription))]
     pub description: Description,
     /// Instances that are up but not on the ring, because adding them would exceed the ring's limit
     /// on total weight.
@@ -76,9 +80,10 @@ pub struct RingView {
 }
 
 /// The owners of one key.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct OwnersView {
-    #[schema(value_type = u64)]
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub epoch: Revision,
     #[serde(flatten)]
     pub key: KeyView,
@@ -86,12 +91,13 @@ pub struct OwnersView {
 }
 
 /// An owner of a key.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct OwnerView {
     pub id: String,
     pub ip: String,
     pub port: u32,
-    #[schema(value_type = u64)]
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub incarnation: Incarnation,
 }
 
@@ -110,44 +116,48 @@ impl OwnerView {
 }
 
 /// The keys whose owners are requested.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct OwnersBody {
     pub keys: Keys,
     /// Number of owners per key. Defaults to the ring's `replicas`.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<Replicas>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Replicas>))]
     pub replicas: Option<Integer<u64>>,
     /// The epoch (revision of the ring's last change) that the caller expects. If the ring has
     /// another one, the request fails with 409 `stale-epoch`.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<u64>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>))]
     pub epoch: Option<Integer<u64>>,
 }
 
 /// The owners of several keys, in the order of the keys.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct OwnersList {
-    #[schema(value_type = u64)]
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub epoch: Revision,
     pub results: Vec<OwnersOfKey>,
 }
 
 /// The owners of one key, in the response to a lookup of several keys.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct OwnersOfKey {
     /// Instance ids: the owner, then the workers that hold copies.
-    #[schema(value_type = Vec<String>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
     pub owners: Vec<InstanceId>,
 }
 
 /// The workers that would leave and join, and the keys to examine (10,000 generated ones if left
 /// out).
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct SimulateBody {
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<Vec<Name>>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Vec<Name>>))]
     pub leave: Option<Vec<InstanceId>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub join: Option<Vec<Joiner>>,
@@ -156,20 +166,22 @@ pub struct SimulateBody {
 }
 
 /// A worker that would join.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Joiner {
-    #[schema(value_type = Name)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Name))]
     pub id: InstanceId,
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<Weight>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Weight>))]
     pub weight: Option<Integer<u64>>,
 }
 
 /// The result of a dry run: the keys that would move.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SimulatedView {
-    #[schema(value_type = u64)]
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub epoch: Revision,
     /// Number of keys examined.
     pub keys: usize,
@@ -183,19 +195,21 @@ pub struct SimulatedView {
 }
 
 /// A key whose owner would change.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct KeyMoved {
     #[serde(flatten)]
     pub key: KeyView,
-    #[schema(required)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub from: Option<String>,
-    #[schema(required)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub to: Option<String>,
 }
 
 /// A worker's weight and its share of the examined keys, before and after the simulated change. The
 /// weight is 0 while the worker is not on the ring.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct WorkerShare {
     pub id: String,
     pub weight_before: u16,

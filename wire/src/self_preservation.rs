@@ -4,16 +4,18 @@ use roster_registry::eviction::{EvictionMode, Scope, SelfPreservation};
 use roster_registry::names::Revision;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
-use utoipa::ToSchema;
 
 use crate::scalar::{Millis, Moment};
+
+#[cfg(feature = "openapi")]
 use crate::schemas::{EvictionScope, Expires, Name, ReasonText};
 
 /// An alarm that self-preservation is active for all instances, one app, or one node's clients.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
-#[schema(as = SelfPreservationAlarm)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", schema(as = SelfPreservationAlarm))]
 pub struct AlarmView {
-    #[schema(value_type = EvictionScope)]
+    #[cfg_attr(feature = "openapi", schema(value_type = EvictionScope))]
     pub scope: String,
     /// The node to which the expired instances sent their heartbeats. Only present with scope
     /// `node`.
@@ -39,7 +41,8 @@ impl AlarmView {
 }
 
 /// A scope in which self-preservation is active: all instances, one app, or one node's clients.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct PreservedScopeView {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub app: Option<String>,
@@ -47,12 +50,13 @@ pub struct PreservedScopeView {
     pub alarm: AlarmView,
     /// Instances evicted per minute; 0 while an operator has suspended evictions.
     pub evictions_per_minute: f64,
-    #[schema(value_type = u64)]
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub revision: Revision,
 }
 
 /// An operator's override of self-preservation, which allows or suspends evictions.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct EvictionOverrideView {
     pub scope: ScopeKind,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -60,15 +64,16 @@ pub struct EvictionOverrideView {
     pub mode: OverrideMode,
     pub reason: String,
     pub since: Moment,
-    #[schema(required)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub expires: Option<Moment>,
-    #[schema(value_type = u64)]
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub revision: Revision,
 }
 
 /// The scopes (apps, nodes, or all) in which self-preservation is active, and the overrides with
 /// which operators allow or suspend evictions.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SelfPreservationView {
     /// Scopes (apps, nodes, or all) in self-preservation, those with the most expired instances
     /// first.
@@ -95,19 +100,21 @@ fn is_none(count: &usize) -> bool {
 }
 
 /// The state of self-preservation.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SelfPreservationStatus {
     pub settings: SettingsView,
     #[serde(flatten)]
     pub preserved_scopes: SelfPreservationView,
     /// Number of instances that have expired and are not evicted yet.
     pub suspect: u64,
-    #[schema(value_type = u64)]
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub revision: Revision,
 }
 
 /// The self-preservation settings of the node that answers.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SettingsView {
     /// Percentage of all instances that may expire within `window` before self-preservation starts.
     pub threshold_percent: u64,
@@ -128,24 +135,26 @@ pub struct SettingsView {
 
 /// An operator's override of self-preservation, which allows or suspends evictions for all apps or
 /// for one.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct EvictionOverrideBody {
     pub scope: ScopeKind,
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<Name>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Name>))]
     pub app: Option<SmolStr>,
     pub mode: OverrideMode,
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<ReasonText>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<ReasonText>))]
     pub reason: Option<SmolStr>,
     /// The end of the override: a duration from now (`"2h"`), or an RFC 3339 time.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<Expires>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Expires>))]
     pub expires: Option<SmolStr>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum ScopeKind {
     All,
@@ -160,9 +169,10 @@ impl ScopeKind {
 }
 
 /// `allow` evicts expired instances at the normal rate; `suspend` evicts none.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
-#[schema(as = EvictionMode)]
+#[cfg_attr(feature = "openapi", schema(as = EvictionMode))]
 pub enum OverrideMode {
     Allow,
     Suspend,
@@ -198,14 +208,15 @@ impl From<OverrideMode> for EvictionMode {
 
 /// The answer to setting or removing an override, with which an operator allows or suspends
 /// evictions.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct EvictionOverrideChanged {
     pub scope: ScopeKind,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub app: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mode: Option<OverrideMode>,
-    #[schema(value_type = u64)]
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub revision: Revision,
 }
 

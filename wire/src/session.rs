@@ -7,33 +7,36 @@ use roster_registry::lock::LockRequest;
 use roster_registry::names::{Incarnation, InstanceKey, LockKey, LockKind, Revision, SessionId};
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
-use utoipa::ToSchema;
 
 use crate::instance::heartbeat_interval;
 use crate::lock::{CandidacyView, HeldLockView};
 use crate::scalar::{Millis, Text};
+
+#[cfg(feature = "openapi")]
 use crate::schemas::{SessionText, ShortText};
 
 /// The settings of a new session.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
-#[schema(examples(json!({"ttl": "15s", "name": "worker on host-1"})))]
+#[cfg_attr(feature = "openapi", schema(examples(json!({"ttl": "15s", "name": "worker on host-1"}))))]
 pub struct SessionBody {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ttl: Option<Millis>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<ShortText>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<ShortText>))]
     pub name: Option<SmolStr>,
 }
 
 /// The answer to opening a session.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SessionOpened {
-    #[schema(value_type = SessionText)]
+    #[cfg_attr(feature = "openapi", schema(value_type = SessionText))]
     pub session: String,
     pub ttl: Millis,
     pub heartbeat_interval: Millis,
-    #[schema(value_type = u64)]
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub revision: Revision,
 }
 
@@ -51,9 +54,10 @@ impl SessionOpened {
 }
 
 /// A session with its instances, locks and candidacies.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SessionView {
-    #[schema(value_type = SessionText)]
+    #[cfg_attr(feature = "openapi", schema(value_type = SessionText))]
     pub session: Text<SessionId>,
     pub name: String,
     pub ttl: Millis,
@@ -67,11 +71,12 @@ pub struct SessionView {
 }
 
 /// An instance that belongs to a session.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Held {
     pub app: String,
     pub id: String,
-    #[schema(value_type = Option<u64>, required)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>, required))]
     pub incarnation: Option<Incarnation>,
 }
 
@@ -145,12 +150,13 @@ pub fn instances(
 }
 
 /// The answer to closing a session.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SessionClosed {
-    #[schema(value_type = SessionText)]
+    #[cfg_attr(feature = "openapi", schema(value_type = SessionText))]
     pub session: Text<SessionId>,
     /// Number of instances that were removed with the session.
     pub instances: u64,
-    #[schema(value_type = u64)]
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub revision: Revision,
 }

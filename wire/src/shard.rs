@@ -3,10 +3,10 @@
 use roster_registry::catalog::Instance;
 use roster_registry::names::{AppName, InstanceId, InstanceKey, Revision};
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 /// A shard: the unit of work that stands for one live instance.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ShardView {
     pub shard: String,
     pub app: String,
@@ -14,7 +14,7 @@ pub struct ShardView {
     pub ip: String,
     pub port: u32,
     /// The revision at which the shard was created, together with its instance.
-    #[schema(value_type = u64)]
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub revision: Revision,
 }
 

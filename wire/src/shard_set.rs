@@ -9,9 +9,10 @@ use roster_registry::shards::scaling::ScalingPolicy;
 use roster_registry::shards::{Counts, Simulation};
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
-use utoipa::ToSchema;
 
 use crate::scalar::{Integer, Millis, Moment};
+
+#[cfg(feature = "openapi")]
 use crate::schemas::{Copies, Count, Name, ShortText, Weight};
 
 /// The wildcard in `apps`. It stands for all apps except the workers' own app.
@@ -21,42 +22,44 @@ pub const ALL: &str = "*";
 const MOVES_MAX: usize = 10_000;
 
 /// The configuration of a shard set. Fields that are left out get their default values.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
-#[schema(examples(json!({
+#[cfg_attr(feature = "openapi", schema(examples(json!({
     "workers": "fetchers", "apps": ["pay", "search"], "copies": 1,
     "scaling": {"shards_per_worker": 34, "min": 1, "max": 10, "cooldown": "5m"},
-})))]
+}))))]
 pub struct ShardSetBody {
-    #[schema(value_type = Name)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Name))]
     pub workers: AppName,
     /// The apps whose instances are the shards. A set has either `apps` or `shards`.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<Vec<Name>>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Vec<Name>>))]
     pub apps: Option<Vec<SmolStr>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub shards: Option<Shards>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<Copies>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Copies>))]
     pub copies: Option<Integer<u64>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub scaling: Option<ScalingBody>,
     /// Only instances that have all of these metadata entries are shards of the set. An entry whose
     /// value is null requires only the key, with any value.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<BTreeMap<String, Option<String>>>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<BTreeMap<String, Option<String>>>))]
     pub metadata: Option<BTreeMap<SmolStr, Option<SmolStr>>>,
 }
 
 /// Static shards, at most 100,000: their number, for the names `0`, `1` and so on, or their names,
 /// without `/`.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(untagged, expecting = "a number of shards, or a list of their names")]
-#[schema(as = StaticShards)]
+#[cfg_attr(feature = "openapi", schema(as = StaticShards))]
 pub enum Shards {
-    #[schema(value_type = Count)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Count))]
     Count(Integer<u32>),
-    #[schema(value_type = Vec<Name>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<Name>))]
     Names(Vec<SmolStr>),
 }
 
@@ -72,17 +75,18 @@ impl From<&StaticShards> for Shards {
 }
 
 /// The policy from which the desired number of workers is computed.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ScalingBody {
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<Count>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Count>))]
     pub shards_per_worker: Option<Integer<u32>>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<Count>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Count>))]
     pub min: Option<Integer<u32>>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<Count>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Count>))]
     pub max: Option<Integer<u32>>,
     /// The desired number of workers drops only after fewer workers would have sufficed for this
     /// long [default: 5m].
@@ -91,15 +95,17 @@ pub struct ScalingBody {
 }
 
 /// The answer to a change of a shard set.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ShardSetChanged {
     pub set: String,
-    #[schema(value_type = u64)]
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub revision: Revision,
 }
 
 /// A shard set with the distribution of its shards.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ShardSetView {
     pub set: String,
     pub workers: String,
@@ -108,24 +114,25 @@ pub struct ShardSetView {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub shards: Option<Shards>,
     pub copies: u8,
-    #[schema(required)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub scaling: Option<PolicyView>,
     /// The metadata entries that an instance needs to be a shard of the set. An entry whose value
     /// is null requires only the key, with any value.
-    #[schema(value_type = BTreeMap<String, Option<String>>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = BTreeMap<String, Option<String>>))]
     pub metadata: BTreeMap<SmolStr, Option<SmolStr>>,
     pub counts: CountsView,
     /// The largest difference between the number of shards that a worker holds and the number that
     /// its weight entitles it to.
     pub imbalance: usize,
     /// The revision of the last change to the set's assignments.
-    #[schema(value_type = u64)]
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub epoch: Revision,
-    #[schema(value_type = u64)]
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub revision: Revision,
 }
 
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct PolicyView {
     pub shards_per_worker: u32,
     pub min: u32,
@@ -134,8 +141,9 @@ pub struct PolicyView {
 }
 
 /// Number of shards and workers of a set.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
-#[schema(as = ShardSetCounts)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", schema(as = ShardSetCounts))]
 pub struct CountsView {
     /// Static shards, or those of live instances.
     pub shards: usize,
@@ -219,7 +227,8 @@ impl From<Counts> for CountsView {
 }
 
 /// The desired number of workers, with an explanation. An autoscaler only needs to read `desired`.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ScalingView {
     pub desired: u32,
     /// Workers that are up.
@@ -230,7 +239,7 @@ pub struct ScalingView {
     pub reason: String,
     /// The workers to stop if `current` exceeds `desired`. Workers with the fewest shards come
     /// first.
-    #[schema(value_type = Vec<Name>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<Name>))]
     pub victims: Vec<InstanceId>,
     pub shards: usize,
     /// The last changes of `desired`, oldest first, as far as this node remembers.
@@ -238,41 +247,45 @@ pub struct ScalingView {
 }
 
 /// A value of `desired`, and the time at which it took effect.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DesiredView {
     pub since: Moment,
     pub desired: u32,
 }
 
 /// The request for a dry run of a rebalance: the workers that would join and leave the set.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct PlanBody {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub join: Option<Vec<JoiningWorker>>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<Vec<Name>>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Vec<Name>>))]
     pub leave: Option<Vec<InstanceId>>,
 }
 
 /// A worker that would join.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct JoiningWorker {
-    #[schema(value_type = Name)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Name))]
     pub id: InstanceId,
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<Weight>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Weight>))]
     pub weight: Option<Integer<u64>>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<ShortText>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<ShortText>))]
     pub zone: Option<SmolStr>,
 }
 
 /// The result of a dry run: the shards that would move.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct PlanView {
-    #[schema(value_type = u64)]
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub epoch: Revision,
     pub moves: Vec<MoveView>,
     /// Number of moves that `moves` omits, because it lists at most 10,000.
@@ -286,18 +299,20 @@ pub struct PlanView {
 }
 
 /// A shard that would move.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct MoveView {
     pub shard: String,
-    #[schema(required)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub from: Option<String>,
-    #[schema(required)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub to: Option<String>,
 }
 
 /// The number of shards planned for a worker before and after the simulated joins and leaves; 0
 /// while the worker is not in the set.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct LoadView {
     pub worker: String,
     pub before: usize,

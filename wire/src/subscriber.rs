@@ -2,24 +2,24 @@
 
 use roster_registry::names::Revision;
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::scalar::Integer;
 
 /// A client that follows the instances of an app.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SubscriberView {
     /// The app that the subscriber says it belongs to.
-    #[schema(required)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub app: Option<String>,
     /// The name of a subscriber that acknowledges changes; null for all others.
-    #[schema(required)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub id: Option<String>,
     /// The name of its token.
-    #[schema(required)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub token: Option<String>,
     /// The IP address from which it connects, which may be that of a proxy.
-    #[schema(required)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub address: Option<String>,
     /// `watch`, `long-poll`, or the name of another system, such as `consul`.
     pub protocol: String,
@@ -29,12 +29,13 @@ pub struct SubscriberView {
     pub connected: bool,
     /// It is known to have all changes of the app's instances up to this revision. A subscriber with
     /// an `id` is asked only during a drain, so it may have more.
-    #[schema(required, value_type = Option<u64>)]
+    #[cfg_attr(feature = "openapi", schema(required, value_type = Option<u64>))]
     pub revision: Option<Revision>,
 }
 
 /// The subscribers of an app on all nodes.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SubscriberList {
     /// The first 10,000, by the apps that they belong to.
     pub subscribers: Vec<SubscriberView>,
@@ -45,7 +46,8 @@ pub struct SubscriberList {
 }
 
 /// The end of a wait for the subscribers of an app.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DrainView {
     /// True if every subscriber on every node has the change; false if the wait was over first.
     pub complete: bool,
@@ -73,7 +75,8 @@ impl DrainView {
 }
 
 /// The apps that follow other apps, as the edges of a graph.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DependencyList {
     /// At most 10,000.
     pub dependencies: Vec<Dependency>,
@@ -82,28 +85,31 @@ pub struct DependencyList {
 }
 
 /// The subscribers of one app that follow another one.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Dependency {
     /// The app that the subscribers say they belong to; null for those that name none.
-    #[schema(required)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub from: Option<String>,
     /// The app that they follow; null for all that their token may read.
-    #[schema(required)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub to: Option<String>,
     pub subscribers: usize,
 }
 
 /// A subscriber's answer to an `ack-request` in its watch.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct AckBody {
     /// The subscriber has stopped using the instances that were out of service at this revision.
-    #[schema(value_type = u64)]
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub revision: Integer<u64>,
 }
 
 /// The answer to a subscriber that acknowledges a revision, or leaves.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SubscriberChanged {
     pub id: String,
 }

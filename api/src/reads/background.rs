@@ -126,11 +126,13 @@ pub struct YieldTimer {
     total_max: Duration,
 }
 
-impl YieldTimer {
-    pub fn new() -> Self {
+impl Default for YieldTimer {
+    fn default() -> Self {
         Self::within(TOTAL_MAX)
     }
+}
 
+impl YieldTimer {
     /// Creates a timer that allows the computation at most `total_max` in total.
     pub fn within(total_max: Duration) -> Self {
         Self { step: Instant::now(), used: Duration::ZERO, total_max }

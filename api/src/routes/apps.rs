@@ -8,23 +8,27 @@ use roster_registry::version::Version;
 use roster_wire::app::{AppDeleted, AppLine, AppView, PolicyBody};
 use roster_wire::list::AppList;
 use roster_wire::query::{DeleteAppParams, ListAppsParams, PageParams, PollParams, ReadParams};
-use roster_wire::schemas::Tag;
 
 use crate::convert::app::policy;
 use crate::error::Invalid;
 use crate::http::answer::{Answer, HandlerResult};
 use crate::http::extract::{App, Content, When};
 use crate::http::query::Query;
-use crate::openapi::refusals::{
-    APP_EXISTS, APP_IN_USE, APP_NOT_EMPTY, BODY, LIST, PRECONDITION_FAILED, READ, Refused,
-    UNKNOWN_APP, WRITE,
-};
 use crate::reads::background::INLINE_ITEMS_MAX;
 use crate::reads::filter::states;
 use crate::reads::lists::{ListId, Page, Paging};
 use crate::reads::long_poll::{Poll, app_changed, changes_app, in_app};
 use crate::route::{Routes, routes};
 use crate::state::Api;
+
+#[cfg(feature = "openapi")]
+use {
+    crate::openapi::refusals::{
+        APP_EXISTS, APP_IN_USE, APP_NOT_EMPTY, BODY, LIST, PRECONDITION_FAILED, READ, Refused,
+        UNKNOWN_APP, WRITE,
+    },
+    roster_wire::schemas::Tag,
+};
 
 pub(super) fn routes() -> Routes {
     routes! {
@@ -36,7 +40,7 @@ pub(super) fn routes() -> Routes {
 }
 
 /// Lists apps in the order of their names.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/apps",
     operation_id = "listApps",
@@ -46,7 +50,7 @@ pub(super) fn routes() -> Routes {
         (status = 200, description = "A page of apps.", body = AppList),
         Refused::<{ LIST }>,
     ),
-)]
+))]
 async fn list(
     api: Api,
     Query((reading, paging, params)): Query<(ReadParams, PageParams, ListAppsParams)>,
@@ -105,7 +109,7 @@ fn render(page: &Page, wanted: &Wanted) -> HandlerResult {
 }
 
 /// Reads an app: its policy and the number of its instances by state.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/apps/{app}",
     operation_id = "readApp",
@@ -115,7 +119,7 @@ fn render(page: &Page, wanted: &Wanted) -> HandlerResult {
         (status = 200, description = "The app.", body = AppView, headers(("ETag" = Tag))),
         Refused::<{ READ | UNKNOWN_APP }>,
     ),
-)]
+))]
 async fn read(
     api: Api,
     App(name): App,
@@ -140,7 +144,7 @@ async fn read(
 }
 
 /// Creates an app or replaces its policy. Fields that are left out get their default values.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     put,
     path = "/v1/apps/{app}",
     operation_id = "putApp",
@@ -157,7 +161,7 @@ async fn read(
         (status = 201, description = "The app was created.", body = AppView, headers(("ETag" = Tag))),
         Refused::<{ WRITE | BODY | APP_EXISTS | PRECONDITION_FAILED }>,
     ),
-)]
+))]
 async fn put(
     api: Api,
     App(app): App,
@@ -173,7 +177,7 @@ async fn put(
 }
 
 /// Deletes an app.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     delete,
     path = "/v1/apps/{app}",
     operation_id = "deleteApp",
@@ -186,7 +190,7 @@ async fn put(
             | PRECONDITION_FAILED
         }>,
     ),
-)]
+))]
 async fn delete(
     api: Api,
     App(app): App,

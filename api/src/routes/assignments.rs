@@ -23,15 +23,17 @@ use crate::error::ApiError;
 use crate::http::answer::{Answer, HandlerResult};
 use crate::http::extract::{Content, Set, SetWorker};
 use crate::http::query::Query;
-use crate::openapi::refusals::{
-    BODY, LIST, READ, Refused, STALE_INCARNATION, TOO_LARGE, UNKNOWN_INSTANCE, UNKNOWN_SHARD_SET,
-    WRITE,
-};
 use crate::reads::background::YieldTimer;
 use crate::reads::lists::{ListId, Page, Paging};
 use crate::reads::long_poll::{Poll, changes_worker, in_app, worker_changed};
 use crate::route::{Routes, routes};
 use crate::state::Api;
+
+#[cfg(feature = "openapi")]
+use crate::openapi::refusals::{
+    BODY, LIST, READ, Refused, STALE_INCARNATION, TOO_LARGE, UNKNOWN_INSTANCE, UNKNOWN_SHARD_SET,
+    WRITE,
+};
 
 /// Bytes to reserve in each log entry for the fields other than the shards, such as the names of
 /// the shard set and of the worker.
@@ -48,7 +50,7 @@ pub(super) fn routes() -> Routes {
 }
 
 /// Lists the shards of a set with their holders, in the order of their ids.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/shard-sets/{set}/shards",
     operation_id = "listAssignments",
@@ -58,7 +60,7 @@ pub(super) fn routes() -> Routes {
         (status = 200, description = "A page of shards.", body = SetShardList),
         Refused::<{ LIST | TOO_LARGE | UNKNOWN_SHARD_SET | UNKNOWN_INSTANCE }>,
     ),
-)]
+))]
 async fn shards(
     api: Api,
     Set(name): Set,
@@ -231,7 +233,7 @@ async fn standbys(
 }
 
 /// Lists the workers of a set with the number of their shards.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/shard-sets/{set}/workers",
     operation_id = "listWorkers",
@@ -241,7 +243,7 @@ async fn standbys(
         (status = 200, description = "A page of workers.", body = WorkerList),
         Refused::<{ LIST | UNKNOWN_SHARD_SET }>,
     ),
-)]
+))]
 async fn workers(
     api: Api,
     Set(name): Set,
@@ -276,7 +278,7 @@ fn worker_line(catalog: &Catalog, set: &ShardSet, id: &InstanceId) -> Option<Wor
 ///
 /// A worker should send the `incarnation` of its registration. If another process has taken over
 /// its id, the worker then gets an error instead of that process's shards.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/shard-sets/{set}/workers/{id}",
     operation_id = "readAssignments",
@@ -286,7 +288,7 @@ fn worker_line(catalog: &Catalog, set: &ShardSet, id: &InstanceId) -> Option<Wor
         (status = 200, description = "The worker's shards.", body = WorkerView),
         Refused::<{ READ | UNKNOWN_SHARD_SET | UNKNOWN_INSTANCE | STALE_INCARNATION }>,
     ),
-)]
+))]
 async fn worker(
     api: Api,
     SetWorker { set: name, worker }: SetWorker,
@@ -341,7 +343,7 @@ fn is_current(
 }
 
 /// Releases up to 10,000 shards that a worker holds.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     post,
     path = "/v1/shard-sets/{set}/workers/{id}/release",
     operation_id = "releaseByWorker",
@@ -356,7 +358,7 @@ fn is_current(
         ),
         Refused::<{ WRITE | BODY | UNKNOWN_SHARD_SET }>,
     ),
-)]
+))]
 async fn release_by_worker(
     api: Api,
     SetWorker { set, worker }: SetWorker,
@@ -367,7 +369,7 @@ async fn release_by_worker(
 }
 
 /// Takes shards away from their holders, at the request of an operator.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     post,
     path = "/v1/shard-sets/{set}/release",
     operation_id = "releaseByOperator",
@@ -382,7 +384,7 @@ async fn release_by_worker(
         ),
         Refused::<{ WRITE | BODY | UNKNOWN_SHARD_SET }>,
     ),
-)]
+))]
 async fn release_by_operator(
     api: Api,
     Set(set): Set,

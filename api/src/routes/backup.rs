@@ -15,9 +15,11 @@ use crate::error::ApiError;
 use crate::http::access::Subject;
 use crate::http::answer::{Answer, HandlerResult};
 use crate::http::query::Query;
-use crate::openapi::refusals::{READ, Refused};
 use crate::route::{Routes, routes};
 use crate::state::Api;
+
+#[cfg(feature = "openapi")]
+use crate::openapi::refusals::{READ, Refused};
 
 /// The maximum number of pieces of the response body, each of about 100 KiB, that are buffered for
 /// a slow client.
@@ -47,7 +49,7 @@ pub(super) fn routes() -> Routes {
 ///
 /// A node sends one backup at a time. Ask a follower, so that the leader has no extra load. `roster
 /// backup` does so, and also checks the file.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/backup",
     operation_id = "readBackup",
@@ -62,7 +64,7 @@ pub(super) fn routes() -> Routes {
         ),
         Refused::<{ READ }>,
     ),
-)]
+))]
 async fn read(api: Api, Query(reading): Query<ReadParams>) -> HandlerResult {
     let version = api.read(Subject::Backup, reading).await?;
     let slot = api.backup_slot.clone().try_acquire_owned();

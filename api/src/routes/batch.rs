@@ -7,7 +7,7 @@ use std::iter::repeat_n;
 use roster_registry::command::{Batch, BatchItem, Operation, Request};
 use roster_registry::limits::COMMAND_BYTES_MAX;
 use roster_registry::names::{InstanceKey, Revision};
-use roster_wire::batch::{BatchBody, BatchView, ItemFailed, ItemView};
+use roster_wire::batch::{BatchView, ItemFailed, ItemView};
 
 use crate::convert::batch::{item_view, items};
 use crate::error::ApiError;
@@ -15,10 +15,15 @@ use crate::http::answer::{Answer, HandlerResult};
 use crate::http::conventions::record_denial;
 use crate::http::extract::Content;
 use crate::http::query::Query;
-use crate::openapi::parameters::Idempotent;
-use crate::openapi::refusals::{BODY, ONCE, Refused, WRITE};
 use crate::route::{Routes, routes};
 use crate::state::Api;
+
+#[cfg(feature = "openapi")]
+use {
+    crate::openapi::parameters::Idempotent,
+    crate::openapi::refusals::{BODY, ONCE, Refused, WRITE},
+    roster_wire::batch::BatchBody,
+};
 
 /// Bytes to reserve in each log entry for the fields other than the items, including the longest
 /// possible idempotency key.
@@ -34,7 +39,7 @@ pub(super) fn routes() -> Routes {
 }
 
 /// Registers and deregisters up to 5,000 instances, each with its own result.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     post,
     path = "/v1/instances:batch",
     operation_id = "batchInstances",
@@ -49,7 +54,7 @@ pub(super) fn routes() -> Routes {
         ),
         Refused::<{ WRITE | BODY | ONCE }>,
     ),
-)]
+))]
 async fn batch(api: Api, _: Query<()>, content: Content) -> HandlerResult {
     let (mut request, session_ids) =
         (content.idempotency_key(api.registry.caller_name())?, api.registry.session_ids());

@@ -17,13 +17,15 @@ use crate::http::access::Subject;
 use crate::http::answer::{Answer, HandlerResult};
 use crate::http::budget::Resource;
 use crate::http::query::Query;
-use crate::openapi::refusals::{LIST, Refused};
 use crate::reads::event_filter::event_filter;
 use crate::reads::long_poll::Poll;
 use crate::registry::FeedItem;
 use crate::route::{Routes, routes};
 use crate::state::Api;
 use crate::subscribers::Protocol;
+
+#[cfg(feature = "openapi")]
+use crate::openapi::refusals::{LIST, Refused};
 
 /// Maximum number of changed objects in an answer. If more have changed, the request fails, and the
 /// client has to fetch the full lists again.
@@ -44,7 +46,7 @@ pub(super) fn routes() -> Routes {
 }
 
 /// Lists the objects that changed after a revision, without their values.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/changes",
     operation_id = "listChanges",
@@ -54,7 +56,7 @@ pub(super) fn routes() -> Routes {
         (status = 200, description = "The changed objects.", body = ChangesView),
         Refused::<{ LIST }>,
     ),
-)]
+))]
 async fn changes(
     api: Api,
     Query((mut reading, events, params, of)): Query<(

@@ -8,25 +8,29 @@ use axum::response::{IntoResponse, Response};
 use roster_registry::access::Level;
 use roster_registry::command::{LEVEL, RaiseLevel};
 use roster_registry::names::Revision;
-use roster_wire::cluster::{
-    ClusterView, DiagnosticsView, NodeView, SampleView, SamplesView, UpgradedView,
-};
+use roster_wire::cluster::{DiagnosticsView, NodeView, SampleView, SamplesView, UpgradedView};
 use roster_wire::query::{ReadParams, ReadinessParams};
 use roster_wire::scalar::Moment;
 use roster_world::wall_ms;
 
 use crate::convert::cluster::{cluster_view, hide_names};
-use crate::error::{ApiError, ProblemDocument};
+use crate::error::ApiError;
 use crate::http::access::Subject;
 use crate::http::answer::{Answer, HandlerResult};
 use crate::http::query::Query;
 use crate::http::token_expiry;
-use crate::openapi::refusals::{
-    ANY, INVALID, NEEDS_UPGRADE, OVERLOADED, Refused, UNKNOWN_FIELD, WRITE,
-};
 use crate::registry::{Check, ClusterNode, Consistency};
 use crate::route::{Routes, routes};
 use crate::state::{Api, ApiState};
+
+#[cfg(feature = "openapi")]
+use {
+    crate::error::ProblemDocument,
+    crate::openapi::refusals::{
+        ANY, INVALID, NEEDS_UPGRADE, OVERLOADED, Refused, UNKNOWN_FIELD, WRITE,
+    },
+    roster_wire::cluster::ClusterView,
+};
 
 pub(super) fn routes() -> Routes {
     routes! {
@@ -41,7 +45,7 @@ pub(super) fn routes() -> Routes {
 }
 
 /// Reads the status of the cluster as seen by this node. Works without a leader.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/cluster",
     operation_id = "readCluster",
@@ -55,7 +59,7 @@ pub(super) fn routes() -> Routes {
         ),
         Refused::<{ ANY }>,
     ),
-)]
+))]
 async fn cluster(api: Api, _: Query<()>) -> HandlerResult {
     let mut status = api.registry.cluster().await;
     let reading = ReadParams { consistency: Consistency::Stale, min_revision: None };
@@ -74,7 +78,7 @@ async fn cluster(api: Api, _: Query<()>) -> HandlerResult {
 
 /// Reads the cluster's load over the last 24 hours, for charts. Each node takes its own samples and
 /// loses them when it restarts.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/cluster/samples",
     operation_id = "readSamples",
@@ -88,7 +92,7 @@ async fn cluster(api: Api, _: Query<()>) -> HandlerResult {
         ),
         Refused::<{ ANY }>,
     ),
-)]
+))]
 async fn samples(api: Api, _: Query<()>) -> HandlerResult {
     let samples = api.registry.samples().into_iter().map(SampleView::from).collect();
     Ok(Answer::json(&SamplesView { samples }).read(Consistency::Stale))
@@ -96,7 +100,7 @@ async fn samples(api: Api, _: Query<()>) -> HandlerResult {
 
 /// Raises the cluster's level (the version of its commands and records) to the highest one that
 /// this binary supports. Upgrade all nodes first: older binaries cannot be members afterwards.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     post,
     path = "/v1/cluster/upgrade",
     operation_id = "upgradeCluster",
@@ -105,7 +109,7 @@ async fn samples(api: Api, _: Query<()>) -> HandlerResult {
         (status = 200, description = "The cluster has this level.", body = UpgradedView),
         Refused::<{ WRITE | NEEDS_UPGRADE }>,
     ),
-)]
+))]
 async fn upgrade(api: Api, _: Query<()>) -> HandlerResult {
     api.registry.check_grants(|grants| grants.require_for_all(Level::Admin))?;
     let status = api.registry.cluster().await;
@@ -137,7 +141,7 @@ fn outdated(node: &ClusterNode) -> Option<String> {
 }
 
 /// Reads the status of this node. Works without a leader.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/node",
     operation_id = "readNode",
@@ -151,7 +155,7 @@ fn outdated(node: &ClusterNode) -> Option<String> {
         ),
         Refused::<{ ANY }>,
     ),
-)]
+))]
 async fn node(api: Api, _: Query<()>) -> HandlerResult {
     let status = api.registry.node();
     let applied = Revision(status.applied);
@@ -160,7 +164,7 @@ async fn node(api: Api, _: Query<()>) -> HandlerResult {
 
 /// Returns this node's settings and the last lines of its log, for troubleshooting. Works without a
 /// leader.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/node/diagnostics",
     operation_id = "readDiagnostics",
@@ -169,7 +173,7 @@ async fn node(api: Api, _: Query<()>) -> HandlerResult {
         (status = 200, description = "Settings and log lines.", body = DiagnosticsView),
         Refused::<{ ANY }>,
     ),
-)]
+))]
 async fn diagnostics(api: Api, _: Query<()>) -> HandlerResult {
     api.registry.check_grants(|grants| grants.require_for_all(Level::Admin))?;
     let (settings, log) = (api.options.settings.clone(), (api.options.log)());
@@ -177,7 +181,7 @@ async fn diagnostics(api: Api, _: Query<()>) -> HandlerResult {
 }
 
 /// Liveness check: answers as long as the process runs.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/livez",
     operation_id = "livez",
@@ -191,13 +195,13 @@ async fn diagnostics(api: Api, _: Query<()>) -> HandlerResult {
         ),
         Refused::<{ OVERLOADED }>,
     ),
-)]
+))]
 async fn livez(_counted_as_unsecured: Result<Api, ApiError>) -> Answer {
     Answer::text("ok\n")
 }
 
 /// Readiness check: succeeds if this node can serve requests.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/readyz",
     operation_id = "readyz",
@@ -212,7 +216,7 @@ async fn livez(_counted_as_unsecured: Result<Api, ApiError>) -> Answer {
         ),
         Refused::<{ UNKNOWN_FIELD | INVALID }>,
     ),
-)]
+))]
 async fn readyz(
     State(state): State<Arc<ApiState>>,
     caller: Result<Api, ApiError>,

@@ -8,7 +8,6 @@ use roster_registry::version::Version;
 use roster_wire::document::{DocumentChanged, DocumentView};
 use roster_wire::list::DocumentList;
 use roster_wire::query::{AuthorParams, CreateAppParams, PageParams, PollParams, ReadParams};
-use roster_wire::schemas::Tag;
 use smol_str::{SmolStr, ToSmolStr, format_smolstr};
 
 use crate::convert::document::DocumentBody;
@@ -17,16 +16,21 @@ use crate::error::Invalid;
 use crate::http::answer::{Answer, HandlerResult};
 use crate::http::extract::{App, Content, DocumentKey, Origin, When};
 use crate::http::query::Query;
-use crate::openapi::refusals::{
-    BODY, DOCUMENT_EXISTS, LIST, PRECONDITION_FAILED, READ, Refused, UNKNOWN_APP, UNKNOWN_DOCUMENT,
-    WRITE,
-};
-use crate::openapi::shapes::AnyDocument;
 use crate::reads::filter::Wanted;
 use crate::reads::lists::{ListId, Paging};
 use crate::reads::long_poll::{Poll, changes_list, document_changed, in_app};
 use crate::route::{Routes, routes};
 use crate::state::Api;
+
+#[cfg(feature = "openapi")]
+use {
+    crate::openapi::refusals::{
+        BODY, DOCUMENT_EXISTS, LIST, PRECONDITION_FAILED, READ, Refused, UNKNOWN_APP,
+        UNKNOWN_DOCUMENT, WRITE,
+    },
+    crate::openapi::shapes::AnyDocument,
+    roster_wire::schemas::Tag,
+};
 
 pub(super) fn routes() -> Routes {
     routes! {
@@ -38,7 +42,7 @@ pub(super) fn routes() -> Routes {
 }
 
 /// Lists the documents of an app in the order of their names.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/apps/{app}/documents",
     operation_id = "listDocuments",
@@ -48,7 +52,7 @@ pub(super) fn routes() -> Routes {
         (status = 200, description = "A page of documents.", body = DocumentList),
         Refused::<{ LIST | UNKNOWN_APP }>,
     ),
-)]
+))]
 async fn list(
     api: Api,
     App(name): App,
@@ -72,7 +76,7 @@ async fn list(
 }
 
 /// Reads a document.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/apps/{app}/documents/{name}",
     operation_id = "readDocument",
@@ -87,7 +91,7 @@ async fn list(
         ),
         Refused::<{ READ | UNKNOWN_APP | UNKNOWN_DOCUMENT }>,
     ),
-)]
+))]
 async fn read(
     api: Api,
     key: DocumentKey,
@@ -115,7 +119,7 @@ fn known<'a>(version: &'a Version, key: &DocumentKey) -> Result<&'a Document, Re
 /// Creates or replaces a document.
 ///
 /// The limits are 128 KiB per document, 1 MiB per app, and 100 levels of nesting.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     put,
     path = "/v1/apps/{app}/documents/{name}",
     operation_id = "putDocument",
@@ -137,7 +141,7 @@ fn known<'a>(version: &'a Version, key: &DocumentKey) -> Result<&'a Document, Re
         ),
         Refused::<{ WRITE | BODY | UNKNOWN_APP | DOCUMENT_EXISTS | PRECONDITION_FAILED }>,
     ),
-)]
+))]
 async fn put(
     api: Api,
     key: DocumentKey,
@@ -157,7 +161,7 @@ async fn put(
 }
 
 /// Deletes a document.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     delete,
     path = "/v1/apps/{app}/documents/{name}",
     operation_id = "deleteDocument",
@@ -169,7 +173,7 @@ async fn put(
             WRITE | UNKNOWN_APP | UNKNOWN_DOCUMENT | DOCUMENT_EXISTS | PRECONDITION_FAILED
         }>,
     ),
-)]
+))]
 async fn delete(
     api: Api,
     key: DocumentKey,

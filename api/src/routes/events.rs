@@ -8,7 +8,6 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use roster_registry::events::{Change, EventFilter, Kind, Kinds, Reason};
 use roster_registry::names::{InstanceId, Revision, TokenName};
-use roster_wire::event::EventList;
 use roster_wire::query::{EventFilterParams, HistoryParams, Order, PageParams, ReadParams};
 use roster_wire::scalar::Moment;
 use tokio::time::Instant;
@@ -18,12 +17,17 @@ use crate::convert::scalar::parse_time;
 use crate::error::{ApiError, Invalid};
 use crate::http::answer::{Answer, HandlerResult};
 use crate::http::query::Query;
-use crate::openapi::refusals::{READ, Refused};
 use crate::reads::event_filter::event_filter;
 use crate::reads::lists::Paging;
 use crate::registry::{HistoryPage, HistoryQuery};
 use crate::route::{Routes, routes};
 use crate::state::Api;
+
+#[cfg(feature = "openapi")]
+use {
+    crate::openapi::refusals::{READ, Refused},
+    roster_wire::event::EventList,
+};
 
 /// Size of one read of the history, see [`HistoryQuery::count`].
 const STEP: usize = 256;
@@ -43,7 +47,7 @@ pub(super) fn routes() -> Routes {
 
 /// Lists events from the history. A page may have fewer events than the limit even if more pages
 /// follow.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/events",
     operation_id = "listEvents",
@@ -53,7 +57,7 @@ pub(super) fn routes() -> Routes {
         (status = 200, description = "A page of events.", body = EventList),
         Refused::<{ READ }>,
     ),
-)]
+))]
 async fn events(
     api: Api,
     Query((reading, paging, events, params)): Query<(

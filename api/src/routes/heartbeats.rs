@@ -5,10 +5,9 @@ use roster_registry::command::Condition;
 use roster_registry::events::Address;
 use roster_registry::names::{Incarnation, InstanceKey};
 use roster_wire::heartbeat::RenewedView;
-use roster_wire::instance::{InstanceBody, RegisteredView, heartbeat_interval};
+use roster_wire::instance::heartbeat_interval;
 use roster_wire::query::HeartbeatParams;
 use roster_wire::scalar::Millis;
-use roster_wire::schemas::Tag;
 
 use super::instances;
 use crate::convert::instance::RegisterHow;
@@ -17,14 +16,20 @@ use crate::http::access::Subject;
 use crate::http::answer::{Answer, HandlerResult};
 use crate::http::extract::{Content, Key, Session};
 use crate::http::query::Query;
-use crate::openapi::refusals::{
-    ADDRESS_REUSED, BODY, Refused, STALE_INCARNATION, UNKNOWN_APP, UNKNOWN_INSTANCE,
-    UNKNOWN_SESSION, WRITE,
-};
-use crate::openapi::shapes::RenewedOrRegistered;
 use crate::registry::{Heartbeat, HeartbeatError, HeartbeatTarget, Renewal};
 use crate::route::{Routes, routes};
 use crate::state::Api;
+
+#[cfg(feature = "openapi")]
+use {
+    crate::openapi::refusals::{
+        ADDRESS_REUSED, BODY, Refused, STALE_INCARNATION, UNKNOWN_APP, UNKNOWN_INSTANCE,
+        UNKNOWN_SESSION, WRITE,
+    },
+    crate::openapi::shapes::RenewedOrRegistered,
+    roster_wire::instance::{InstanceBody, RegisteredView},
+    roster_wire::schemas::Tag,
+};
 
 pub(super) fn routes() -> Routes {
     routes! {
@@ -37,7 +42,7 @@ pub(super) fn routes() -> Routes {
 ///
 /// If the body is the instance's full record, the heartbeat also registers the instance if it does
 /// not exist.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     put,
     path = "/v1/apps/{app}/instances/{id}/heartbeat",
     operation_id = "heartbeatInstance",
@@ -61,7 +66,7 @@ pub(super) fn routes() -> Routes {
             | STALE_INCARNATION | ADDRESS_REUSED
         }>,
     ),
-)]
+))]
 async fn one(
     api: Api,
     Key(key): Key,
@@ -109,7 +114,7 @@ async fn observe(api: &Api, key: InstanceKey, incarnation: Option<Incarnation>) 
 }
 
 /// Renews a session.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     put,
     path = "/v1/sessions/{session}/heartbeat",
     operation_id = "heartbeatSession",
@@ -119,7 +124,7 @@ async fn observe(api: &Api, key: InstanceKey, incarnation: Option<Incarnation>) 
         (status = 200, description = "The session was renewed.", body = RenewedView),
         Refused::<{ WRITE | UNKNOWN_SESSION }>,
     ),
-)]
+))]
 async fn session(api: Api, Session(session): Session, _: Query<()>) -> HandlerResult {
     let session = api.registry.session_ids().read(&session)?;
     renew(&api, Heartbeat::of(HeartbeatTarget::Session(session))).await

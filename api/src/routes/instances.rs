@@ -9,15 +9,12 @@ use roster_registry::events::Kind;
 use roster_registry::health::Health;
 use roster_registry::names::{AppName, Incarnation, InstanceKey, Revision};
 use roster_registry::version::Version;
-use roster_wire::instance::{
-    ChangedView, HealthBody, InstanceBody, InstanceView, PatchBody, RegisteredView,
-};
+use roster_wire::instance::{ChangedView, InstanceBody, InstanceView, PatchBody};
 use roster_wire::list::InstanceList;
 use roster_wire::query::{
     AfterParams, DeregisterParams, DrainWaitParams, IncarnationParams, PageParams, PollParams,
     ReadParams, RegisterParams, SearchParams, SubscriberParams,
 };
-use roster_wire::schemas::Tag;
 
 use crate::convert::instance::{self, RegisterHow, registered_view, with_last_heartbeat};
 use crate::convert::scalar::reason;
@@ -25,10 +22,6 @@ use crate::error::{ApiError, decided_with_session};
 use crate::http::answer::{Answer, HandlerResult};
 use crate::http::extract::{App, Content, Key, LINEARIZABLE_READ, Unconditional, When};
 use crate::http::query::Query;
-use crate::openapi::refusals::{
-    BODY, INSTANCE_EXISTS, LIST, PRECONDITION_FAILED, READ, Refused, STALE_INCARNATION,
-    UNKNOWN_APP, UNKNOWN_INSTANCE, UNKNOWN_SESSION, WRITE,
-};
 use crate::reads::background::{INLINE_BYTES_MAX, INLINE_ITEMS_MAX};
 use crate::reads::drain::Drain;
 use crate::reads::filter::Wanted;
@@ -39,6 +32,16 @@ use crate::registry::{Consistency, LastHeartbeat};
 use crate::route::{Routes, routes};
 use crate::state::Api;
 use crate::subscribers::Protocol;
+
+#[cfg(feature = "openapi")]
+use {
+    crate::openapi::refusals::{
+        BODY, INSTANCE_EXISTS, LIST, PRECONDITION_FAILED, READ, Refused, STALE_INCARNATION,
+        UNKNOWN_APP, UNKNOWN_INSTANCE, UNKNOWN_SESSION, WRITE,
+    },
+    roster_wire::instance::{HealthBody, RegisteredView},
+    roster_wire::schemas::Tag,
+};
 
 pub(super) fn routes() -> Routes {
     routes! {
@@ -61,7 +64,7 @@ pub(super) fn routes() -> Routes {
 /// ends, and a new one begins with a new incarnation number. A process that starts should replace
 /// the instance in this way. Otherwise two processes with the same id could keep overwriting each
 /// other's record without noticing.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     put,
     path = "/v1/apps/{app}/instances/{id}",
     operation_id = "registerInstance",
@@ -86,7 +89,7 @@ pub(super) fn routes() -> Routes {
             | PRECONDITION_FAILED
         }>,
     ),
-)]
+))]
 async fn register(
     api: Api,
     Key(key): Key,
@@ -118,7 +121,7 @@ pub(super) async fn propose(
 }
 
 /// Reads an instance.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/apps/{app}/instances/{id}",
     operation_id = "readInstance",
@@ -133,7 +136,7 @@ pub(super) async fn propose(
         ),
         Refused::<{ READ | UNKNOWN_APP | UNKNOWN_INSTANCE }>,
     ),
-)]
+))]
 async fn read(
     api: Api,
     Key(key): Key,
@@ -175,7 +178,7 @@ async fn fetch_last_heartbeats(
 }
 
 /// Changes metadata, weight or payload by a JSON merge patch. Does not count as a heartbeat.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     patch,
     path = "/v1/apps/{app}/instances/{id}",
     operation_id = "patchInstance",
@@ -194,7 +197,7 @@ async fn fetch_last_heartbeats(
             | INSTANCE_EXISTS | PRECONDITION_FAILED
         }>,
     ),
-)]
+))]
 async fn patch(
     api: Api,
     Key(key): Key,
@@ -214,7 +217,7 @@ async fn patch(
 /// Only a change is written, so a health check may report every result. The health ends with the
 /// instance's incarnation, and needs only the grant `join`. With `wait`, the answer comes when every
 /// subscriber of the app has the change.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     put,
     path = "/v1/apps/{app}/instances/{id}/health",
     operation_id = "putHealth",
@@ -225,7 +228,7 @@ async fn patch(
         (status = 200, description = "The instance has this health.", body = ChangedView),
         Refused::<{ READ | WRITE | BODY | UNKNOWN_APP | UNKNOWN_INSTANCE | STALE_INCARNATION }>,
     ),
-)]
+))]
 async fn put_health(
     api: Api,
     Key(key): Key,
@@ -272,7 +275,7 @@ async fn set_health(
 }
 
 /// Deregisters an instance, which also deletes its shard.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     delete,
     path = "/v1/apps/{app}/instances/{id}",
     operation_id = "deregisterInstance",
@@ -285,7 +288,7 @@ async fn set_health(
             | PRECONDITION_FAILED
         }>,
     ),
-)]
+))]
 async fn deregister(
     api: Api,
     Key(key): Key,
@@ -323,7 +326,7 @@ fn query(
 }
 
 /// Lists the instances of an app in the order of their ids.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/apps/{app}/instances",
     operation_id = "listInstances",
@@ -333,7 +336,7 @@ fn query(
         (status = 200, description = "A page of instances.", body = InstanceList),
         Refused::<{ LIST | UNKNOWN_APP }>,
     ),
-)]
+))]
 async fn list(
     api: Api,
     App(name): App,
@@ -420,7 +423,7 @@ async fn whole(api: &Api, name: AppName, page: Page) -> HandlerResult {
 
 /// Searches the instances of all apps. The search for one page stops after a second, so a page may
 /// have fewer items than the limit even if more pages follow.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/instances",
     operation_id = "searchInstances",
@@ -430,7 +433,7 @@ async fn whole(api: &Api, name: AppName, page: Page) -> HandlerResult {
         (status = 200, description = "A page of instances.", body = InstanceList),
         Refused::<{ LIST }>,
     ),
-)]
+))]
 async fn search(
     api: Api,
     Query((reading, paging, params)): Query<(ReadParams, PageParams, SearchParams)>,

@@ -3,11 +3,10 @@
 use roster_registry::names::{LockKey, LockKind, LockName};
 use roster_wire::list::{ElectionList, LockList};
 use roster_wire::lock::{
-    AcquireBody, AcquiredView, BrokenView, CampaignBody, CampaignView, CheckView, ElectionView,
-    LockChanged, LockView, ReleaseBody, ResignBody,
+    AcquireBody, AcquiredView, CampaignBody, CampaignView, ElectionView, LockView, ReleaseBody,
+    ResignBody,
 };
 use roster_wire::query::{BreakParams, CheckParams, PageParams, PollParams, ReadParams};
-use roster_wire::schemas::Tag;
 
 use super::lock_queue::{AcquireOutcome, AfterWait, REPEATABLE};
 use crate::convert::lock::{self, acquire_request, campaign_request};
@@ -15,14 +14,20 @@ use crate::error::ApiError;
 use crate::http::answer::{Answer, HandlerResult};
 use crate::http::extract::{Content, Lock, Unconditional};
 use crate::http::query::Query;
-use crate::openapi::parameters::Idempotent;
-use crate::openapi::refusals::{
-    BODY, LIST, LOCK_HELD, ONCE, READ, Refused, STALE_TOKEN, UNKNOWN_ELECTION, UNKNOWN_LOCK,
-    UNKNOWN_SESSION, WRITE,
-};
 use crate::reads::lists::{ListId, Paging};
 use crate::route::{Routes, routes};
 use crate::state::Api;
+
+#[cfg(feature = "openapi")]
+use {
+    crate::openapi::parameters::Idempotent,
+    crate::openapi::refusals::{
+        BODY, LIST, LOCK_HELD, ONCE, READ, Refused, STALE_TOKEN, UNKNOWN_ELECTION, UNKNOWN_LOCK,
+        UNKNOWN_SESSION, WRITE,
+    },
+    roster_wire::lock::{BrokenView, CheckView, LockChanged},
+    roster_wire::schemas::Tag,
+};
 
 /// Number of holders and waiters up to which a lock is rendered on the request's own thread.
 const INLINE_REQUESTS_MAX: usize = 64;
@@ -57,7 +62,7 @@ macro_rules! common_routes {
         $(#[$break_doc:meta])+ $break:ident, $break_id:literal;
     ) => {
         $(#[$list_doc])+
-        #[utoipa::path(
+        #[cfg_attr(feature = "openapi", utoipa::path(
             get,
             path = concat!("/v1/", $tag),
             operation_id = $list_id,
@@ -67,7 +72,7 @@ macro_rules! common_routes {
                 (status = 200, description = concat!("A page of ", $tag, "."), body = $page),
                 Refused::<{ LIST }>,
             ),
-        )]
+        ))]
         async fn $list(
             api: Api,
             Query((reading, paging)): Query<(ReadParams, PageParams)>,
@@ -87,7 +92,7 @@ macro_rules! common_routes {
         }
 
         $(#[$read_doc])+
-        #[utoipa::path(
+        #[cfg_attr(feature = "openapi", utoipa::path(
             get,
             path = concat!("/v1/", $tag, "/{name}"),
             operation_id = $read_id,
@@ -97,7 +102,7 @@ macro_rules! common_routes {
                 (status = 200, description = "The state of the lock or election.", body = $view, headers(("ETag" = Tag))),
                 Refused::<{ READ | $unknown }>,
             ),
-        )]
+        ))]
         async fn $read(
             api: Api,
             Lock(name): Lock,
@@ -111,7 +116,7 @@ macro_rules! common_routes {
         }
 
         $(#[$release_doc])+
-        #[utoipa::path(
+        #[cfg_attr(feature = "openapi", utoipa::path(
             post,
             path = concat!("/v1/", $tag, "/{name}/", stringify!($release)),
             operation_id = $release_id,
@@ -126,7 +131,7 @@ macro_rules! common_routes {
                 ),
                 Refused::<{ WRITE | BODY | ONCE | UNKNOWN_SESSION | STALE_TOKEN }>,
             ),
-        )]
+        ))]
         async fn $release(
             api: Api,
             Lock(name): Lock,
@@ -141,7 +146,7 @@ macro_rules! common_routes {
         }
 
         $(#[$check_doc])+
-        #[utoipa::path(
+        #[cfg_attr(feature = "openapi", utoipa::path(
             get,
             path = concat!("/v1/", $tag, "/{name}/check"),
             operation_id = $check_id,
@@ -151,7 +156,7 @@ macro_rules! common_routes {
                 (status = 200, description = "The result of the check.", body = CheckView),
                 Refused::<{ READ }>,
             ),
-        )]
+        ))]
         async fn $check(
             api: Api,
             Lock(name): Lock,
@@ -161,7 +166,7 @@ macro_rules! common_routes {
         }
 
         $(#[$break_doc])+
-        #[utoipa::path(
+        #[cfg_attr(feature = "openapi", utoipa::path(
             delete,
             path = concat!("/v1/", $tag, "/{name}"),
             operation_id = $break_id,
@@ -171,7 +176,7 @@ macro_rules! common_routes {
                 (status = 200, description = "The former holders.", body = BrokenView),
                 Refused::<{ WRITE | $unknown | STALE_TOKEN }>,
             ),
-        )]
+        ))]
         async fn $break(
             api: Api,
             Lock(name): Lock,
@@ -214,7 +219,7 @@ common_routes! {
 
 /// Acquires a lock, and optionally waits for it. A waiter whose connection is closed leaves the
 /// queue, unless it repeats the request within 2 s.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     post,
     path = "/v1/locks/{name}/acquire",
     operation_id = "acquireLock",
@@ -225,7 +230,7 @@ common_routes! {
         (status = 200, description = "The lock is held.", body = AcquiredView),
         Refused::<{ WRITE | BODY | UNKNOWN_SESSION | LOCK_HELD }>,
     ),
-)]
+))]
 async fn acquire(api: Api, Lock(name): Lock, _: Query<()>, content: Content) -> HandlerResult {
     content.reject_idempotency_key(REPEATABLE)?;
     let lock = LockKey::new(LockKind::Lock, name.clone());
@@ -249,7 +254,7 @@ async fn acquire(api: Api, Lock(name): Lock, _: Query<()>, content: Content) -> 
 ///
 /// The candidacy continues after `wait` has run out, until the candidate resigns or its session
 /// ends.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     post,
     path = "/v1/elections/{name}/campaign",
     operation_id = "campaign",
@@ -260,7 +265,7 @@ async fn acquire(api: Api, Lock(name): Lock, _: Query<()>, content: Content) -> 
         (status = 200, description = "The state of the candidacy.", body = CampaignView),
         Refused::<{ WRITE | BODY | UNKNOWN_SESSION | LOCK_HELD }>,
     ),
-)]
+))]
 async fn campaign(api: Api, Lock(name): Lock, _: Query<()>, content: Content) -> HandlerResult {
     content.reject_idempotency_key(REPEATABLE)?;
     let lock = LockKey::new(LockKind::Election, name.clone());

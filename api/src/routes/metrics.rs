@@ -6,10 +6,12 @@ use http::header::{ACCEPT, CONTENT_TYPE};
 
 use crate::error::ApiError;
 use crate::http::query::Query;
-use crate::openapi::refusals::{ANY, NOT_READY, Refused, TIMEOUT};
 use crate::registry::Exposition;
 use crate::route::{Routes, routes};
 use crate::state::Api;
+
+#[cfg(feature = "openapi")]
+use crate::openapi::refusals::{ANY, NOT_READY, Refused, TIMEOUT};
 
 pub(super) fn routes() -> Routes {
     routes! {
@@ -19,7 +21,7 @@ pub(super) fn routes() -> Routes {
 
 /// Returns all metrics of this node for Prometheus. Works without a leader and while the node is
 /// loading.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/metrics",
     operation_id = "readMetrics",
@@ -35,7 +37,7 @@ pub(super) fn routes() -> Routes {
         ),
         Refused::<{ ANY | NOT_READY | TIMEOUT }>,
     ),
-)]
+))]
 // Renders the metrics on a background thread, since that is expensive.
 async fn metrics(api: Api, headers: HeaderMap, _: Query<()>) -> Result<Response, ApiError> {
     let form = wanted(&headers);

@@ -11,12 +11,14 @@ use crate::error::Invalid;
 use crate::http::answer::{Answer, HandlerResult};
 use crate::http::extract::{Content, NodeNumber};
 use crate::http::query::Query;
-use crate::openapi::refusals::{
-    BODY, CANNOT_LEAD, NEEDS_UPGRADE, QUORUM_AT_RISK, Refused, UNKNOWN_NODE, WRITE,
-};
 use crate::registry::{NodeChange, NodeRefusal};
 use crate::route::{Routes, routes};
 use crate::state::Api;
+
+#[cfg(feature = "openapi")]
+use crate::openapi::refusals::{
+    BODY, CANNOT_LEAD, NEEDS_UPGRADE, QUORUM_AT_RISK, Refused, UNKNOWN_NODE, WRITE,
+};
 
 pub(super) fn routes() -> Routes {
     routes! {
@@ -30,7 +32,7 @@ pub(super) fn routes() -> Routes {
 
 /// Sets how many nodes vote. The others are standbys: they have all data and serve requests. The
 /// leader picks the voters, and makes the change as soon as enough nodes have caught up.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     put,
     path = "/v1/cluster/voters",
     operation_id = "setVoters",
@@ -41,7 +43,7 @@ pub(super) fn routes() -> Routes {
         (status = 200, description = "The number of nodes that will vote.", body = VotersChanged),
         Refused::<{ WRITE | BODY | QUORUM_AT_RISK | NEEDS_UPGRADE }>,
     ),
-)]
+))]
 async fn set_voters(
     api: Api,
     Query(ShrinkParams { shrink }): Query<ShrinkParams>,
@@ -63,7 +65,7 @@ async fn set_voters(
 }
 
 /// Makes a node the leader.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     post,
     path = "/v1/cluster/nodes/{node}/lead",
     operation_id = "makeLeader",
@@ -73,7 +75,7 @@ async fn set_voters(
         (status = 200, description = "The node leads.", body = NodeChanged),
         Refused::<{ WRITE | UNKNOWN_NODE | CANNOT_LEAD }>,
     ),
-)]
+))]
 async fn lead(api: Api, NodeNumber(node): NodeNumber, _: Query<()>) -> HandlerResult {
     api.registry.change_node(node, NodeChange::Lead).await?;
     changed(&api, node, "chosen as leader")
@@ -82,7 +84,7 @@ async fn lead(api: Api, NodeNumber(node): NodeNumber, _: Query<()>) -> HandlerRe
 /// Prepares a node for maintenance: it hands its leadership over, stands for election only if no
 /// other node can win, and reports that it is not ready, so that load balancers send it no requests.
 /// It still votes and stores all data. Restarting the node ends the maintenance.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     post,
     path = "/v1/cluster/nodes/{node}/drain",
     operation_id = "drainNode",
@@ -92,7 +94,7 @@ async fn lead(api: Api, NodeNumber(node): NodeNumber, _: Query<()>) -> HandlerRe
         (status = 200, description = "The node is drained.", body = NodeChanged),
         Refused::<{ WRITE | UNKNOWN_NODE | QUORUM_AT_RISK }>,
     ),
-)]
+))]
 async fn drain(
     api: Api,
     NodeNumber(node): NodeNumber,
@@ -110,7 +112,7 @@ async fn drain(
 }
 
 /// Ends the maintenance of a node.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     post,
     path = "/v1/cluster/nodes/{node}/resume",
     operation_id = "resumeNode",
@@ -120,7 +122,7 @@ async fn drain(
         (status = 200, description = "The node is not drained.", body = NodeChanged),
         Refused::<{ WRITE | UNKNOWN_NODE }>,
     ),
-)]
+))]
 async fn resume(api: Api, NodeNumber(node): NodeNumber, _: Query<()>) -> HandlerResult {
     api.registry.drain(node, false).await?;
     changed(&api, node, "maintenance ended")
@@ -128,7 +130,7 @@ async fn resume(api: Api, NodeNumber(node): NodeNumber, _: Query<()>) -> Handler
 
 /// Removes a node from the cluster permanently. If it was a voter, a non-voting node (a standby)
 /// takes its place. The removed node stops, and can only rejoin with an empty data folder.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     delete,
     path = "/v1/cluster/nodes/{node}",
     operation_id = "removeNode",
@@ -138,7 +140,7 @@ async fn resume(api: Api, NodeNumber(node): NodeNumber, _: Query<()>) -> Handler
         (status = 200, description = "The node is removed.", body = NodeChanged),
         Refused::<{ WRITE | UNKNOWN_NODE | QUORUM_AT_RISK }>,
     ),
-)]
+))]
 async fn remove(
     api: Api,
     NodeNumber(node): NodeNumber,

@@ -8,9 +8,13 @@ use http::HeaderMap;
 use twox_hash::XxHash64;
 
 use crate::http::answer::cacheable;
-use crate::openapi::parameters::Cached;
-use crate::openapi::refusals::{OVERLOADED, Refused};
 use crate::route::{Routes, routes};
+
+#[cfg(feature = "openapi")]
+use {
+    crate::openapi::parameters::Cached,
+    crate::openapi::refusals::{OVERLOADED, Refused},
+};
 
 /// The document, which `crate::openapi` generates and a test keeps current.
 const DOCUMENT: &[u8] = include_bytes!("../../openapi.json");
@@ -22,7 +26,7 @@ pub(super) fn routes() -> Routes {
 }
 
 /// Returns this OpenAPI document.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/openapi.json",
     operation_id = "readOpenApi",
@@ -33,7 +37,7 @@ pub(super) fn routes() -> Routes {
         (status = 304, description = "The client's copy is current.", headers(("ETag" = String))),
         Refused::<{ OVERLOADED }>,
     ),
-)]
+))]
 async fn document(headers: HeaderMap) -> Response {
     static TAG: LazyLock<String> =
         LazyLock::new(|| format!("\"{:016x}\"", XxHash64::oneshot(0, DOCUMENT)));

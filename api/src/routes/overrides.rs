@@ -3,7 +3,6 @@
 use roster_registry::command::{ClearOverride, Refusal};
 use roster_wire::instance::{OverrideBody, OverrideChanged, OverrideView};
 use roster_wire::query::{ClearOverrideParams, DrainWaitParams, ReadParams};
-use roster_wire::schemas::Tag;
 
 use crate::convert::instance::put_override;
 use crate::convert::scalar::reason;
@@ -11,10 +10,15 @@ use crate::error::ApiError;
 use crate::http::answer::{Answer, HandlerResult};
 use crate::http::extract::{Content, Key, Unconditional};
 use crate::http::query::Query;
-use crate::openapi::refusals::{BODY, READ, Refused, UNKNOWN_APP, UNKNOWN_OVERRIDE, WRITE};
 use crate::reads::drain::Drain;
 use crate::route::{Routes, routes};
 use crate::state::Api;
+
+#[cfg(feature = "openapi")]
+use {
+    crate::openapi::refusals::{BODY, READ, Refused, UNKNOWN_APP, UNKNOWN_OVERRIDE, WRITE},
+    roster_wire::schemas::Tag,
+};
 
 pub(super) fn routes() -> Routes {
     routes! {
@@ -25,7 +29,7 @@ pub(super) fn routes() -> Routes {
 }
 
 /// Reads the override of an instance's state.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/apps/{app}/instances/{id}/override",
     operation_id = "readOverride",
@@ -35,7 +39,7 @@ pub(super) fn routes() -> Routes {
         (status = 200, description = "The override.", body = OverrideView, headers(("ETag" = Tag))),
         Refused::<{ READ | UNKNOWN_APP | UNKNOWN_OVERRIDE }>,
     ),
-)]
+))]
 async fn read(api: Api, Key(key): Key, Query(reading): Query<ReadParams>) -> HandlerResult {
     let version = api.read(&key, reading).await?;
     if version.catalog.app(&key.app).is_none() {
@@ -48,7 +52,7 @@ async fn read(api: Api, Key(key): Key, Query(reading): Query<ReadParams>) -> Han
 /// Overrides the state of an instance, for example to drain it.
 ///
 /// With `wait`, the answer comes when every subscriber of the app has the change.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     put,
     path = "/v1/apps/{app}/instances/{id}/override",
     operation_id = "putOverride",
@@ -64,7 +68,7 @@ async fn read(api: Api, Key(key): Key, Query(reading): Query<ReadParams>) -> Han
         ),
         Refused::<{ WRITE | BODY | UNKNOWN_APP }>,
     ),
-)]
+))]
 async fn put(
     api: Api,
     Key(key): Key,
@@ -84,7 +88,7 @@ async fn put(
 }
 
 /// Removes the override of an instance's state.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     delete,
     path = "/v1/apps/{app}/instances/{id}/override",
     operation_id = "clearOverride",
@@ -94,7 +98,7 @@ async fn put(
         (status = 200, description = "The override was removed.", body = OverrideChanged),
         Refused::<{ WRITE | UNKNOWN_APP }>,
     ),
-)]
+))]
 async fn clear(
     api: Api,
     Key(key): Key,

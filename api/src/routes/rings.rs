@@ -13,10 +13,9 @@ use roster_wire::keys::Keys;
 use roster_wire::query::{OwnersParams, PollParams, ReadParams};
 use roster_wire::ring::{
     OwnerView, OwnersBody, OwnersList, OwnersOfKey, OwnersView, RingBody, RingChanged, RingView,
-    SimulateBody, SimulatedView,
+    SimulateBody,
 };
 use roster_wire::scalar::Integer;
-use roster_wire::schemas::Tag;
 
 use crate::convert::ring::{
     Side, key_within_limit, keys_within_limits, put_ring, replicas, ring_after, simulated_view,
@@ -25,15 +24,22 @@ use crate::error::{ApiError, Invalid};
 use crate::http::answer::{Answer, HandlerResult};
 use crate::http::extract::{App, Content, When};
 use crate::http::query::{Query, binary_parameter};
-use crate::openapi::refusals::{
-    BODY, NO_RING, PRECONDITION_FAILED, READ, RING_EXISTS, Refused, STALE_EPOCH, UNKNOWN_APP, WRITE,
-};
 use crate::reads::background::{INLINE_ITEMS_MAX, YieldTimer};
 use crate::reads::long_poll::{Poll, in_app};
 use crate::reads::shared_answers::{Compression, Question};
 use crate::registry::Encoding;
 use crate::route::{Routes, routes};
 use crate::state::Api;
+
+#[cfg(feature = "openapi")]
+use {
+    crate::openapi::refusals::{
+        BODY, NO_RING, PRECONDITION_FAILED, READ, RING_EXISTS, Refused, STALE_EPOCH, UNKNOWN_APP,
+        WRITE,
+    },
+    roster_wire::ring::SimulatedView,
+    roster_wire::schemas::Tag,
+};
 
 /// Number of keys that `POST …/ring/simulate` generates if the request has no keys.
 const PROBES: usize = 10_000;
@@ -64,7 +70,7 @@ pub(super) fn routes() -> Routes {
 /// Creates the ring of an app, or changes its settings.
 ///
 /// The seed cannot be changed while the ring exists (400 `invalid-seed`).
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     put,
     path = "/v1/apps/{app}/ring",
     operation_id = "putRing",
@@ -86,7 +92,7 @@ pub(super) fn routes() -> Routes {
         ),
         Refused::<{ WRITE | BODY | UNKNOWN_APP | RING_EXISTS | PRECONDITION_FAILED }>,
     ),
-)]
+))]
 async fn put(
     api: Api,
     App(app): App,
@@ -101,7 +107,7 @@ async fn put(
 }
 
 /// Deletes the ring of an app.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     delete,
     path = "/v1/apps/{app}/ring",
     operation_id = "deleteRing",
@@ -111,7 +117,7 @@ async fn put(
         (status = 200, description = "The ring was deleted.", body = RingChanged),
         Refused::<{ WRITE | UNKNOWN_APP | NO_RING | RING_EXISTS | PRECONDITION_FAILED }>,
     ),
-)]
+))]
 async fn delete(api: Api, App(app): App, When(condition): When, _: Query<()>) -> HandlerResult {
     let command = DeleteRing { app: app.clone(), condition };
     let (revision, ()) = api.propose(command).await?;
@@ -120,7 +126,7 @@ async fn delete(api: Api, App(app): App, When(condition): When, _: Query<()>) ->
 
 /// Compacts the ring. Keys are hashed to slots, and an instance that leaves the ring leaves its
 /// slots vacant. Removing the vacant slots makes look-ups faster, but many keys change their owner.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     post,
     path = "/v1/apps/{app}/ring/compact",
     operation_id = "compactRing",
@@ -135,7 +141,7 @@ async fn delete(api: Api, App(app): App, When(condition): When, _: Query<()>) ->
         ),
         Refused::<{ WRITE | UNKNOWN_APP | NO_RING | RING_EXISTS | PRECONDITION_FAILED }>,
     ),
-)]
+))]
 async fn compact(api: Api, App(app): App, When(condition): When, _: Query<()>) -> HandlerResult {
     let command = CompactRing { app: app.clone(), condition };
     let (revision, epoch) = api.propose(command).await?;
@@ -155,7 +161,7 @@ fn changed(app: &AppName, epoch: Option<Revision>, revision: Revision) -> Answer
 ///
 /// The `epoch` in the answer is the revision of the ring's last change. Pass it as `index` to wait
 /// for the next change (a long poll).
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/apps/{app}/ring",
     operation_id = "readRing",
@@ -170,7 +176,7 @@ fn changed(app: &AppName, epoch: Option<Revision>, revision: Revision) -> Answer
         ),
         Refused::<{ READ | UNKNOWN_APP | NO_RING }>,
     ),
-)]
+))]
 async fn read(
     api: Api,
     App(app): App,
@@ -223,7 +229,7 @@ fn left_out(catalog: &Catalog, app: &AppName, ring: &Ring) -> Vec<String> {
 }
 
 /// Looks up the owners of a key. The first one is responsible for it, the others hold copies.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/apps/{app}/ring/owners",
     operation_id = "ownersOfKey",
@@ -237,7 +243,7 @@ fn left_out(catalog: &Catalog, app: &AppName, ring: &Ring) -> Vec<String> {
         ),
         Refused::<{ READ | UNKNOWN_APP | NO_RING | STALE_EPOCH }>,
     ),
-)]
+))]
 async fn owners(
     api: Api,
     App(app): App,
@@ -261,7 +267,7 @@ async fn owners(
 }
 
 /// Looks up the owners of up to 10,000 keys, in the order of the keys.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     post,
     path = "/v1/apps/{app}/ring/owners",
     operation_id = "ownersOfKeys",
@@ -276,7 +282,7 @@ async fn owners(
         ),
         Refused::<{ READ | BODY | UNKNOWN_APP | NO_RING | STALE_EPOCH }>,
     ),
-)]
+))]
 async fn owners_of_many(
     api: Api,
     App(app): App,
@@ -334,7 +340,7 @@ async fn look_up(ring: &Ring, keys: &Keys, replicas: usize) -> Result<Vec<Owners
 /// Simulates workers leaving and joining, and lists the keys that would move. Changes nothing.
 ///
 /// Without `keys`, 10,000 generated keys are examined and no moves are listed.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     post,
     path = "/v1/apps/{app}/ring/simulate",
     operation_id = "simulateRing",
@@ -349,7 +355,7 @@ async fn look_up(ring: &Ring, keys: &Keys, replicas: usize) -> Result<Vec<Owners
         ),
         Refused::<{ READ | BODY | UNKNOWN_APP | NO_RING }>,
     ),
-)]
+))]
 async fn simulate(
     api: Api,
     App(app): App,

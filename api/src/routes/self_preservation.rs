@@ -3,18 +3,21 @@
 
 use roster_registry::command::ClearEvictionOverride;
 use roster_wire::query::{ReadParams, ScopeParams};
-use roster_wire::self_preservation::{
-    EvictionOverrideBody, EvictionOverrideChanged, SelfPreservationStatus,
-};
+use roster_wire::self_preservation::{EvictionOverrideBody, EvictionOverrideChanged};
 
 use crate::convert::self_preservation::{put_eviction_override, scope_named, status};
 use crate::http::access::Subject;
 use crate::http::answer::{Answer, HandlerResult};
 use crate::http::extract::{Content, Unconditional};
 use crate::http::query::Query;
-use crate::openapi::refusals::{BODY, READ, Refused, UNKNOWN_APP, WRITE};
 use crate::route::{Routes, routes};
 use crate::state::Api;
+
+#[cfg(feature = "openapi")]
+use {
+    crate::openapi::refusals::{BODY, READ, Refused, UNKNOWN_APP, WRITE},
+    roster_wire::self_preservation::SelfPreservationStatus,
+};
 
 pub(super) fn routes() -> Routes {
     routes! {
@@ -25,7 +28,7 @@ pub(super) fn routes() -> Routes {
 }
 
 /// Reads the state of self-preservation, which slows evictions when many instances expire at once.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/cluster/evictions",
     operation_id = "readSelfPreservation",
@@ -35,7 +38,7 @@ pub(super) fn routes() -> Routes {
         (status = 200, description = "The state and its thresholds.", body = SelfPreservationStatus),
         Refused::<{ READ }>,
     ),
-)]
+))]
 async fn read(api: Api, Query(reading): Query<ReadParams>) -> HandlerResult {
     let version = api.read(Subject::Everything, reading).await?;
     let settings = api.registry.self_preservation_settings();
@@ -46,7 +49,7 @@ async fn read(api: Api, Query(reading): Query<ReadParams>) -> HandlerResult {
 /// Overrides self-preservation for all apps or for one.
 ///
 /// `allow` evicts expired instances at the normal rate; `suspend` evicts none.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     put,
     path = "/v1/cluster/evictions",
     operation_id = "putEvictionOverride",
@@ -56,7 +59,7 @@ async fn read(api: Api, Query(reading): Query<ReadParams>) -> HandlerResult {
         (status = 200, description = "The override is set.", body = EvictionOverrideChanged),
         Refused::<{ WRITE | BODY | UNKNOWN_APP }>,
     ),
-)]
+))]
 async fn put(api: Api, _: Unconditional, _: Query<()>, content: Content) -> HandlerResult {
     let command = put_eviction_override(content.json::<EvictionOverrideBody>()?)?;
     let (scope, mode) = (command.scope.clone(), command.mode);
@@ -66,7 +69,7 @@ async fn put(api: Api, _: Unconditional, _: Query<()>, content: Content) -> Hand
 }
 
 /// Removes an override of self-preservation. Succeeds if there is none.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     delete,
     path = "/v1/cluster/evictions",
     operation_id = "clearEvictionOverride",
@@ -76,7 +79,7 @@ async fn put(api: Api, _: Unconditional, _: Query<()>, content: Content) -> Hand
         (status = 200, description = "There is no override any more.", body = EvictionOverrideChanged),
         Refused::<{ WRITE | UNKNOWN_APP }>,
     ),
-)]
+))]
 async fn clear(api: Api, _: Unconditional, Query(params): Query<ScopeParams>) -> HandlerResult {
     let scope = scope_named(params)?;
     let command = ClearEvictionOverride { scope: scope.clone() };

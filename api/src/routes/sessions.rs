@@ -10,7 +10,6 @@ use roster_registry::version::Version;
 use roster_wire::list::SessionList;
 use roster_wire::query::{PageParams, PollParams, ReadParams};
 use roster_wire::scalar::Text;
-use roster_wire::schemas::Tag;
 use roster_wire::session::{SessionBody, SessionClosed, SessionOpened, SessionView, instances};
 
 use crate::convert::session::open_session;
@@ -18,13 +17,18 @@ use crate::error::Invalid;
 use crate::http::answer::{Answer, HandlerResult};
 use crate::http::extract::{Content, Session};
 use crate::http::query::Query;
-use crate::openapi::parameters::Idempotent;
-use crate::openapi::refusals::{BODY, LIST, ONCE, READ, Refused, UNKNOWN_SESSION, WRITE};
 use crate::reads::background::{INLINE_ITEMS_MAX, YieldTimer};
 use crate::reads::lists::{ListId, Page, Paging};
 use crate::reads::long_poll::{Poll, of_session};
 use crate::route::{Routes, routes};
 use crate::state::Api;
+
+#[cfg(feature = "openapi")]
+use {
+    crate::openapi::parameters::Idempotent,
+    crate::openapi::refusals::{BODY, LIST, ONCE, READ, Refused, UNKNOWN_SESSION, WRITE},
+    roster_wire::schemas::Tag,
+};
 
 pub(super) fn routes() -> Routes {
     routes! {
@@ -39,7 +43,7 @@ pub(super) fn routes() -> Routes {
 ///
 /// The session lives as long as heartbeats arrive within its TTL. When it ends, everything that
 /// belongs to it ends too.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     post,
     path = "/v1/sessions",
     operation_id = "openSession",
@@ -50,7 +54,7 @@ pub(super) fn routes() -> Routes {
         (status = 201, description = "The session is open.", body = SessionOpened),
         Refused::<{ WRITE | BODY | ONCE }>,
     ),
-)]
+))]
 async fn open(api: Api, _: Query<()>, content: Content) -> HandlerResult {
     let request = content.idempotency_key(api.registry.caller_name())?;
     let command = open_session(content.json_or_default::<SessionBody>()?, request)?;
@@ -66,7 +70,7 @@ async fn open(api: Api, _: Query<()>, content: Content) -> HandlerResult {
 /// Lists sessions in the order in which they were opened.
 ///
 /// Private sessions, which end with their only instance, are left out.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/sessions",
     operation_id = "listSessions",
@@ -76,7 +80,7 @@ async fn open(api: Api, _: Query<()>, content: Content) -> HandlerResult {
         (status = 200, description = "A page of sessions.", body = SessionList),
         Refused::<{ LIST }>,
     ),
-)]
+))]
 async fn list(
     api: Api,
     Query((reading, paging)): Query<(ReadParams, PageParams)>,
@@ -118,7 +122,7 @@ async fn list_page(page: &Page) -> HandlerResult {
 }
 
 /// Reads a session with its instances, locks and candidacies.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/sessions/{session}",
     operation_id = "readSession",
@@ -133,7 +137,7 @@ async fn list_page(page: &Page) -> HandlerResult {
         ),
         Refused::<{ READ | UNKNOWN_SESSION }>,
     ),
-)]
+))]
 async fn read(
     api: Api,
     Session(session): Session,
@@ -166,7 +170,7 @@ fn show(catalog: &Catalog, id: SessionId) -> HandlerResult {
 }
 
 /// Closes a session, and removes its instances, locks and candidacies in the same revision.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     delete,
     path = "/v1/sessions/{session}",
     operation_id = "closeSession",
@@ -176,7 +180,7 @@ fn show(catalog: &Catalog, id: SessionId) -> HandlerResult {
         (status = 200, description = "The session is closed.", body = SessionClosed),
         Refused::<{ WRITE | UNKNOWN_SESSION }>,
     ),
-)]
+))]
 async fn close(api: Api, Session(session): Session, _: Query<()>) -> HandlerResult {
     let session = api.registry.session_ids().read(&session)?;
     let command = CloseSession { session };

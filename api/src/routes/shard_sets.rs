@@ -9,23 +9,26 @@ use roster_registry::shards::scaling;
 use roster_registry::version::Version;
 use roster_wire::list::ShardSetList;
 use roster_wire::query::{PageParams, ReadParams};
-use roster_wire::schemas::Tag;
-use roster_wire::shard_set::{
-    PlanBody, PlanView, ScalingView, ShardSetBody, ShardSetChanged, ShardSetView,
-};
+use roster_wire::shard_set::{PlanBody, PlanView, ShardSetBody, ShardSetChanged, ShardSetView};
 
 use crate::convert::shard_set::{put_shard_set, scaling_view, simulate};
 use crate::error::ApiError;
 use crate::http::answer::{Answer, HandlerResult};
 use crate::http::extract::{Content, Set, When};
 use crate::http::query::Query;
-use crate::openapi::refusals::{
-    BODY, LIST, NO_SCALING, PRECONDITION_FAILED, READ, Refused, SHARD_SET_EXISTS, UNKNOWN_APP,
-    UNKNOWN_SHARD_SET, WRITE,
-};
 use crate::reads::lists::{ListId, Paging};
 use crate::route::{Routes, routes};
 use crate::state::Api;
+
+#[cfg(feature = "openapi")]
+use {
+    crate::openapi::refusals::{
+        BODY, LIST, NO_SCALING, PRECONDITION_FAILED, READ, Refused, SHARD_SET_EXISTS, UNKNOWN_APP,
+        UNKNOWN_SHARD_SET, WRITE,
+    },
+    roster_wire::schemas::Tag,
+    roster_wire::shard_set::ScalingView,
+};
 
 pub(super) fn routes() -> Routes {
     routes! {
@@ -39,7 +42,7 @@ pub(super) fn routes() -> Routes {
 }
 
 /// Lists shard sets in the order of their names.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/shard-sets",
     operation_id = "listShardSets",
@@ -49,7 +52,7 @@ pub(super) fn routes() -> Routes {
         (status = 200, description = "A page of shard sets.", body = ShardSetList),
         Refused::<{ LIST }>,
     ),
-)]
+))]
 async fn list(
     api: Api,
     Query((reading, paging)): Query<(ReadParams, PageParams)>,
@@ -66,7 +69,7 @@ async fn list(
 }
 
 /// Reads a shard set with the distribution of its shards.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/shard-sets/{set}",
     operation_id = "readShardSet",
@@ -81,7 +84,7 @@ async fn list(
         ),
         Refused::<{ READ | UNKNOWN_SHARD_SET }>,
     ),
-)]
+))]
 async fn read(api: Api, Set(name): Set, Query(reading): Query<ReadParams>) -> HandlerResult {
     let version = api.read(&name, reading).await?;
     let set = known(&version, &name)?;
@@ -97,7 +100,7 @@ pub(super) fn known<'a>(
 
 /// Creates a shard set or replaces its configuration. Fields that are left out get their default
 /// values.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     put,
     path = "/v1/shard-sets/{set}",
     operation_id = "putShardSet",
@@ -121,7 +124,7 @@ pub(super) fn known<'a>(
             WRITE | BODY | UNKNOWN_APP | SHARD_SET_EXISTS | PRECONDITION_FAILED
         }>,
     ),
-)]
+))]
 async fn put(
     api: Api,
     Set(set): Set,
@@ -136,7 +139,7 @@ async fn put(
 }
 
 /// Deletes a shard set with all its assignments.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     delete,
     path = "/v1/shard-sets/{set}",
     operation_id = "deleteShardSet",
@@ -146,7 +149,7 @@ async fn put(
         (status = 200, description = "The shard set was deleted.", body = ShardSetChanged),
         Refused::<{ WRITE | UNKNOWN_SHARD_SET | SHARD_SET_EXISTS | PRECONDITION_FAILED }>,
     ),
-)]
+))]
 async fn delete(api: Api, Set(set): Set, When(condition): When, _: Query<()>) -> HandlerResult {
     let command = DeleteShardSet { set: set.clone(), condition };
     let (revision, ()) = api.propose(command).await?;
@@ -158,7 +161,7 @@ fn changed(set: &ShardSetName, revision: Revision) -> Answer {
 }
 
 /// Reads the desired number of workers, for autoscalers.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/shard-sets/{set}/scaling",
     operation_id = "readScaling",
@@ -168,7 +171,7 @@ fn changed(set: &ShardSetName, revision: Revision) -> Answer {
         (status = 200, description = "The desired number and its reason.", body = ScalingView),
         Refused::<{ READ | UNKNOWN_SHARD_SET | NO_SCALING }>,
     ),
-)]
+))]
 async fn scaling(api: Api, Set(name): Set, Query(reading): Query<ReadParams>) -> HandlerResult {
     let version = api.read(&name, reading).await?;
     let ShardSet { record, table } = &**known(&version, &name)?;
@@ -181,7 +184,7 @@ async fn scaling(api: Api, Set(name): Set, Query(reading): Query<ReadParams>) ->
 }
 
 /// Simulates workers joining and leaving, and lists the shards that would move. Changes nothing.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     post,
     path = "/v1/shard-sets/{set}/plan",
     operation_id = "planShards",
@@ -192,7 +195,7 @@ async fn scaling(api: Api, Set(name): Set, Query(reading): Query<ReadParams>) ->
         (status = 200, description = "The shards that would move.", body = PlanView),
         Refused::<{ READ | BODY | UNKNOWN_SHARD_SET }>,
     ),
-)]
+))]
 async fn plan(
     api: Api,
     Set(name): Set,

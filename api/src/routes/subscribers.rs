@@ -12,11 +12,13 @@ use crate::http::access::Subject;
 use crate::http::answer::{Answer, HandlerResult};
 use crate::http::extract::{App, Content, Id, Unconditional};
 use crate::http::query::Query;
-use crate::openapi::refusals::{BODY, READ, Refused};
 use crate::reads::drain::{Round, unanswered};
 use crate::route::{Routes, routes};
 use crate::state::Api;
 use crate::subscribers::{DEPENDENCIES_MAX, LEFT, Name, Question};
+
+#[cfg(feature = "openapi")]
+use crate::openapi::refusals::{BODY, READ, Refused};
 
 pub(super) fn routes() -> Routes {
     routes! {
@@ -30,7 +32,7 @@ pub(super) fn routes() -> Routes {
 /// Lists the clients that follow the instances of an app, on all nodes. Works without a leader.
 ///
 /// The app need not exist.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/apps/{app}/subscribers",
     operation_id = "listSubscribers",
@@ -40,7 +42,7 @@ pub(super) fn routes() -> Routes {
         (status = 200, description = "The subscribers.", body = SubscriberList),
         Refused::<{ READ }>,
     ),
-)]
+))]
 async fn list(api: Api, App(app): App, _: Query<()>) -> HandlerResult {
     api.registry.authorize(Subject::from(&app))?;
     api.registry.budget.take_turn().await;
@@ -54,7 +56,7 @@ async fn list(api: Api, App(app): App, _: Query<()>) -> HandlerResult {
 
 /// Lists which apps follow which, among the followed apps that the caller may read. Works without a
 /// leader.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/dependencies",
     operation_id = "listDependencies",
@@ -63,7 +65,7 @@ async fn list(api: Api, App(app): App, _: Query<()>) -> HandlerResult {
         (status = 200, description = "The dependencies.", body = DependencyList),
         Refused::<{ READ }>,
     ),
-)]
+))]
 async fn dependencies(api: Api, _: Query<()>) -> HandlerResult {
     let readable = api.registry.readable()?;
     api.registry.budget.take_turn().await;
@@ -86,7 +88,7 @@ async fn dependencies(api: Api, _: Query<()>) -> HandlerResult {
 }
 
 /// Answers an `ack-request` of a watch, at any node, with the token of that watch.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     put,
     path = "/v1/subscribers/{id}",
     operation_id = "acknowledge",
@@ -97,7 +99,7 @@ async fn dependencies(api: Api, _: Query<()>) -> HandlerResult {
         (status = 200, description = "The revision is acknowledged.", body = SubscriberChanged),
         Refused::<{ READ | BODY }>,
     ),
-)]
+))]
 async fn acknowledge(
     api: Api,
     id: Id,
@@ -109,7 +111,7 @@ async fn acknowledge(
 }
 
 /// Says that a subscriber has ended for good, so that no drain waits for its return.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     delete,
     path = "/v1/subscribers/{id}",
     operation_id = "unsubscribe",
@@ -119,7 +121,7 @@ async fn acknowledge(
         (status = 200, description = "The subscriber has left.", body = SubscriberChanged),
         Refused::<{ READ }>,
     ),
-)]
+))]
 async fn leave(api: Api, id: Id, _: Unconditional, _: Query<()>) -> HandlerResult {
     record(&api, id, LEFT)
 }

@@ -7,7 +7,6 @@ use roster_registry::catalog::Catalog;
 use roster_registry::command::{DeleteToken, Put, Refusal};
 use roster_registry::names::TokenName;
 use roster_wire::query::ReadParams;
-use roster_wire::schemas::Tag;
 use roster_wire::token::{TokenBody, TokenChanged, TokenList, TokenView, WhoamiView};
 
 use crate::convert::token::{put_token, usage};
@@ -15,12 +14,17 @@ use crate::http::access::Subject;
 use crate::http::answer::{Answer, HandlerResult};
 use crate::http::extract::{Content, Token, When};
 use crate::http::query::Query;
-use crate::openapi::refusals::{
-    ANY, BODY, NEEDS_UPGRADE, PRECONDITION_FAILED, READ, Refused, TOKEN_EXISTS, UNKNOWN_TOKEN,
-    WRITE,
-};
 use crate::route::{Routes, routes};
 use crate::state::Api;
+
+#[cfg(feature = "openapi")]
+use {
+    crate::openapi::refusals::{
+        ANY, BODY, NEEDS_UPGRADE, PRECONDITION_FAILED, READ, Refused, TOKEN_EXISTS, UNKNOWN_TOKEN,
+        WRITE,
+    },
+    roster_wire::schemas::Tag,
+};
 
 pub(super) fn routes() -> Routes {
     routes! {
@@ -33,14 +37,14 @@ pub(super) fn routes() -> Routes {
 }
 
 /// Lists all tokens in the order of their names.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/tokens",
     operation_id = "listTokens",
     tag = "tokens",
     params(ReadParams),
     responses((status = 200, description = "The tokens.", body = TokenList), Refused::<{ READ }>),
-)]
+))]
 async fn list(api: Api, Query(reading): Query<ReadParams>) -> HandlerResult {
     let version = api.read(Subject::Tokens, reading).await?;
     let tokens = version.catalog.access().tokens.iter();
@@ -54,7 +58,7 @@ fn view(api: &Api, catalog: &Catalog, name: &TokenName, token: &Arc<access::Toke
 }
 
 /// Reads a token.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/tokens/{name}",
     operation_id = "readToken",
@@ -64,7 +68,7 @@ fn view(api: &Api, catalog: &Catalog, name: &TokenName, token: &Arc<access::Toke
         (status = 200, description = "The token.", body = TokenView, headers(("ETag" = Tag))),
         Refused::<{ READ | UNKNOWN_TOKEN }>,
     ),
-)]
+))]
 async fn read(api: Api, Token(name): Token, Query(reading): Query<ReadParams>) -> HandlerResult {
     let version = api.read(Subject::Tokens, reading).await?;
     let token = version.catalog.access().tokens.get(&name);
@@ -74,7 +78,7 @@ async fn read(api: Api, Token(name): Token, Query(reading): Query<ReadParams>) -
 
 /// Creates a token, changes its grants, or gives it a new secret. Repeating the request changes
 /// nothing, so configuration tools can send it again and again.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     put,
     path = "/v1/tokens/{name}",
     operation_id = "putToken",
@@ -88,7 +92,7 @@ async fn read(api: Api, Token(name): Token, Query(reading): Query<ReadParams>) -
             WRITE | BODY | TOKEN_EXISTS | PRECONDITION_FAILED | NEEDS_UPGRADE
         }>,
     ),
-)]
+))]
 async fn put(
     api: Api,
     Token(name): Token,
@@ -104,7 +108,7 @@ async fn put(
 
 /// Revokes a token and ends its sessions. Each node refuses the token's requests and ends its watches as soon as it has
 /// applied the change.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     delete,
     path = "/v1/tokens/{name}",
     operation_id = "deleteToken",
@@ -114,7 +118,7 @@ async fn put(
         (status = 200, description = "The token is revoked.", body = TokenChanged),
         Refused::<{ WRITE | UNKNOWN_TOKEN | TOKEN_EXISTS | PRECONDITION_FAILED | NEEDS_UPGRADE }>,
     ),
-)]
+))]
 async fn delete(
     api: Api,
     Token(name): Token,
@@ -127,13 +131,13 @@ async fn delete(
 }
 
 /// Returns the caller's name, grants and quotas.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/whoami",
     operation_id = "whoami",
     tag = "tokens",
     responses((status = 200, description = "The caller.", body = WhoamiView), Refused::<{ ANY }>),
-)]
+))]
 async fn whoami(api: Api, _: Query<()>) -> HandlerResult {
     let name = api.registry.caller_name();
     let catalog = &api.registry.newest().catalog;

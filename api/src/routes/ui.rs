@@ -13,9 +13,13 @@ use twox_hash::XxHash64;
 
 use crate::error::ApiError;
 use crate::http::answer::cacheable;
-use crate::openapi::parameters::{Cached, DashboardFile};
-use crate::openapi::refusals::{INVALID, OVERLOADED, Refused, UNKNOWN_ROUTE};
 use crate::route::{Routes, routes};
+
+#[cfg(feature = "openapi")]
+use {
+    crate::openapi::parameters::{Cached, DashboardFile},
+    crate::openapi::refusals::{INVALID, OVERLOADED, Refused, UNKNOWN_ROUTE},
+};
 
 /// The content security policy. Instance names are arbitrary text from clients. If a bug renders a
 /// name as HTML, this policy keeps it from running scripts or contacting other sites.
@@ -38,7 +42,7 @@ pub(super) fn routes() -> Routes {
 }
 
 /// Redirects browsers to the dashboard; other clients get 404.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/",
     operation_id = "root",
@@ -47,7 +51,7 @@ pub(super) fn routes() -> Routes {
         (status = 307, description = "The dashboard is at `ui/`."),
         Refused::<{ UNKNOWN_ROUTE | OVERLOADED }>,
     ),
-)]
+))]
 async fn root(headers: HeaderMap) -> Result<Response, ApiError> {
     let html = |accept: &HeaderValue| accept.to_str().is_ok_and(|text| text.contains("text/html"));
     if headers.get_all(ACCEPT).iter().any(html) {
@@ -58,7 +62,7 @@ async fn root(headers: HeaderMap) -> Result<Response, ApiError> {
 }
 
 /// Redirects to `/ui/`.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/ui",
     operation_id = "dashboardFolder",
@@ -67,14 +71,14 @@ async fn root(headers: HeaderMap) -> Result<Response, ApiError> {
         (status = 307, description = "The dashboard is at `ui/`."),
         Refused::<{ OVERLOADED }>,
     ),
-)]
+))]
 async fn redirect() -> Response {
     let to = [(LOCATION, HeaderValue::from_static("ui/"))];
     (StatusCode::TEMPORARY_REDIRECT, to).into_response()
 }
 
 /// Serves the dashboard.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/ui/",
     operation_id = "dashboard",
@@ -91,13 +95,13 @@ async fn redirect() -> Response {
         (status = 304, description = "The client's copy is current.", headers(("ETag" = String))),
         Refused::<{ OVERLOADED }>,
     ),
-)]
+))]
 async fn index(headers: HeaderMap) -> Result<Response, ApiError> {
     serve("index.html", &headers)
 }
 
 /// Serves a file of the dashboard.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/ui/{*file}",
     operation_id = "dashboardFile",
@@ -113,7 +117,7 @@ async fn index(headers: HeaderMap) -> Result<Response, ApiError> {
         (status = 304, description = "The client's copy is current.", headers(("ETag" = String))),
         Refused::<{ INVALID | UNKNOWN_ROUTE | OVERLOADED }>,
     ),
-)]
+))]
 async fn file(Path(name): Path<String>, headers: HeaderMap) -> Result<Response, ApiError> {
     serve(&name, &headers)
 }

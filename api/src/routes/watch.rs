@@ -15,14 +15,18 @@ use crate::convert::scalar;
 use crate::error::{ApiError, Invalid};
 use crate::http::answer::{Answer, HandlerResult};
 use crate::http::query::Query;
-use crate::openapi::parameters::LastEventId;
-use crate::openapi::refusals::{LIST, Refused};
-use crate::openapi::shapes::WatchLine;
 use crate::reads::event_filter::event_filter;
 use crate::reads::filter::Wanted;
 use crate::reads::watch_stream::{WatchOptions, WatchStream};
 use crate::route::{Routes, routes};
 use crate::state::Api;
+
+#[cfg(feature = "openapi")]
+use {
+    crate::openapi::parameters::LastEventId,
+    crate::openapi::refusals::{LIST, Refused},
+    crate::openapi::shapes::WatchLine,
+};
 
 /// Default time to wait for this node to catch up if a watch starts at a revision that the node has
 /// not applied yet.
@@ -40,7 +44,7 @@ pub(super) fn routes() -> Routes {
 /// Streams changes. Each change arrives exactly once, and all are in order.
 ///
 /// Without `from`, the stream begins with the initial state.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/watch",
     operation_id = "watch",
@@ -54,7 +58,7 @@ pub(super) fn routes() -> Routes {
         ),
         Refused::<{ LIST }>,
     ),
-)]
+))]
 async fn watch(
     api: Api,
     headers: HeaderMap,

@@ -357,7 +357,7 @@ async fn show_each_answer(
         let revision = answer.revision;
         Ok((answer, revision))
     };
-    let mut shown: Option<Result<_, String>> = None;
+    let mut shown: Option<Result<_, Option<Code>>> = None;
     show_each(client, request, read, |answer: Result<Answer, Error>| {
         let now = answer.as_ref().map(|answer| answer.body.clone());
         let now = now.map_err(|error| error.code().cloned());

@@ -6,12 +6,13 @@ use roster_registry::catalog::{Catalog, State};
 use roster_registry::instance_profile::Metadata;
 use roster_registry::names::Revision;
 use roster_wire::instance::service_id;
-use roster_wire::schemas::MetadataText;
 use serde::{Serialize, Serializer};
 use smol_str::{SmolStr, format_smolstr};
-use utoipa::ToSchema;
 
 use crate::discovery::Member;
+
+#[cfg(feature = "openapi")]
+use roster_wire::schemas::MetadataText;
 
 /// The name of the only Consul datacentre that Roster reports.
 pub(crate) const DATACENTER: &str = "dc1";
@@ -64,10 +65,12 @@ impl<'a> Service<'a> {
 }
 
 /// An empty object, for the settings of Consul that Roster does not have.
-#[derive(Default, Serialize, ToSchema)]
+#[derive(Default, Serialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct Unset {}
 
-#[derive(Default, Serialize, ToSchema)]
+#[derive(Default, Serialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "PascalCase")]
 struct ProxySettings {
     mesh_gateway: Unset,
@@ -99,18 +102,20 @@ pub(crate) fn status(member: &Member<'_>) -> &'static str {
 }
 
 /// An instance as a service of Consul, with the node on which it runs and its check.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct ServiceEntry<'a> {
     node: NodeEntry<'a>,
     service: ServiceDetail<'a>,
     /// Always one check, because some clients consider an instance without checks dead.
-    #[schema(value_type = Vec<CheckEntry>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<CheckEntry>))]
     checks: [CheckEntry<'a>; 1],
 }
 
 /// An instance as a node of Consul.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct NodeEntry<'a> {
     #[serde(rename = "ID")]
@@ -124,7 +129,8 @@ pub(crate) struct NodeEntry<'a> {
     modify_index: u64,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "PascalCase")]
 struct ServiceDetail<'a> {
     #[serde(rename = "ID")]
@@ -132,9 +138,9 @@ struct ServiceDetail<'a> {
     service: &'a str,
     address: &'a str,
     port: u16,
-    #[schema(value_type = Vec<String>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
     tags: Tags<'a>,
-    #[schema(value_type = MetadataText)]
+    #[cfg_attr(feature = "openapi", schema(value_type = MetadataText))]
     meta: Metadata<'a>,
     weights: Weights,
     enable_tag_override: bool,
@@ -144,7 +150,8 @@ struct ServiceDetail<'a> {
     modify_index: u64,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "PascalCase")]
 struct Weights {
     passing: u16,
@@ -152,12 +159,13 @@ struct Weights {
 }
 
 /// The health check of an instance, which tells clients whether to send it requests.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct CheckEntry<'a> {
     node: &'a str,
     #[serde(rename = "CheckID")]
-    #[schema(value_type = String)]
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
     check_id: SmolStr,
     name: &'a str,
     status: &'a str,
@@ -167,7 +175,7 @@ pub(crate) struct CheckEntry<'a> {
     #[serde(rename = "ServiceID")]
     service_id: &'a str,
     service_name: &'a str,
-    #[schema(value_type = Vec<String>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
     service_tags: Tags<'a>,
     #[serde(rename = "Type")]
     kind: &'a str,
@@ -177,7 +185,8 @@ pub(crate) struct CheckEntry<'a> {
 }
 
 /// An instance as Consul's `/v1/catalog/service` lists it, without health checks.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct CatalogEntry<'a> {
     #[serde(rename = "ID")]
@@ -193,9 +202,9 @@ pub(crate) struct CatalogEntry<'a> {
     service_name: &'a str,
     service_address: &'a str,
     service_port: u16,
-    #[schema(value_type = Vec<String>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
     service_tags: Tags<'a>,
-    #[schema(value_type = MetadataText)]
+    #[cfg_attr(feature = "openapi", schema(value_type = MetadataText))]
     service_meta: Metadata<'a>,
     service_weights: Weights,
     service_enable_tag_override: bool,
@@ -298,13 +307,15 @@ impl<'a> From<Service<'a>> for CatalogEntry<'a> {
 }
 
 /// The description of a Consul agent. Clients read the name of their datacentre from it.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct AgentSelf {
     config: AgentConfig,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "PascalCase")]
 struct AgentConfig {
     datacenter: &'static str,

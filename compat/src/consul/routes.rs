@@ -20,9 +20,6 @@ use roster_api::http::access::Subject;
 use roster_api::http::answer::{Answer, HandlerResult};
 use roster_api::http::extract::{App, LINEARIZABLE_READ, STALE_READ};
 use roster_api::http::query::{counted_query, form_pairs};
-use roster_api::openapi::refusals::{
-    FORBIDDEN, INVALID, NOT_READY, OVERLOADED, READ, Refused, UNAUTHENTICATED,
-};
 use roster_api::reads::background::YieldTimer;
 use roster_api::reads::lists::ListCache;
 use roster_api::reads::long_poll::Poll;
@@ -43,11 +40,18 @@ use crate::consul::messages::{
     AgentSelf, CatalogEntry, CheckEntry, DATACENTER, Indexes, NodeEntry, Service, ServiceEntry,
     status, tag,
 };
-use crate::consul::parameters::{CheckStatus, ConsulPoll, Passing, WhichServices};
 use crate::discovery::{
     Apps, Endpoint, Member, array, cached_lists, instance_count, object, push_item,
 };
 use crate::sentinel::messages::is_machine;
+
+#[cfg(feature = "openapi")]
+use {
+    crate::consul::parameters::{CheckStatus, ConsulPoll, Passing, WhichServices},
+    roster_api::openapi::refusals::{
+        FORBIDDEN, INVALID, NOT_READY, OVERLOADED, READ, Refused, UNAUTHENTICATED,
+    },
+};
 
 const INDEX: HeaderName = HeaderName::from_static("x-consul-index");
 const KNOWN_LEADER: HeaderName = HeaderName::from_static("x-consul-knownleader");
@@ -431,7 +435,7 @@ async fn encode_service(
 /// Lists the instances of an app with their checks, in the format of Consul.
 ///
 /// An app that does not exist has no instances.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/health/service/{app}",
     operation_id = "consulHealthService",
@@ -441,13 +445,13 @@ async fn encode_service(
         (status = 200, description = "The instances.", body = Vec<ServiceEntry>),
         Refused::<{ READ }>,
     ),
-)]
+))]
 async fn health_service(api: Api, App(name): App, query: ConsulQuery) -> HandlerResult {
     of_service(api, name, query, Form::Health).await
 }
 
 /// Lists the instances of an app without their checks, in the format of Consul.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/catalog/service/{app}",
     operation_id = "consulCatalogService",
@@ -457,7 +461,7 @@ async fn health_service(api: Api, App(name): App, query: ConsulQuery) -> Handler
         (status = 200, description = "The instances.", body = Vec<CatalogEntry>),
         Refused::<{ READ }>,
     ),
-)]
+))]
 async fn catalog_service(api: Api, App(name): App, mut query: ConsulQuery) -> HandlerResult {
     // Consul's catalogue knows nothing of health.
     query.selection.passing = false;
@@ -465,7 +469,7 @@ async fn catalog_service(api: Api, App(name): App, mut query: ConsulQuery) -> Ha
 }
 
 /// Lists the checks of an app's instances, in the format of Consul.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/health/checks/{app}",
     operation_id = "consulServiceChecks",
@@ -475,7 +479,7 @@ async fn catalog_service(api: Api, App(name): App, mut query: ConsulQuery) -> Ha
         (status = 200, description = "The checks.", body = Vec<CheckEntry>),
         Refused::<{ READ }>,
     ),
-)]
+))]
 async fn checks_of_service(api: Api, App(name): App, query: ConsulQuery) -> HandlerResult {
     of_service(api, name, ConsulQuery { selection: Selection::default(), ..query }, Form::Checks)
         .await
@@ -553,7 +557,7 @@ async fn encode_nodes(catalog: &Catalog, apps: &Apps) -> Vec<Bytes> {
 }
 
 /// Lists the apps with the tags of all their instances, in the format of Consul.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/catalog/services",
     operation_id = "consulServices",
@@ -563,7 +567,7 @@ async fn encode_nodes(catalog: &Catalog, apps: &Apps) -> Vec<Bytes> {
         (status = 200, description = "The apps.", body = BTreeMap<String, Vec<String>>),
         Refused::<{ READ }>,
     ),
-)]
+))]
 async fn services(api: Api, query: ConsulQuery) -> HandlerResult {
     of_all(api, query, changes_tags, Whole::Services).await
 }
@@ -583,7 +587,7 @@ fn changes_tags(event: &Event) -> bool {
 }
 
 /// Lists the checks with a status, or all checks, in the format of Consul.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/health/state/{state}",
     operation_id = "consulChecks",
@@ -593,7 +597,7 @@ fn changes_tags(event: &Event) -> bool {
         (status = 200, description = "The checks.", body = Vec<CheckEntry>),
         Refused::<{ READ }>,
     ),
-)]
+))]
 async fn checks(api: Api, uri: Uri, query: ConsulQuery) -> HandlerResult {
     let whole = match uri.path().rsplit('/').next().unwrap_or_default() {
         "any" => Whole::AllChecks,
@@ -603,7 +607,7 @@ async fn checks(api: Api, uri: Uri, query: ConsulQuery) -> HandlerResult {
 }
 
 /// Lists the ids of all instances as nodes, in the format of Consul.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/catalog/nodes",
     operation_id = "consulNodes",
@@ -613,13 +617,13 @@ async fn checks(api: Api, uri: Uri, query: ConsulQuery) -> HandlerResult {
         (status = 200, description = "The nodes.", body = Vec<NodeEntry>),
         Refused::<{ READ }>,
     ),
-)]
+))]
 async fn nodes(api: Api, query: ConsulQuery) -> HandlerResult {
     of_all(api, query, changes_instances, Whole::Nodes).await
 }
 
 /// Describes the Consul agent. Clients read the name of their datacentre from it.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/agent/self",
     operation_id = "consulAgent",
@@ -628,13 +632,13 @@ async fn nodes(api: Api, query: ConsulQuery) -> HandlerResult {
         (status = 200, description = "The agent.", body = AgentSelf),
         Refused::<{ UNAUTHENTICATED | FORBIDDEN | NOT_READY | OVERLOADED }>,
     ),
-)]
+))]
 async fn agent(_: Api) -> Answer {
     Answer::json(&AgentSelf::new())
 }
 
 /// Lists the datacentres. There is always one, `dc1`.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/catalog/datacenters",
     operation_id = "consulDatacenters",
@@ -643,13 +647,13 @@ async fn agent(_: Api) -> Answer {
         (status = 200, description = "The datacentres.", body = Vec<String>),
         Refused::<{ UNAUTHENTICATED | FORBIDDEN | NOT_READY | OVERLOADED }>,
     ),
-)]
+))]
 async fn datacenters(_: Api) -> Answer {
     Answer::json(&[DATACENTER])
 }
 
 /// Returns the address at which other nodes reach the leader; empty if there is no leader.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/status/leader",
     operation_id = "consulLeader",
@@ -658,7 +662,7 @@ async fn datacenters(_: Api) -> Answer {
         (status = 200, description = "The address.", body = String, content_type = "application/json"),
         Refused::<{ UNAUTHENTICATED | FORBIDDEN | INVALID | NOT_READY | OVERLOADED }>,
     ),
-)]
+))]
 async fn leader(api: Api, _: ConsulQuery) -> Answer {
     let status = api.registry.cluster().await;
     let leader = status.nodes.iter().find(|node| Some(node.id) == status.leader);
@@ -666,7 +670,7 @@ async fn leader(api: Api, _: ConsulQuery) -> Answer {
 }
 
 /// Lists the addresses at which the voters reach each other.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/status/peers",
     operation_id = "consulPeers",
@@ -675,7 +679,7 @@ async fn leader(api: Api, _: ConsulQuery) -> Answer {
         (status = 200, description = "The addresses.", body = Vec<String>),
         Refused::<{ UNAUTHENTICATED | FORBIDDEN | INVALID | NOT_READY | OVERLOADED }>,
     ),
-)]
+))]
 async fn peers(api: Api, _: ConsulQuery) -> Answer {
     let status = api.registry.cluster().await;
     let voters = status.nodes.iter().filter(|node| node.votes);

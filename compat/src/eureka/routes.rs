@@ -20,10 +20,6 @@ use roster_api::http::access::Subject;
 use roster_api::http::answer::Answer;
 use roster_api::http::extract::{App, Content, Id, Key, LINEARIZABLE_READ};
 use roster_api::http::query::{Query, form_pairs};
-use roster_api::openapi::refusals::{
-    BODY, READ, Refused, STALE_INCARNATION, UNKNOWN_APP, UNKNOWN_INSTANCE, UNKNOWN_ROUTE,
-    UNKNOWN_SESSION, WRITE,
-};
 use roster_api::reads::background;
 use roster_api::reads::lists::ListCache;
 use roster_api::reads::shared_answers::{Compression, Question};
@@ -57,10 +53,19 @@ use crate::eureka::messages::{
     status, status_named, vips, write_xml,
 };
 use crate::eureka::query::{
-    DirtyParams, EndOverrideParams, EurekaVip, IgnoredParams, OverrideParams, RegionsParams,
+    DirtyParams, EndOverrideParams, IgnoredParams, OverrideParams, RegionsParams,
 };
 use crate::eureka::vips::{FIELDS, is_shown};
 use crate::sentinel::messages::is_machine;
+
+#[cfg(feature = "openapi")]
+use {
+    crate::eureka::query::EurekaVip,
+    roster_api::openapi::refusals::{
+        BODY, READ, Refused, STALE_INCARNATION, UNKNOWN_APP, UNKNOWN_INSTANCE, UNKNOWN_ROUTE,
+        UNKNOWN_SESSION, WRITE,
+    },
+};
 
 /// The time span that a delta covers. A delta is Eureka's list of recently changed instances, which
 /// clients fetch every 30 s to update their copy of the registry.
@@ -424,7 +429,7 @@ fn unknown_instance(key: &InstanceKey) -> ApiError {
 }
 
 /// Lists the instances of all apps, in the format of Eureka.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/eureka/apps",
     operation_id = "eurekaApps",
@@ -434,7 +439,7 @@ fn unknown_instance(key: &InstanceKey) -> ApiError {
         (status = 200, description = "The apps.", content((Value = "application/json"), (String = "application/xml"))),
         Refused::<{ READ | UNKNOWN_ROUTE }>,
     ),
-)]
+))]
 async fn list(
     Eureka(api): Eureka,
     format: Format,
@@ -458,7 +463,7 @@ async fn list(
 /// Lists the instances with this name in their `vipAddress`, in the format of Eureka.
 ///
 /// A caller who may not read all apps gets only instances of the app of this name.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/eureka/vips/{vip}",
     operation_id = "eurekaVip",
@@ -468,7 +473,7 @@ async fn list(
         (status = 200, description = "The apps.", content((Value = "application/json"), (String = "application/xml"))),
         Refused::<{ READ | UNKNOWN_ROUTE }>,
     ),
-)]
+))]
 async fn vip(
     Eureka(api): Eureka,
     App(name): App,
@@ -483,7 +488,7 @@ async fn vip(
 /// Lists the instances with this name in their `secureVipAddress`, in the format of Eureka.
 ///
 /// A caller who may not read all apps gets only instances of the app of this name.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/eureka/svips/{vip}",
     operation_id = "eurekaSecureVip",
@@ -493,7 +498,7 @@ async fn vip(
         (status = 200, description = "The apps.", content((Value = "application/json"), (String = "application/xml"))),
         Refused::<{ READ | UNKNOWN_ROUTE }>,
     ),
-)]
+))]
 async fn secure_vip(
     Eureka(api): Eureka,
     App(name): App,
@@ -540,7 +545,7 @@ async fn with_vip(
 }
 
 /// Lists the instances that changed in the last three minutes, in the format of Eureka.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/eureka/apps/delta",
     operation_id = "eurekaDelta",
@@ -550,7 +555,7 @@ async fn with_vip(
         (status = 200, description = "The changes.", content((Value = "application/json"), (String = "application/xml"))),
         Refused::<{ READ | UNKNOWN_ROUTE }>,
     ),
-)]
+))]
 async fn delta(
     Eureka(api): Eureka,
     format: Format,
@@ -671,7 +676,7 @@ fn encode_changes(format: Format, catalog: &Catalog, changed: &Changed) -> Vec<B
 }
 
 /// Lists the instances of an app, in the format of Eureka.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/eureka/apps/{app}",
     operation_id = "eurekaApp",
@@ -681,7 +686,7 @@ fn encode_changes(format: Format, catalog: &Catalog, changed: &Changed) -> Vec<B
         (status = 200, description = "The app.", content((Value = "application/json"), (String = "application/xml"))),
         Refused::<{ READ | UNKNOWN_ROUTE | UNKNOWN_APP }>,
     ),
-)]
+))]
 async fn app(
     Eureka(api): Eureka,
     App(name): App,
@@ -706,7 +711,7 @@ async fn app(
 }
 
 /// Reads an instance, in the format of Eureka.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/eureka/apps/{app}/{id}",
     operation_id = "eurekaInstance",
@@ -716,7 +721,7 @@ async fn app(
         (status = 200, description = "The instance.", content((Value = "application/json"), (String = "application/xml"))),
         Refused::<{ READ | UNKNOWN_ROUTE | UNKNOWN_APP | UNKNOWN_INSTANCE }>,
     ),
-)]
+))]
 async fn read(
     Eureka(api): Eureka,
     Key(key): Key,
@@ -732,7 +737,7 @@ async fn read(
 }
 
 /// Reads the instance with this id in any app, in the format of Eureka.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/eureka/instances/{id}",
     operation_id = "eurekaInstanceById",
@@ -742,7 +747,7 @@ async fn read(
         (status = 200, description = "The instance.", content((Value = "application/json"), (String = "application/xml"))),
         Refused::<{ READ | UNKNOWN_ROUTE | UNKNOWN_INSTANCE }>,
     ),
-)]
+))]
 async fn find(
     Eureka(api): Eureka,
     Id(id): Id,
@@ -788,7 +793,7 @@ async fn change(
 ///
 /// The body is JSON, or XML if `Content-Type` says so. A record with an older `lastDirtyTimestamp`
 /// than the registered one only renews the instance.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     post,
     path = "/eureka/apps/{app}",
     operation_id = "eurekaRegister",
@@ -799,7 +804,7 @@ async fn change(
         (status = 204, description = "The instance is registered."),
         Refused::<{ WRITE | BODY | UNKNOWN_ROUTE }>,
     ),
-)]
+))]
 async fn register(
     Eureka(api): Eureka,
     App(name): App,
@@ -836,7 +841,7 @@ async fn register(
 }
 
 /// Renews an instance for a client of Eureka, which registers again after a 404.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     put,
     path = "/eureka/apps/{app}/{id}",
     operation_id = "eurekaHeartbeat",
@@ -846,7 +851,7 @@ async fn register(
         (status = 200, description = "The instance was renewed."),
         Refused::<{ WRITE | UNKNOWN_ROUTE | UNKNOWN_APP | UNKNOWN_INSTANCE | UNKNOWN_SESSION | STALE_INCARNATION }>,
     ),
-)]
+))]
 async fn heartbeat(
     Eureka(api): Eureka,
     Key(key): Key,
@@ -874,7 +879,7 @@ async fn heartbeat(
 }
 
 /// Deregisters an instance for a client of Eureka.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     delete,
     path = "/eureka/apps/{app}/{id}",
     operation_id = "eurekaDeregister",
@@ -884,7 +889,7 @@ async fn heartbeat(
         (status = 200, description = "The instance was deregistered."),
         Refused::<{ WRITE | UNKNOWN_ROUTE | UNKNOWN_APP | UNKNOWN_INSTANCE }>,
     ),
-)]
+))]
 async fn deregister(Eureka(api): Eureka, Key(key): Key, _: Query<()>) -> Result<Answer, ApiError> {
     let command = Deregister {
         key: upper_key(key)?,
@@ -900,7 +905,7 @@ async fn deregister(Eureka(api): Eureka, Key(key): Key, _: Query<()>) -> Result<
 /// Overrides the status of an instance for a client of Eureka.
 ///
 /// An override that an operator has set in Roster is not affected.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     put,
     path = "/eureka/apps/{app}/{id}/status",
     operation_id = "eurekaOverride",
@@ -910,7 +915,7 @@ async fn deregister(Eureka(api): Eureka, Key(key): Key, _: Query<()>) -> Result<
         (status = 200, description = "The instance has this status."),
         Refused::<{ WRITE | UNKNOWN_ROUTE | UNKNOWN_APP | UNKNOWN_INSTANCE }>,
     ),
-)]
+))]
 async fn override_status(
     Eureka(api): Eureka,
     Key(key): Key,
@@ -926,7 +931,7 @@ async fn override_status(
 /// Ends the override of an instance's status for a client of Eureka.
 ///
 /// An override that an operator has set in Roster is not affected.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     delete,
     path = "/eureka/apps/{app}/{id}/status",
     operation_id = "eurekaClearOverride",
@@ -936,7 +941,7 @@ async fn override_status(
         (status = 200, description = "The status is not overridden."),
         Refused::<{ WRITE | UNKNOWN_ROUTE | UNKNOWN_APP | UNKNOWN_INSTANCE }>,
     ),
-)]
+))]
 async fn clear_override(
     Eureka(api): Eureka,
     Key(key): Key,
@@ -980,7 +985,7 @@ async fn set_standing(
 /// Sets entries of an instance's metadata for a client of Eureka.
 ///
 /// Each query parameter is an entry.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     put,
     path = "/eureka/apps/{app}/{id}/metadata",
     operation_id = "eurekaMetadata",
@@ -990,7 +995,7 @@ async fn set_standing(
         (status = 200, description = "The entries are set."),
         Refused::<{ WRITE | UNKNOWN_ROUTE | UNKNOWN_APP | UNKNOWN_INSTANCE }>,
     ),
-)]
+))]
 async fn put_metadata(Eureka(api): Eureka, Key(key): Key, uri: Uri) -> Result<Answer, ApiError> {
     let mut metadata = MetadataPatch::default();
     for (name, value) in form_pairs(uri.query().unwrap_or_default().as_bytes()) {

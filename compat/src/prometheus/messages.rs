@@ -6,20 +6,20 @@ use std::collections::BTreeMap;
 use roster_wire::scalar::Text;
 use serde::ser::SerializeMap;
 use serde::{Serialize, Serializer};
-use utoipa::ToSchema;
 
 use crate::discovery::{Endpoint, Member};
 
 /// An instance as a target for Prometheus. Prometheus refuses the whole list if an item has any
 /// field besides these two.
-#[derive(Serialize, ToSchema)]
-#[schema(examples(json!({
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", schema(examples(json!({
     "targets": ["10.0.0.1:8080"], "labels": {"__meta_roster_app": "pay", "__meta_roster_id": "a"},
-})))]
+}))))]
 pub(crate) struct TargetGroup<'a> {
-    #[schema(value_type = Vec<String>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
     targets: [Text<Endpoint<'a>>; 1],
-    #[schema(value_type = BTreeMap<String, String>)]
+    #[cfg_attr(feature = "openapi", schema(value_type = BTreeMap<String, String>))]
     labels: Labels<'a>,
 }
 

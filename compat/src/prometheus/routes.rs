@@ -6,7 +6,6 @@ use bytes::Bytes;
 use roster_api::error::ApiError;
 use roster_api::http::answer::{Answer, HandlerResult};
 use roster_api::http::query::Query;
-use roster_api::openapi::refusals::{READ, Refused};
 use roster_api::reads::background::{TimeLimitExceeded, YieldTimer};
 use roster_api::reads::filter::Wanted;
 use roster_api::reads::lists::ListCache;
@@ -16,11 +15,16 @@ use roster_api::state::Api;
 use roster_registry::catalog::{App, Catalog};
 use roster_registry::names::AppName;
 use roster_registry::version::Version;
-use roster_wire::schemas::Name;
 use serde::Deserialize;
 
 use crate::discovery::{Apps, Member, array, cached_lists, instance_count, push_item};
 use crate::prometheus::messages::TargetGroup;
+
+#[cfg(feature = "openapi")]
+use {
+    roster_api::openapi::refusals::{READ, Refused},
+    roster_wire::schemas::Name,
+};
 
 pub(crate) fn routes() -> Routes {
     routes! {
@@ -29,12 +33,13 @@ pub(crate) fn routes() -> Routes {
 }
 
 /// Selects the targets.
-#[derive(Default, Deserialize, utoipa::IntoParams)]
+#[derive(Default, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(default)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
 struct TargetsParams {
     /// Only instances of this app [default: all apps].
-    #[param(value_type = Name)]
+    #[cfg_attr(feature = "openapi", param(value_type = Name))]
     app: Option<AppName>,
     /// Only instances that match this label selector, as in lists.
     filter: Option<String>,
@@ -44,7 +49,7 @@ struct TargetsParams {
 ///
 /// The list is complete, without pages. An app that does not exist has no targets. Without a
 /// leader, the answer comes from this node's memory.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/prometheus/targets",
     operation_id = "listPrometheusTargets",
@@ -54,7 +59,7 @@ struct TargetsParams {
         (status = 200, description = "The targets.", body = Vec<TargetGroup>),
         Refused::<{ READ }>,
     ),
-)]
+))]
 async fn targets(
     api: Api,
     compression: Compression,

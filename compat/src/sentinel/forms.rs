@@ -7,14 +7,14 @@ use roster_api::http::query::form_pairs;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Map;
-use utoipa::{IntoParams, ToSchema};
 
 /// Number of a request's parameters that are read. A servlet container ignores further ones, too.
 const FIELDS_MAX: usize = 64;
 
 /// The fields of a Sentinel client's heartbeat, sent as query parameters or as a form body.
-#[derive(Default, Deserialize, IntoParams, ToSchema)]
-#[into_params(parameter_in = Query)]
+#[derive(Default, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams, utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
 pub(crate) struct MachineForm {
     /// The app, at most 256 UTF-16 units.
     pub app: Option<String>,
@@ -38,8 +38,9 @@ pub(crate) struct MachineForm {
 }
 
 /// The address of the Sentinel client to remove, sent as query parameters or as a form body.
-#[derive(Default, Deserialize, IntoParams, ToSchema)]
-#[into_params(parameter_in = Query)]
+#[derive(Default, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams, utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
 pub(crate) struct RemovedForm {
     /// The transport's address.
     pub ip: Option<String>,

@@ -9,7 +9,6 @@ use roster_wire::scalar::Moment;
 use roster_world::wall_ms;
 use serde::Serialize;
 use smol_str::{SmolStr, format_smolstr};
-use utoipa::ToSchema;
 
 use crate::sentinel::settings::SentinelSettings;
 
@@ -56,12 +55,13 @@ pub(crate) fn process(
 
 /// The outer object of all JSON answers of Sentinel's dashboard. Fields without a value are written
 /// as null, not left out.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub(crate) struct Envelope<T> {
     success: bool,
     code: i32,
     msg: String,
-    #[schema(required)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     data: Option<T>,
 }
 
@@ -79,7 +79,8 @@ impl Envelope<()> {
 
 /// The body of the 400 response that Sentinel's dashboard sends if a numeric parameter is not a
 /// number.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub(crate) struct BadRequest<'a> {
     timestamp: Moment,
     status: u16,
@@ -94,7 +95,8 @@ impl<'a> BadRequest<'a> {
 }
 
 /// An app in `briefinfos.json`.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct AppInfo<'a> {
     app: &'a str,
@@ -124,13 +126,14 @@ impl<'a> AppInfo<'a> {
 
 /// A machine (Sentinel's term for an instance), as listed by `machines.json` and `briefinfos.json`.
 /// Only `briefinfos.json` has the fields `appType` and `dead`.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct MachineInfo<'a> {
     app: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
     app_type: Option<i32>,
-    #[schema(required)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     hostname: Option<&'a str>,
     ip: &'a str,
     port: u32,

@@ -7,4 +7,5 @@ pub(crate) mod paths;
 mod rare_heartbeats;
 pub(crate) mod routes;
 pub(crate) mod settings;
+#[cfg(feature = "openapi")]
 mod shapes;

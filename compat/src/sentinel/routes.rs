@@ -19,14 +19,10 @@ use std::time::Duration;
 use axum::response::{IntoResponse, Response};
 use http::{StatusCode, Uri};
 use roster_api::convert::scalar::is_wildcard;
-use roster_api::error::{ApiError, ProblemDocument, decided};
+use roster_api::error::{ApiError, decided};
 use roster_api::http::access::Subject;
 use roster_api::http::answer::Answer;
 use roster_api::http::extract::{App, Content, LINEARIZABLE_READ, Origin, STALE_READ};
-use roster_api::openapi::refusals::{
-    FORBIDDEN, INVALID, NO_LEADER, NOT_READY, OVERLOADED, READ_ONLY, Refused, STALE_INCARNATION,
-    TIMEOUT, TOO_LARGE, UNAUTHENTICATED, UNKNOWN_SESSION,
-};
 use roster_api::reads::long_poll::in_app;
 use roster_api::registry::{
     Heartbeat, HeartbeatError, HeartbeatTarget, HistoryQuery, LastHeartbeat, Renewal, Sender,
@@ -54,7 +50,16 @@ use crate::sentinel::messages::{
     machine_process, process,
 };
 use crate::sentinel::rare_heartbeats::RareHeartbeats;
-use crate::sentinel::shapes::{Machines, SentinelAnswer, SentinelVersion};
+
+#[cfg(feature = "openapi")]
+use {
+    crate::sentinel::shapes::{Machines, SentinelAnswer, SentinelVersion},
+    roster_api::error::ProblemDocument,
+    roster_api::openapi::refusals::{
+        FORBIDDEN, INVALID, NO_LEADER, NOT_READY, OVERLOADED, READ_ONLY, Refused,
+        STALE_INCARNATION, TIMEOUT, TOO_LARGE, UNAUTHENTICATED, UNKNOWN_SESSION,
+    },
+};
 
 /// Length limits of Sentinel's dashboard, in UTF-16 code units.
 const APP_UNITS_MAX: usize = 256;
@@ -206,7 +211,7 @@ fn units(text: &str) -> usize {
 ///
 /// Accepts any method and any path prefix (the dashboard's context path). Parameters in the query
 /// take precedence over those in the form.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     method(get, post),
     path = "/registry/machine",
     operation_id = "sentinelHeartbeat",
@@ -224,7 +229,7 @@ fn units(text: &str) -> usize {
             UNAUTHENTICATED | FORBIDDEN | NO_LEADER | NOT_READY | OVERLOADED | READ_ONLY | TIMEOUT | TOO_LARGE | UNKNOWN_SESSION | STALE_INCARNATION
         }>,
     ),
-)]
+))]
 async fn heartbeat(api: Api, uri: Uri, origin: Origin, content: Content) -> Response {
     let fields = read_form(&uri, &content);
     let result = take_heartbeat(&api, &fields, &origin).await;
@@ -538,7 +543,7 @@ fn machines_of(app: &AppEntry) -> impl Iterator<Item = (&InstanceId, &Arc<Instan
 
 /// Lists the names of the apps. Apps whose instances are all registered by other means than
 /// Sentinel are left out.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/app/names.json",
     operation_id = "sentinelNames",
@@ -547,7 +552,7 @@ fn machines_of(app: &AppEntry) -> impl Iterator<Item = (&InstanceId, &Arc<Instan
         (status = 200, description = "The names.", body = Envelope<Vec<String>>),
         Refused::<{ UNAUTHENTICATED | FORBIDDEN | NO_LEADER | NOT_READY | OVERLOADED | TIMEOUT }>,
     ),
-)]
+))]
 async fn names(api: Api) -> Result<Answer, ApiError> {
     let readable = api.registry.readable()?;
     let version = api.read(Subject::Readable(&readable), LINEARIZABLE_READ).await?;
@@ -560,7 +565,7 @@ async fn names(api: Api) -> Result<Answer, ApiError> {
 
 /// Lists the apps with their Sentinel machines. Apps whose instances are all registered by other
 /// means are left out.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/app/briefinfos.json",
     operation_id = "sentinelBriefInfos",
@@ -569,7 +574,7 @@ async fn names(api: Api) -> Result<Answer, ApiError> {
         (status = 200, description = "The apps.", body = Envelope<Vec<AppInfo>>),
         Refused::<{ UNAUTHENTICATED | FORBIDDEN | NO_LEADER | NOT_READY | OVERLOADED | TIMEOUT }>,
     ),
-)]
+))]
 async fn briefs(api: Api) -> Result<Answer, ApiError> {
     let readable = api.registry.readable()?;
     let version = api.read(Subject::Readable(&readable), LINEARIZABLE_READ).await?;
@@ -619,7 +624,7 @@ async fn fetch_last_heartbeats(
 }
 
 /// Lists the machines of an app.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/app/{app}/machines.json",
     operation_id = "sentinelMachines",
@@ -633,7 +638,7 @@ async fn fetch_last_heartbeats(
         ),
         Refused::<{ UNAUTHENTICATED | FORBIDDEN | INVALID | NO_LEADER | NOT_READY | OVERLOADED | TIMEOUT }>,
     ),
-)]
+))]
 async fn machines(api: Api, App(name): App) -> Result<Answer, ApiError> {
     let version = api.read(&name, LINEARIZABLE_READ).await?;
     if version.catalog.app(&name).is_none() {
@@ -668,7 +673,7 @@ fn by_address(version: &Version, app: &AppName) -> Vec<Arc<Instance>> {
 /// Removes a machine.
 ///
 /// Accepts any method. Parameters in the query take precedence over those in the form.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     method(get, post),
     path = "/app/{app}/machine/remove.json",
     operation_id = "sentinelRemove",
@@ -688,7 +693,7 @@ fn by_address(version: &Version, app: &AppName) -> Vec<Arc<Instance>> {
         ),
         Refused::<{ UNAUTHENTICATED | FORBIDDEN | NO_LEADER | NOT_READY | OVERLOADED | READ_ONLY | TIMEOUT | TOO_LARGE }>,
     ),
-)]
+))]
 async fn remove(api: Api, App(name): App, uri: Uri, content: Content) -> Response {
     answer(&uri, take_removal(&api, name, &read_form(&uri, &content)).await)
 }
@@ -731,7 +736,7 @@ fn machine_at<'a>(
 }
 
 /// Returns Roster's version, in the format of Sentinel's dashboard.
-#[utoipa::path(
+#[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/version",
     operation_id = "sentinelVersion",
@@ -740,7 +745,7 @@ fn machine_at<'a>(
         (status = 200, description = "The version.", body = SentinelVersion),
         Refused::<{ UNAUTHENTICATED | OVERLOADED }>,
     ),
-)]
+))]
 async fn version(api: Api) -> Answer {
     match api.options.version.split('-').next() {
         Some(version) if !version.is_empty() => Answer::json(&Envelope::success(Some(version))),
