@@ -4,6 +4,8 @@ use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt;
+use futures::future::BoxFuture;
 use roster_registry::events::{Change, Event, EventFilter, Kind, Kinds};
 use roster_registry::lock::LockOwner;
 use roster_registry::names::{
@@ -150,6 +152,9 @@ pub(crate) fn worker_changed(
     Some(table.epoch()).filter(|epoch| *epoch <= index)
 }
 
+type AnyMatters<'a> = BoxFuture<'a, Result<bool, ApiError>>;
+type Known<'a> = dyn FnOnce(&Version, Revision) -> Option<Revision> + Send + 'a;
+
 impl Api {
     /// Waits until an event after the revision `poll.index` passes both filters, `interest` and
     /// `matters`, or until the poll times out. Returns early if some of the events after that
@@ -162,13 +167,13 @@ impl Api {
         poll: Poll,
         interest: EventFilter,
         matters: impl Fn(&Event) -> bool + Send + Sync,
-        known: impl FnOnce(&Version, Revision) -> Option<Revision>,
+        known: impl FnOnce(&Version, Revision) -> Option<Revision> + Send,
     ) -> Result<(), ApiError> {
         let any_matters = |changes: Vec<Arc<Change>>| {
             let mut events = changes.iter().flat_map(|change| &change.events);
-            ready(Ok(events.any(|event| interest.matches_event(event) && matters(event))))
+            ready(Ok(events.any(|event| interest.matches_event(event) && matters(event)))).boxed()
         };
-        self.await_changes(poll, &interest, any_matters, known).await
+        self.await_changes(poll, &interest, &any_matters, Box::new(known)).boxed().await
     }
 
     /// Like [`Self::await_change`], for a change of the list of the instances that are `wanted`.
@@ -177,22 +182,24 @@ impl Api {
         poll: Poll,
         interest: EventFilter,
         wanted: &Arc<Wanted>,
-        known: impl FnOnce(&Version, Revision) -> Option<Revision>,
+        known: impl FnOnce(&Version, Revision) -> Option<Revision> + Send,
     ) -> Result<(), ApiError> {
         if !wanted.is_costly() {
             return self.await_change(poll, interest, |it| changes_list(it, wanted), known).await;
         }
-        let any_matters =
-            |changes| self.run_when_free(any_wanted(changes, interest.clone(), wanted.clone()));
-        self.await_changes(poll, &interest, any_matters, known).await
+        let any_matters = |changes| {
+            self.run_when_free(any_wanted(changes, interest.clone(), wanted.clone())).boxed()
+        };
+        self.await_changes(poll, &interest, &any_matters, Box::new(known)).boxed().await
     }
 
-    async fn await_changes<F: Future<Output = Result<bool, ApiError>>>(
+    /// Takes its functions without their types, so that it is compiled only once.
+    async fn await_changes<'a>(
         &self,
         poll: Poll,
         interest: &EventFilter,
-        any_matters: impl Fn(Vec<Arc<Change>>) -> F,
-        known: impl FnOnce(&Version, Revision) -> Option<Revision>,
+        any_matters: &(dyn Fn(Vec<Arc<Change>>) -> AnyMatters<'a> + Sync),
+        known: Box<Known<'a>>,
     ) -> Result<(), ApiError> {
         let deadline = Instant::now() + poll.wait;
         let after = match self.registry.newest() {

@@ -78,7 +78,7 @@ impl Api {
 }
 
 async fn search(version: Arc<Version>) -> Result<Search, TimeLimitExceeded> {
-    let (begun, mut timer) = (Instant::now(), YieldTimer::new());
+    let (begun, mut timer) = (Instant::now(), YieldTimer::default());
     let (mut first, mut found) = (HashMap::new(), HashMap::new());
     for (app, known) in version.catalog.apps_after(None) {
         for (id, instance) in &known.instances {

@@ -219,7 +219,7 @@ async fn standbys(
         return Ok(shards.map(|_| Vec::new()).collect());
     }
     let ranking = table.standby_ranking();
-    let mut timer = YieldTimer::new();
+    let mut timer = YieldTimer::default();
     let mut standbys = Vec::new();
     for shard in shards {
         standbys.push(ranking.standbys(shard));

@@ -321,7 +321,7 @@ fn epoch_is(ring: &Ring, asked: Option<u64>) -> Result<(), ApiError> {
 /// Looks up the owners of many keys. This can take seconds if each key has several owners
 /// (`replicas`) and the ring has many instances of high weight.
 async fn look_up(ring: &Ring, keys: &Keys, replicas: usize) -> Result<Vec<OwnersOfKey>, ApiError> {
-    let mut timer = YieldTimer::new();
+    let mut timer = YieldTimer::default();
     let mut results = Vec::with_capacity(keys.len());
     for (n, key) in keys.iter().enumerate() {
         let owners = match replicas {

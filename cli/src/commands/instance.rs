@@ -6,8 +6,8 @@ mod register;
 use std::collections::BTreeMap;
 use std::fmt::Display;
 
-use roster_client::{Code, 
-    Action, Call, Client, Error, Event, EventsRequest, HealthStatus, Incarnation, Item,
+use roster_client::{
+    Action, Call, Client, Code, Error, Event, EventsRequest, HealthStatus, Incarnation, Item,
     WatchRequest, path,
 };
 use roster_registry::duration::Span;
@@ -465,7 +465,9 @@ impl List {
 impl Show {
     async fn run(self) -> Result<(), CommandError> {
         match self.show().await {
-            Err(CommandError::Client(error)) if error.code().is_some_and(Code::is_unknown_object) => {
+            Err(CommandError::Client(error))
+                if error.code().is_some_and(Code::is_unknown_object) =>
+            {
                 Err(self.explain(error).await?)
             }
             result => result,

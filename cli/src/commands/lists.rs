@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
 
-use roster_client::{Code, Answer, Call, Client, Error, Item, Revision, Watch, WatchRequest};
+use roster_client::{Answer, Call, Client, Code, Error, Item, Revision, Watch, WatchRequest};
 use roster_wire::list::Page;
 use roster_wire::query::PageParams;
 use serde::Serialize;

@@ -1,6 +1,8 @@
 //! `roster ring`: owners of keys on an app's hash ring.
 
-use roster_client::{Code, Answer, Call, Client, Error, Revision, RingDescription, WatchRequest, path};
+use roster_client::{
+    Answer, Call, Client, Code, Error, Revision, RingDescription, WatchRequest, path,
+};
 use roster_registry::limits::RING_REPLICAS_MAX;
 use roster_registry::names::InstanceId;
 use roster_wire::ring::{

@@ -45,7 +45,7 @@ fn expensive_work_order(node: &MemberView) -> u8 {
 fn to_members(connection: &Connection, cluster: ClusterView) -> Result<Connection, Error> {
     if cluster.nodes.is_empty() && !connection.is_admin_socket() {
         return Err(Error::NoAnswer {
-is_closed: false,
+            is_closed: false,
             endpoint: connection.endpoints.clone(),
             detail: "it belongs to no cluster yet".into(),
             outcome: Outcome::Nothing,

@@ -8,9 +8,9 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures::stream::{StreamExt, TryStreamExt, iter};
 use parking_lot::Mutex;
-use roster_client::{Code, 
-    Call, Client, Error, KeepAlive, Options, Registration, ShardToken, ShardWork, ShardWorker,
-    ShardWorkerSettings, path,
+use roster_client::{
+    Call, Client, Code, Error, KeepAlive, Options, Registration, ShardToken, ShardWork,
+    ShardWorker, ShardWorkerSettings, path,
 };
 use roster_registry::names::AppName;
 use roster_wire::app::PolicyBody;

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use clap::ValueEnum;
 use futures::future::LocalBoxFuture;
-use roster_client::{Code, Answer, Error};
+use roster_client::{Answer, Code, Error};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde::Serialize;
 
@@ -299,7 +299,15 @@ mod tests {
         let codes = [400, 403, 404, 409, 412, 429, 500, 503, 504].map(refused);
         assert_eq!(codes, [2, 1, 3, 4, 4, 1, 1, 5, 5]);
         let (endpoint, detail) = (String::new(), String::new());
-        assert_eq!(code_of(&Error::NoAnswer { endpoint, detail, is_closed: true, outcome: Outcome::Nothing }), 5);
+        assert_eq!(
+            code_of(&Error::NoAnswer {
+                endpoint,
+                detail,
+                is_closed: true,
+                outcome: Outcome::Nothing
+            }),
+            5
+        );
         assert_eq!(code_of(&Error::Unacknowledged { session: "4".into() }), 5);
         assert_eq!(code_of(&Error::Background("a task failed".into())), 1);
     }

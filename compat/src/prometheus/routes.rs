@@ -114,7 +114,7 @@ async fn matching(
     apps: &Apps,
     wanted: &Wanted,
 ) -> Result<Bytes, TimeLimitExceeded> {
-    let (mut timer, mut list) = (YieldTimer::new(), Vec::new());
+    let (mut timer, mut list) = (YieldTimer::default(), Vec::new());
     for (name, app) in apps.of(&version.catalog) {
         for (id, instance) in &app.instances {
             timer.maybe_yield().await?;

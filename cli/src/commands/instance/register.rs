@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use indicatif::ProgressBar;
-use roster_client::{Code, 
-    Call, Client, Ended, Error, Incarnation, KeptSession, Outcome, Registered, Registration,
+use roster_client::{
+    Call, Client, Code, Ended, Error, Incarnation, KeptSession, Outcome, Registered, Registration,
     SessionSettings, Status,
 };
 use roster_registry::duration::Span;
