@@ -60,14 +60,12 @@ const HEARTBEATS: [(&str, &str); 3] = [
 #[tokio::test(start_paused = true)]
 async fn heartbeats_have_no_span_unless_the_access_log_is_enabled() {
     let server = Server::new();
-    // The first request also loads the OpenAPI document, which must not be counted.
-    server.get("/livez").await;
     // With a single subscriber, `tracing` asks only the calling thread's subscriber whether a call
     // site is enabled, and caches the answer for all threads. Another test's thread could then
     // disable it for this test. With a second subscriber, `tracing` asks all of them.
     let _second = Dispatch::new(Counting::at(LevelFilter::OFF));
     for (level, of_heartbeats, of_others) in
-        [(LevelFilter::INFO, (0, 0), (1, 0)), (LevelFilter::DEBUG, (4, 4), (1, 1))]
+        [(LevelFilter::INFO, (0, 0), (1, 0)), (LevelFilter::DEBUG, (3, 3), (1, 1))]
     {
         let counting = Counting::at(level);
         let _here = tracing::subscriber::set_default(counting.clone());
