@@ -640,7 +640,7 @@ impl GuardedRegistry {
     }
 
     /// See [`crate::registry::Heartbeats::heartbeat`]. A session id in the heartbeat must have
-    /// passed [`SessionIds::read`].
+    /// passed `SessionIds::read`.
     pub async fn heartbeat(&self, heartbeat: Heartbeat) -> Result<Renewal, ApiError> {
         self.check_grants(|grants| {
             let instance = heartbeat.target.instance();

@@ -1,6 +1,6 @@
 //! What the requests of each token use on this node, and the limits for it.
 //!
-//! A request makes a [`Claim`] for whatever it holds for longer than a moment. A claim is refused if
+//! A request makes a `Claim` for whatever it holds for longer than a moment. A claim is refused if
 //! the token, or the node as a whole, has reached its limit. So the last claim may exceed a limit,
 //! and no request is too large to pass alone.
 

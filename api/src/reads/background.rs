@@ -138,7 +138,7 @@ impl YieldTimer {
         Self { step: Instant::now(), used: Duration::ZERO, total_max }
     }
 
-    /// Yields to other tasks if [`STEP`] has passed since the last yield, and fails once the total
+    /// Yields to other tasks if `STEP` has passed since the last yield, and fails once the total
     /// time limit is exceeded. Call this between small pieces of work.
     pub async fn maybe_yield(&mut self) -> Result<(), TimeLimitExceeded> {
         let step = self.step.elapsed();
