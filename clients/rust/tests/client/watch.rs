@@ -229,7 +229,7 @@ async fn an_invalid_request_ends_the_watch_at_once() {
     let second = Scripted::start([]).await;
     let mut watch = client(&[&first, &second]).watch(WatchRequest::default());
     let error = next(&mut watch).await.expect_err("a refusal");
-    assert_eq!(error.code(), Some(&Code::invalid(Some(&Code::invalid("")))));
+    assert_eq!(error.code(), Some(&Code::invalid("kind")));
     assert!(second.lines().is_empty());
 }
 
