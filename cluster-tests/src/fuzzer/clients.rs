@@ -11,7 +11,7 @@ use async_trait::async_trait;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use roster_client::{
-    AcquiredLock, Answer, Call, Client, Error, HeldLock, Item, LockSettings, OpenedSession,
+    AcquiredLock, Answer, Call, Client, Code, Error, HeldLock, Item, LockSettings, OpenedSession,
     Options, Outcome, Registered, Registration, Revision, SessionSettings, ShardToken, ShardWork,
     ShardWorkerSettings, Status, Token, WatchRequest, new_idempotency_key,
 };
@@ -380,7 +380,7 @@ impl Program {
             let acquire = post("acquire", json!({"session": opened.session, "wait": "1m"}))?;
             let token = match self.any_node().send(acquire).await {
                 Ok(answer) => answer.json::<AcquiredLock>()?.fencing_token.0,
-                Err(e) if e.code() == "unknown-session" => return Err(e),
+                Err(e) if e.is(Code::UnknownSession) => return Err(e),
                 Err(_) => {
                     sleep(WORK_EVERY).await;
                     continue;
@@ -395,7 +395,7 @@ impl Program {
             let release = release.idempotency_key(&new_idempotency_key())?;
             while let Err(e) = self.any_node().send(release.clone()).await {
                 if let Error::Refused(problem) = e
-                    && problem.code == "stale-fencing-token"
+                    && problem.code == Code::StaleToken
                 {
                     let now = self.checker.generation(problem.revision.unwrap_or_default().0);
                     assert!(now != generation, "S16: {who} has lost its token {token}: {problem}");
