@@ -119,8 +119,6 @@ pub struct ExpiredSession {
     /// seen. These requests renew a session, so the eviction is ignored if a newer one is in the
     /// log.
     pub touched: Revision,
-    /// TTL that the leader enforces. Longer than the registered TTL while the leader lengthens all
-    /// TTLs because there are too many heartbeats.
     pub ttl_ms: u64,
     pub heard: u64,
     pub by: LastContact,
