@@ -215,7 +215,7 @@ async fn machines_that_send_the_same_address_are_named_in_an_alarm_and_write_no_
     for node in cluster.ids() {
         let shared = shared_ids(&client, node).await;
         let [detail] = shared.as_slice() else { panic!("node {node}: {shared:?}") };
-        for named in hostnames.iter().chain(&["172.17.0.2:8719", "127.0.1.0", "client.ip"]) {
+        for named in hostnames.iter().chain(&["172.17.0.2:8719", "127.0.1.0", "of its own"]) {
             assert!(detail.contains(named), "{named}: {detail}");
         }
     }
