@@ -2,8 +2,6 @@
 
 use std::sync::Arc;
 
-use roster_api::state::Api;
-
 use crate::sentinel::machine_refusals::MachineRefusals;
 use crate::sentinel::settings::SentinelSettings;
 
@@ -39,18 +37,5 @@ impl Counters {
             label: "reason",
             counts: self.machine_refusals.counts().map(|(why, n)| (why.as_str(), n)).collect(),
         }]
-    }
-}
-
-/// The settings and counters, as handlers find them.
-#[derive(Clone)]
-pub(crate) struct Context {
-    pub settings: Settings,
-    pub counters: Counters,
-}
-
-impl Context {
-    pub fn of(api: &Api) -> &Self {
-        api.options.extensions.get().expect("`service` adds it")
     }
 }

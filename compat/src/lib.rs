@@ -14,7 +14,6 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::extract::Request;
-use context::Context;
 pub use context::{Counter, Counters, Settings};
 use http::Uri;
 use roster_api::ApiOptions;
@@ -34,7 +33,11 @@ pub fn service(
     settings: Settings,
     counters: Counters,
 ) -> ApiService {
-    options.extensions.insert(Context { settings, counters });
+    let refusals = counters.machine_refusals;
+    options.extensions.insert(sentinel::routes::Context { settings: settings.sentinel, refusals });
+    if settings.eureka {
+        options.extensions.insert(eureka::routes::SwitchedOn);
+    }
     MapRequest::new(roster_api::router(registry, options, routes()), with_routed_path)
 }
 

@@ -124,6 +124,11 @@ pub const CHORES: &[Task] = &[
         "UPDATE_SCRIPTS=1 cargo test --workspace --test scripts",
     ),
     task(
+        "openapi",
+        "Write api/openapi.json from the routes",
+        "UPDATE_OPENAPI=1 cargo test --workspace --test api checked_in",
+    ),
+    task(
         "screenshots",
         "Take the pictures in docs/dashboard",
         r#"cluster-tests/browser/run-tests "$roster" --screenshots"#,

@@ -23,8 +23,7 @@ fn the_checked_in_document_is_current() {
     }
     assert!(
         std::env::var_os("UPDATE_OPENAPI").is_some(),
-        "api/openapi.json is outdated; renew it with `cargo xtask openapi`, or run this test with \
-         UPDATE_OPENAPI=1"
+        "api/openapi.json is outdated; renew it with `cargo xtask openapi`"
     );
     fs::write(path, current).expect("the file is written");
 }

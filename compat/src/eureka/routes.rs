@@ -46,7 +46,6 @@ use smol_str::SmolStr;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use crate::context::Context;
 use crate::discovery::{Apps, Member, cached_lists, instance_count, joined, push_item};
 use crate::eureka::messages::{
     Registration, STATUSES, Standing, dirty_ms, instance, is_plain_key, payload_dirtied, read_xml,
@@ -110,6 +109,10 @@ const PROTOCOL: Protocol = Protocol {
 /// The common prefix of all paths of Eureka's API.
 const PATHS: &str = "/eureka/";
 
+/// Among the API's extensions if the node serves clients of Eureka.
+#[derive(Clone)]
+pub(crate) struct SwitchedOn;
+
 pub(crate) fn routes() -> Routes {
     let routes = routes! {
         GET "/eureka/apps" => list;
@@ -158,7 +161,7 @@ impl FromRequestParts<Arc<ApiState>> for Eureka {
         state: &Arc<ApiState>,
     ) -> Result<Self, ApiError> {
         let api = Api::from_request_parts(parts, state).await?;
-        if !Context::of(&api).settings.eureka {
+        if api.options.extensions.get::<SwitchedOn>().is_none() {
             let why = "this node does not serve clients of Eureka; start it with --eureka";
             return Err(ApiError::new(Code::UnknownRoute, why));
         }

@@ -42,14 +42,14 @@ use roster_world::wall_ms;
 use smol_str::{SmolStr, format_smolstr};
 use tokio::time::Instant;
 
-use crate::context::Context;
 use crate::sentinel::forms::{MachineForm, RemovedForm, read_form};
-use crate::sentinel::machine_refusals::MachineRefusal;
+use crate::sentinel::machine_refusals::{MachineRefusal, MachineRefusals};
 use crate::sentinel::messages::{
     APP_TYPE, AppInfo, BadRequest, Envelope, MachineInfo, PROCESS_KEYS, is_machine,
     machine_process, process,
 };
 use crate::sentinel::rare_heartbeats::RareHeartbeats;
+use crate::sentinel::settings::SentinelSettings;
 
 #[cfg(feature = "openapi")]
 use {
@@ -68,6 +68,19 @@ const HOSTNAME_UNITS_MAX: usize = 256;
 
 /// Maximum time that a heartbeat request spends searching the event history in [`was_displaced`].
 const HISTORY_TIME_MAX: Duration = Duration::from_millis(500);
+
+/// The settings and counters, as handlers find them.
+#[derive(Clone)]
+pub(crate) struct Context {
+    pub settings: SentinelSettings,
+    pub refusals: Arc<MachineRefusals>,
+}
+
+impl Context {
+    fn of(api: &Api) -> &Self {
+        api.options.extensions.get().expect("`service` adds it")
+    }
+}
 
 pub(crate) fn routes() -> Routes {
     // Accept every method on the first two paths, as Sentinel's dashboard does. The OpenAPI
@@ -240,7 +253,7 @@ async fn heartbeat(api: Api, uri: Uri, origin: Origin, content: Content) -> Resp
     };
     if let Some((why, detail)) = why {
         let machine = sender_of(&fields, &origin);
-        Context::of(&api).counters.machine_refusals.record(why, machine, detail);
+        Context::of(&api).refusals.record(why, machine, detail);
     }
     answer(&uri, result)
 }
@@ -384,7 +397,7 @@ async fn displaced_by(api: &Api, machine: &MachineHeartbeat) -> Vec<BatchItem> {
 /// app took its address. Returns false if this node's event history cannot answer that.
 async fn was_displaced(api: &Api, version: &Version, key: &InstanceKey) -> bool {
     let now_ms = version.catalog.clock().wall_ms;
-    let since_ms = now_ms.saturating_sub(Context::of(api).settings.sentinel.ttl_ms());
+    let since_ms = now_ms.saturating_sub(Context::of(api).settings.ttl_ms());
     let upto = version.revision();
     let after = api.registry.start_revision_for_time(Kind::Instance.into(), since_ms).await;
     let interest = in_app(&key.app, [Kind::Instance], Some(key.id.as_str()));
@@ -430,7 +443,7 @@ impl MachineHeartbeat {
 
     /// Returns the registration of a new machine, or of one that was evicted.
     fn registration(&self, api: &Api) -> Register {
-        let ttl_ms = Context::of(api).settings.sentinel.ttl_ms();
+        let ttl_ms = Context::of(api).settings.ttl_ms();
         let longer_ms = self.longer_ttl_ms(api, ttl_ms);
         Register {
             key: self.key.clone(),
@@ -598,7 +611,7 @@ fn render_briefs(
     readable: &Readable,
     heard: Vec<Option<LastHeartbeat>>,
 ) -> Answer {
-    let settings = &Context::of(api).settings.sentinel;
+    let settings = &Context::of(api).settings;
     let mut heard = heard.into_iter();
     let mut infos = Vec::new();
     for (name, app) in apps(version, readable) {
@@ -650,7 +663,7 @@ async fn machines(api: Api, App(name): App) -> Result<Answer, ApiError> {
     let heard = fetch_last_heartbeats(&api, sessions).await?;
     let here = api.clone();
     let render = async move {
-        let settings = &Context::of(&here).settings.sentinel;
+        let settings = &Context::of(&here).settings;
         let machines = instances.iter().zip(heard);
         let machines: Vec<_> = machines
             .map(|(instance, heard)| MachineInfo::new(name.as_str(), instance, heard, settings))
