@@ -39,7 +39,7 @@ pub const CI: Plan = &[
     &[&[PROGRAM], &[FORMAT, LICENCES]],
     // These suites mostly wait, for example for an expiry, and leave the CPU to the compiler.
     &[
-        &[BUILD, DOCS],
+        &[BUILD, DOCS, NO_OPENAPI],
         &[PYTHON, OPENSTACK, EUREKA],
         &[SENTINEL, CONSUL, DEPLOY, KUBERNETES, SCHEMATHESIS],
     ],
@@ -65,6 +65,11 @@ const DOCS: Task = task(
     "docs",
     "Check the comments with rustdoc",
     "RUSTDOCFLAGS=-Dwarnings nice cargo doc --locked --workspace --no-deps --document-private-items",
+);
+const NO_OPENAPI: Task = task(
+    "no-openapi",
+    "Check the API as a release has it: without the feature that tests switch on",
+    "nice cargo check --locked --package roster-compat",
 );
 const TESTS: Task =
     task("tests", "Run the Rust tests", "cargo test --locked --workspace --no-fail-fast");
