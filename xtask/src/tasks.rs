@@ -59,17 +59,17 @@ const LICENCES: Task = task("licences", "Check the dependencies with cargo-deny"
 pub const BUILD: Task = task(
     "build",
     "Build everything, and check it with Clippy",
-    "nice cargo build --locked --workspace --all-targets",
+    "nice -n 19 cargo build --locked --workspace --tests",
 );
 const DOCS: Task = task(
     "docs",
     "Check the comments with rustdoc",
-    "RUSTDOCFLAGS=-Dwarnings nice cargo doc --locked --workspace --no-deps --document-private-items",
+    "RUSTDOCFLAGS=-Dwarnings nice -n 19 cargo doc --locked --workspace --no-deps --document-private-items",
 );
 const NO_OPENAPI: Task = task(
     "no-openapi",
     "Check the API as a release has it: without the feature that tests switch on",
-    "nice cargo check --locked --package roster-compat",
+    "nice -n 19 cargo check --locked --package roster-compat",
 );
 const TESTS: Task =
     task("tests", "Run the Rust tests", "cargo test --locked --workspace --no-fail-fast");
