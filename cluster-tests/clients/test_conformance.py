@@ -113,8 +113,12 @@ def test_all_nodes_are_lost(language: str, cluster: Cluster, programs: Programs)
 
 
 def test_the_only_node_that_is_configured_is_lost(language: str, cluster: Cluster, programs: Programs) -> None:
+    def questions(node: str) -> list[str]:
+        return [line for line in cluster.metrics(node).splitlines() if 'route="/v1/node"' in line]
+
+    before = {node: questions(node) for node in "23"}
     client = programs.driver(language, f"127.0.0.1:{cluster.api['1']}").do("register pay a 80", "follow pay")
-    wait_until("the client has asked the others", lambda: all('route="/v1/node"' in cluster.metrics(node) for node in "23"))
+    wait_until("the client has asked the others", lambda: all(questions(node) != asked for node, asked in before.items()))
     until_heartbeat(cluster)
     cluster.kill("1")
     cluster.register("pay", "b")
