@@ -63,7 +63,7 @@ impl Catalog {
         self.move_timer(empty_app_timer(&app), None, || Timer::EmptyApp(name.clone()));
     }
 
-    /// Reschedules a timer from `before` to `now`, both in [cluster time](Clock::cluster_ms).
+    /// Reschedules a timer from `before` to `now`, both in [cluster time](super::Clock::cluster_ms).
     /// `None` means that the timer is not set.
     fn move_timer(&mut self, before: Option<u64>, now: Option<u64>, timer: impl Fn() -> Timer) {
         if before != now {
@@ -600,13 +600,13 @@ fn hashed(ring: &Ring) -> RingHash {
     (ring.epoch(), ring.fingerprint())
 }
 
-/// Returns the [cluster time](Clock::cluster_ms) at which a shard set's recommended number of
+/// Returns the [cluster time](super::Clock::cluster_ms) at which a shard set's recommended number of
 /// workers may fall. It falls only after fewer workers have sufficed for a whole cool-down period.
 pub(super) fn scaling_timer(record: &ShardSetRecord) -> Option<u64> {
     scaling::due_ms(record.config.scaling.as_ref()?, record.scaling.as_ref()?)
 }
 
-/// Returns the [cluster time](Clock::cluster_ms) at which an app is deleted for having no
+/// Returns the [cluster time](super::Clock::cluster_ms) at which an app is deleted for having no
 /// instances, if its policy asks for that. Returns `None` while the app has documents or a ring, or
 /// provides the workers of a shard set.
 pub(super) fn empty_app_timer(app: &App) -> Option<u64> {
