@@ -33,7 +33,7 @@ def test_a_big_app_opens_with_few_elements_and_can_be_searched(cluster: Cluster,
     search.send_keys(last)
     browser.until("the last instance is found", lambda: [row[0] for row in browser.rows("Instances of big")] == [last])
     search.send_keys(Keys.CONTROL + "a")
-    search.send_keys(Keys.NULL, f'zone == "z1" && metadata.rack == "r{INSTANCES // 80}"')
+    search.send_keys(Keys.NULL, f"zone=z1,rack=r{INSTANCES // 80}")
     rack = range(INSTANCES // 80 * 40, INSTANCES // 80 * 40 + 40)
     expected = [f"big-{number:06}" for number in rack if number % 5 == 1]
     browser.until("the instances of its rack are found", lambda: [row[0] for row in browser.rows("Instances of big")] == expected)

@@ -84,7 +84,7 @@ def test_selected_instances_are_drained_together(cluster: Cluster, browser: Brow
     for number in range(4):
         cluster.register("zoned", f"zoned-{number}", zone=f"z{number % 2}")
     browser.open(cluster.base("1"), "apps", "zoned")
-    browser.find("main input[type=search]").send_keys('zone == "z1"')
+    browser.find("main input[type=search]").send_keys("zone=z1")
     browser.until("the zone is listed", lambda: len(browser.rows("Instances of zoned")) == 2)
     browser.find("[aria-label='Select all']").click()
     browser.find("[aria-label='Drain 2 instances']").click()
