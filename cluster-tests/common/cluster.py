@@ -38,9 +38,10 @@ LONG = "24h"
 # Number of instances in one batch request.
 BATCH = 5_000
 
-# Each process takes its ports from a block of this size. They are below those that `roster dev` and the kernel pick.
+# Each process takes its ports from a block of this size. They are below those that `roster dev` and the kernel pick,
+# and above those that browsers refuse.
 BLOCK = 250
-BLOCKS = range(10_000, 20_000, BLOCK)
+BLOCKS = range(11_000, 20_000, BLOCK)
 
 PR_SET_PDEATHSIG = 1
 
