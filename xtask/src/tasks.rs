@@ -37,11 +37,11 @@ pub const CHECK: Plan = &[&[&[FORMAT, BUILD]], &[&[QUICK_TESTS]]];
 /// All checks.
 pub const CI: Plan = &[
     &[&[PROGRAM], &[FORMAT, LICENCES]],
-    // These suites mostly wait, for example for an expiry, and leave the CPU to the compiler.
+    // These suites often wait, for example for an expiry, and leave the CPU to the compiler. Beside
+    // each other they would starve the nodes' low-priority threads.
     &[
         &[BUILD, DOCS, NO_OPENAPI],
-        &[PYTHON, OPENSTACK, EUREKA],
-        &[SENTINEL, CONSUL, DEPLOY, KUBERNETES, SCHEMATHESIS],
+        &[PYTHON, OPENSTACK, SENTINEL, CONSUL, EUREKA, SCHEMATHESIS, DEPLOY, KUBERNETES],
     ],
     &[&[TESTS]],
     &[&[FUZZER]],
