@@ -71,8 +71,12 @@ const NO_OPENAPI: Task = task(
     "Check the API as a release has it: without the feature that tests switch on",
     "nice -n 19 cargo check --locked --package roster-compat",
 );
-const TESTS: Task =
-    task("tests", "Run the Rust tests", "cargo test --locked --workspace --no-fail-fast");
+/// Tests with real nodes often wait, so more of them run than there are cores.
+const TESTS: Task = task(
+    "tests",
+    "Run the Rust tests",
+    "RUST_TEST_THREADS=$(($(getconf _NPROCESSORS_ONLN) + 2)) cargo test --locked --workspace --no-fail-fast",
+);
 const QUICK_TESTS: Task = task(
     "quick-tests",
     "Run the Rust tests that start no cluster",
