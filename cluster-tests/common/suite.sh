@@ -7,7 +7,7 @@
 me=$(basename "$0")
 here=$(cd "$(dirname "$0")" && pwd)
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
-tools=${XDG_CACHE_HOME:-$HOME/.cache}/roster-tests
+tools=${XDG_CACHE_HOME:-~/.cache}/roster-tests
 mkdir -p "$tools"
 
 roster=${1:-}
