@@ -96,7 +96,8 @@ impl Create {
             .map_err(|e| format!("cannot write to {}: {e}", folder.display()))?;
         match &self.data_dir {
             Some(data_dir) => {
-                let version = read_stopped_node(data_dir, self.before.map(Revision))?;
+                let version = read_stopped_node(data_dir, self.before.map(Revision))
+                    .map_err(CommandError::failed)?;
                 write_backup(file.as_file(), &version).map_err(|e| problem(file.path(), &e))?;
             }
             None => fetch(&self.connection.connection()?, file.as_file_mut()).await?,

@@ -21,7 +21,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use tokio::time::sleep;
 
-use crate::Agent;
+use crate::{Agent, AgentError};
 
 /// Maximum size of a request's body, as in Consul.
 const BODY_BYTES_MAX: usize = 512 * 1024;
@@ -40,14 +40,11 @@ type Refusal = (StatusCode, String);
 ///
 /// # Errors
 /// The address is not a loopback address, or the port is not available.
-pub fn serve(agent: &Agent, address: SocketAddr) -> Result<SocketAddr, String> {
+pub fn serve(agent: &Agent, address: SocketAddr) -> Result<SocketAddr, AgentError> {
     if !address.ip().is_loopback() {
-        return Err(format!(
-            "Consul's API is only for this host, since it needs no token; use 127.0.0.1:{} instead of {address}",
-            address.port()
-        ));
+        return Err(AgentError::NotLoopback { address });
     }
-    let failed = |e| format!("cannot listen for Consul's clients on {address}: {e}");
+    let failed = |source| AgentError::Listen { callers: "Consul's clients", address, source };
     let listener = roster_world::listen(address).map_err(failed)?;
     let address = listener.local_addr().map_err(failed)?;
     let router = services::router(agent)

@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 
 pub use zone::{Transport, Zone};
 
-use crate::Agent;
+use crate::{Agent, AgentError};
 
 /// Maximum size of a query. One with the longest name and the usual options has a tenth of it.
 const QUERY_BYTES_MAX: usize = 4096;
@@ -64,9 +64,9 @@ pub async fn serve(
     agent: &Agent,
     address: SocketAddr,
     settings: Settings,
-) -> Result<SocketAddr, String> {
+) -> Result<SocketAddr, AgentError> {
     let bound = bind(address).await.and_then(|(tcp, _)| tcp.local_addr());
-    let address = bound.map_err(|e| format!("cannot listen for DNS on {address}: {e}"))?;
+    let address = bound.map_err(|source| AgentError::Listen { callers: "DNS", address, source })?;
     start(agent, address, Zone::follow(agent, settings)?);
     Ok(address)
 }

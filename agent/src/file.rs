@@ -6,7 +6,7 @@ use std::path::Path;
 use serde::Deserialize;
 use toml::Spanned;
 
-use crate::Service;
+use crate::{AgentError, Service};
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -19,12 +19,11 @@ struct File {
 ///
 /// # Errors
 /// `FILE:LINE: PROBLEM`, or why the file cannot be read.
-pub fn read(path: &Path) -> Result<Vec<Service>, String> {
-    let name = path.display();
-    let text = std::fs::read_to_string(path).map_err(|e| format!("cannot read {name}: {e}"))?;
+pub fn read(path: &Path) -> Result<Vec<Service>, AgentError> {
+    let text = std::fs::read_to_string(path).map_err(|e| AgentError::io("read", path, e))?;
     parse(&text).map_err(|(offset, problem)| {
         let line = 1 + text.bytes().take(offset).filter(|byte| *byte == b'\n').count();
-        format!("{name}:{line}: {problem}")
+        AgentError::InFile { path: path.into(), line, problem }
     })
 }
 
@@ -34,7 +33,7 @@ fn parse(text: &str) -> Result<Vec<Service>, (usize, String)> {
         .map_err(|e| (e.span().unwrap_or_default().start, e.message().to_owned()))?;
     let (mut ids, mut check_ids) = (BTreeSet::new(), BTreeSet::new());
     let mut validate = |service: &Service| {
-        service.validate()?;
+        service.find_mistake()?;
         if !ids.insert(service.id().to_owned()) {
             return Err(format!(
                 "an earlier service has the id {:?}; set another `id`",

@@ -15,6 +15,7 @@
 mod checks;
 pub mod consul;
 pub mod dns;
+mod error;
 pub mod file;
 mod host;
 mod publish;
@@ -27,6 +28,8 @@ use std::time::Duration;
 
 pub use checks::Check;
 pub use checks::transport::tls_without_verification;
+pub use error::AgentError;
+use futures::FutureExt;
 use parking_lot::Mutex;
 use roster_client::{Client, DrainView, Error, Health, HealthStatus};
 use roster_wire::instance::id_on_host;
@@ -80,8 +83,8 @@ impl Agent {
     ///
     /// # Errors
     /// A setting is not valid, or the data folder cannot be used.
-    pub fn start(client: Client, settings: Settings) -> Result<Self, String> {
-        service::validate_host(&settings)?;
+    pub fn start(client: Client, settings: Settings) -> Result<Self, AgentError> {
+        service::validate_host(&settings).map_err(AgentError::Invalid)?;
         let (store, stored) = Store::open(settings.data_dir.as_deref())?;
         let changed = Arc::new(Notify::new());
         let host = Mutex::new(Host::new(settings.clone(), changed.clone()));
@@ -142,7 +145,8 @@ impl Agent {
 
     /// Runs a task until the agent stops.
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.0.tasks.spawn(self.0.stop.clone().run_until_cancelled_owned(task));
+        // With the box, tokio's code for a task is compiled once.
+        self.0.tasks.spawn(self.0.stop.clone().run_until_cancelled_owned(task.boxed()));
     }
 
     /// Changes the services, and passes the result on to the cluster and to DNS.
@@ -185,7 +189,7 @@ impl Agent {
     }
 
     /// Writes the registrations of Consul's clients to the data folder, if there is one.
-    async fn save(&self) -> Result<(), String> {
+    async fn save(&self) -> Result<(), AgentError> {
         self.0.store.save(|| self.0.host.lock().to_store()).await
     }
 }

@@ -10,7 +10,7 @@ use roster_client::Health;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 
-use crate::Service;
+use crate::{AgentError, Service};
 
 const FILE: &str = "services.json";
 
@@ -25,31 +25,26 @@ pub(crate) struct Stored {
 pub(crate) struct Store(Option<Mutex<PathBuf>>);
 
 impl Store {
-    pub fn open(folder: Option<&Path>) -> Result<(Self, Vec<Stored>), String> {
+    pub fn open(folder: Option<&Path>) -> Result<(Self, Vec<Stored>), AgentError> {
         let Some(folder) = folder else { return Ok((Self(None), Vec::new())) };
-        fs::create_dir_all(folder)
-            .map_err(|e| format!("cannot create {}: {e}", folder.display()))?;
+        fs::create_dir_all(folder).map_err(|e| AgentError::io("create", folder, e))?;
         let path = folder.join(FILE);
         let stored = match fs::read(&path) {
-            Ok(json) => serde_json::from_slice(&json).map_err(|e| {
-                format!(
-                    "{} is damaged: {e}; remove it, and let its services register again",
-                    path.display()
-                )
-            })?,
+            Ok(json) => serde_json::from_slice(&json)
+                .map_err(|source| AgentError::Damaged { path: path.clone(), source })?,
             Err(e) if e.kind() == io::ErrorKind::NotFound => Vec::new(),
-            Err(e) => return Err(format!("cannot read {}: {e}", path.display())),
+            Err(e) => return Err(AgentError::io("read", path, e)),
         };
         Ok((Self(Some(Mutex::new(path))), stored))
     }
 
     /// Replaces the file by what `services` returns once earlier writes have ended.
-    pub async fn save(&self, services: impl FnOnce() -> Vec<Stored>) -> Result<(), String> {
+    pub async fn save(&self, services: impl FnOnce() -> Vec<Stored>) -> Result<(), AgentError> {
         let Some(path) = &self.0 else { return Ok(()) };
         let path = path.lock().await;
         let (to, services) = (path.clone(), services());
         let written = roster_world::blocking(move || write(&to, &services)).await;
-        written.flatten().map_err(|e| format!("cannot write {}: {e}", path.display()))
+        written.flatten().map_err(|e| AgentError::io("write", &*path, e))
     }
 }
 

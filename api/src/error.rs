@@ -17,10 +17,10 @@ use roster_registry::names::{
     ShardSetName,
 };
 use roster_wire::error::{self, FieldError};
-pub use roster_wire::error::{Code, ProblemDocument};
+pub use roster_wire::error::{CheckName, Code, ProblemDocument};
 use roster_wire::token::PREFIX;
 
-use crate::registry::{HeartbeatError, NodeRefusal, SubscribeError, Unavailable};
+use crate::registry::{Check, HeartbeatError, NodeRefusal, SubscribeError, Unavailable};
 
 /// An error answer.
 #[derive(Clone, Debug)]
@@ -50,6 +50,7 @@ struct Problem {
     /// For `compacted`: the lowest revision from which the client can resume. The client has missed
     /// changes, so it must first read the list again.
     restart_from: Option<Revision>,
+    failed_checks: Vec<CheckName>,
     fields: Vec<FieldError>,
 }
 
@@ -113,6 +114,7 @@ impl ApiError {
             epoch: None,
             fencing_token: None,
             restart_from: None,
+            failed_checks: Vec::new(),
             fields: Vec::new(),
         }))
     }
@@ -324,6 +326,16 @@ impl ApiError {
         Self::new(Code::RateLimited, detail)
     }
 
+    /// The answer of `/readyz` if some of its checks have failed.
+    pub fn failed(checks: &[Check]) -> Self {
+        let failed = checks.iter().filter_map(|check| {
+            let why = check.result.as_ref().err()?;
+            Some((check.name, format!("{}: {why}", check.name.as_str())))
+        });
+        let (names, reasons): (_, Vec<_>) = failed.unzip();
+        Self::not_ready(reasons.join("; ")).with(|p| p.failed_checks = names)
+    }
+
     pub fn not_ready(detail: impl Into<String>) -> Self {
         Self::new(Code::NotReady, detail)
     }
@@ -432,6 +444,7 @@ impl ApiError {
             epoch: p.epoch,
             fencing_token: p.fencing_token,
             restart_from: p.restart_from,
+            failed_checks: p.failed_checks.clone(),
             errors: p.fields.clone(),
         };
         serde_json::to_vec(&document).unwrap_or_default()

@@ -14,6 +14,7 @@ use roster_registry::events::{Change, EventFilter, Kinds};
 use roster_registry::names::{Incarnation, InstanceKey, NodeId, Revision, SessionId, ShardSetName};
 use roster_registry::version::Version;
 pub use roster_wire::cluster::Role;
+pub use roster_wire::error::CheckName;
 pub use roster_wire::query::Consistency;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
@@ -505,9 +506,15 @@ pub enum NodeRefusal {
 /// One check of `/readyz?verbose`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Check {
-    pub name: &'static str,
+    pub name: CheckName,
     /// `Err` holds the reason.
     pub result: Result<(), String>,
+}
+
+impl Check {
+    pub fn new(name: CheckName, result: Result<(), impl ToString>) -> Self {
+        Self { name, result: result.map_err(|why| why.to_string()) }
+    }
 }
 
 #[derive(Clone, Debug)]

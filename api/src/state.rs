@@ -25,7 +25,7 @@ use crate::http::extract::{BodyLimit, LINEARIZABLE_READ, STALE_READ};
 use crate::http::in_flight::InFlight;
 use crate::http::in_use::InUse;
 use crate::http::options::ApiOptions;
-use crate::registry::{Check, Consistency, Health, Registry};
+use crate::registry::{Check, CheckName, Consistency, Health, Registry};
 
 /// Maximum wait for a linearizable read before falling back to a stale read. Kept short because
 /// some clients of other registries time out after a few seconds.
@@ -80,7 +80,7 @@ impl ApiState {
     /// Checks whether the node answers stale reads. Needs no grant, since it reveals no data.
     pub async fn check_stale_reads(&self) -> Check {
         let read = self.registry.read(Consistency::Stale, None).await;
-        Check { name: "state", result: read.map(drop).map_err(|why| why.to_string()) }
+        Check::new(CheckName::State, read.map(drop))
     }
 
     /// Authenticates a request and returns an [`Api`] handle with the caller's grants. Fails if the

@@ -15,6 +15,23 @@ pub(crate) const PRIVATE: u32 = 0o600;
 /// Mode bits that let the group or everyone write.
 const WRITABLE_BY_OTHERS: u32 = 0o022;
 
+/// The reason why a file was not written.
+#[derive(Debug, thiserror::Error)]
+pub enum FileError {
+    #[error("{} exists already", .0.display())]
+    Exists(PathBuf),
+    #[error(
+        "{} is a link or belongs to another user, and others can write to its folder; use a folder \
+         that only its owner can write to",
+        .0.display()
+    )]
+    Untrusted(PathBuf),
+    #[error("cannot write {}: {}", .0.display(), .1)]
+    Write(PathBuf, io::Error),
+    #[error("cannot create {}: {}", .0.display(), .1)]
+    Create(PathBuf, io::Error),
+}
+
 /// A file that is completely written, but still has a temporary name.
 pub(crate) struct StagedFile<'a> {
     path: &'a Path,
@@ -25,9 +42,9 @@ pub(crate) struct StagedFile<'a> {
 impl<'a> StagedFile<'a> {
     /// Writes the text to a temporary file in the folder of `path`. Fails if `path` exists, unless
     /// `replaces` is set.
-    pub fn write(path: &'a Path, mode: u32, text: &str, replaces: bool) -> Result<Self, String> {
+    pub fn write(path: &'a Path, mode: u32, text: &str, replaces: bool) -> Result<Self, FileError> {
         if !replaces && path.exists() {
-            return Err(format!("{} exists already", path.display()));
+            return Err(FileError::Exists(path.into()));
         }
         let write = || {
             let mut file = tempfile::Builder::new()
@@ -37,34 +54,35 @@ impl<'a> StagedFile<'a> {
             file.as_file().sync_all()?;
             Ok(file)
         };
-        let file = write().map_err(|e| problem(path, &e))?;
+        let file = write().map_err(|e| FileError::Write(path.into(), e))?;
         Ok(Self { path, file, replaces })
     }
 
     /// Copies the owner, group and mode from the file that will be replaced, if there is one. Fails
     /// if another user may have planted that file, since copying its permissions would let that
     /// user read the new contents.
-    pub fn with_access_of_replaced(self) -> Result<Self, String> {
+    pub fn with_access_of_replaced(self) -> Result<Self, FileError> {
         let Some(replaced) = trusted_metadata(self.path)? else { return Ok(self) };
-        copy_access(&replaced, self.file.as_file()).map_err(|e| problem(self.path, &e))?;
+        copy_access(&replaced, self.file.as_file())
+            .map_err(|e| FileError::Write(self.path.into(), e))?;
         Ok(self)
     }
 
     /// Renames the file to its final path.
-    pub fn persist(self) -> Result<(), String> {
+    pub fn persist(self) -> Result<(), FileError> {
         let persisted = if self.replaces {
             self.file.persist(self.path)
         } else {
             self.file.persist_noclobber(self.path)
         };
-        persisted.map(drop).map_err(|e| problem(self.path, &e.error))
+        persisted.map(drop).map_err(|e| FileError::Write(self.path.into(), e.error))
     }
 }
 
 /// Returns the metadata of a file, or `None` if there is no such file. Fails if another user may
 /// have planted the file: others can write to its folder, and the file is a link, or belongs
 /// neither to the caller nor to the folder's owner.
-fn trusted_metadata(path: &Path) -> Result<Option<Metadata>, String> {
+fn trusted_metadata(path: &Path) -> Result<Option<Metadata>, FileError> {
     let Ok(folder) = fs::metadata(folder_of(path)) else { return Ok(None) };
     if folder.mode() & WRITABLE_BY_OTHERS == 0 {
         return Ok(fs::metadata(path).ok());
@@ -72,11 +90,7 @@ fn trusted_metadata(path: &Path) -> Result<Option<Metadata>, String> {
     let Ok(file) = fs::symlink_metadata(path) else { return Ok(None) };
     let trusted_owners = [geteuid().as_raw(), folder.uid()];
     if file.is_symlink() || file.nlink() > 1 || !trusted_owners.contains(&file.uid()) {
-        return Err(format!(
-            "{} is a link or belongs to another user, and others can write to its folder; use a \
-             folder that only its owner can write to",
-            path.display()
-        ));
+        return Err(FileError::Untrusted(path.into()));
     }
     Ok(Some(file))
 }
@@ -93,12 +107,8 @@ fn copy_access(from: &Metadata, to: &File) -> io::Result<()> {
     to.set_permissions(from.permissions())
 }
 
-fn problem(path: &Path, e: &io::Error) -> String {
-    format!("cannot write {}: {e}", path.display())
-}
-
 /// Writes a file atomically. Fails if the file exists, unless `replaces` is set.
-pub(crate) fn write(path: &Path, mode: u32, text: &str, replaces: bool) -> Result<(), String> {
+pub(crate) fn write(path: &Path, mode: u32, text: &str, replaces: bool) -> Result<(), FileError> {
     StagedFile::write(path, mode, text, replaces)?.persist()
 }
 
@@ -118,8 +128,8 @@ pub(crate) fn rename_to_old(path: &Path) -> Option<PathBuf> {
 }
 
 /// Creates a directory and any missing parents.
-pub(crate) fn create_folder(path: &Path) -> Result<(), String> {
-    fs::create_dir_all(path).map_err(|e| format!("cannot create {}: {e}", path.display()))
+pub(crate) fn create_folder(path: &Path) -> Result<(), FileError> {
+    fs::create_dir_all(path).map_err(|e| FileError::Create(path.into(), e))
 }
 
 #[cfg(test)]

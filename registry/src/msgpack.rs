@@ -1,10 +1,20 @@
-//! Writes msgpack to memory. Encoded values consist of thousands of pieces of one to nine bytes
+//! Reads and writes msgpack in memory. Encoded values consist of thousands of pieces of one to nine bytes
 //! (markers, numbers, short texts), so this module keeps the cost per piece low.
+//!
+//! A decoder is compiled anew for each type of reader and in each crate that uses it, and those of
+//! commands, records and events are large. So this crate has them all, with one type of reader.
 
 use std::io::{self, Write};
 
+use rmp_serde::decode;
 use rmp_serde::encode::Error;
-use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::catalog::{At, Record};
+use crate::command::{Outcome, Stamp};
+use crate::events::{Change, Event};
+use crate::names::{Revision, TokenName};
 
 /// Appends `value` to `bytes`. Encodes structs as arrays, without field names.
 pub fn write(bytes: &mut Vec<u8>, value: &impl Serialize) -> Result<(), Error> {
@@ -24,6 +34,71 @@ pub fn write_at_most(
 /// Appends `value` to `bytes`. Encodes structs as maps, with field names.
 pub fn write_named(bytes: &mut Vec<u8>, value: &impl Serialize) -> Result<(), Error> {
     rmp_serde::encode::write_named(&mut BoundedBuffer::up_to(usize::MAX, bytes), value)
+}
+
+/// Reads values up to the end of `bytes`. A last value that is cut short may be left out.
+fn read_all<T: DeserializeOwned>(bytes: &[u8]) -> Result<Vec<T>, decode::Error> {
+    let (mut input, mut values) = (rmp_serde::Deserializer::from_read_ref(bytes), Vec::new());
+    loop {
+        match T::deserialize(&mut input) {
+            Ok(value) => values.push(value),
+            Err(decode::Error::InvalidMarkerRead(_)) => return Ok(values),
+            Err(e) => return Err(e),
+        }
+    }
+}
+
+impl Record {
+    /// Reads consecutive records. A last one that is cut short may be left out.
+    pub fn read_all(bytes: &[u8]) -> Result<Vec<Self>, decode::Error> {
+        read_all(bytes)
+    }
+}
+
+impl Outcome {
+    /// Encodes the outcome, with field names.
+    pub fn to_bytes(&self) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        write_named(&mut bytes, self).expect("encoding to memory cannot fail");
+        bytes
+    }
+
+    pub fn from_bytes(bytes: &[u8]) -> Result<Self, decode::Error> {
+        rmp_serde::from_slice(bytes)
+    }
+}
+
+/// A change as the history stores it. Fields are encoded by position, without names, so their order
+/// must not change.
+#[derive(Serialize, Deserialize)]
+struct Stored<E, N> {
+    revision: Revision,
+    term: u64,
+    cluster_ms: u64,
+    wall_ms: u64,
+    events: Vec<E>,
+    /// The name of the token that requested the change. Omitted if there is none.
+    #[serde(default = "Option::default", skip_serializing_if = "Option::is_none")]
+    by: Option<N>,
+}
+
+impl Change {
+    /// Appends what clients can see of this change to `bytes`, see [`write_at_most`].
+    pub fn write_at_most(&self, bytes_max: usize, bytes: &mut Vec<u8>) -> Result<(), Error> {
+        let At { revision, term, stamp: Stamp { cluster_ms, wall_ms } } = self.at;
+        let (events, by) = (self.visible().collect::<Vec<_>>(), self.by.as_ref());
+        write_at_most(bytes_max, bytes, &Stored { revision, term, cluster_ms, wall_ms, events, by })
+    }
+
+    /// Reads consecutive changes. A last one that is cut short may be left out.
+    pub fn read_all(bytes: &[u8]) -> Result<Vec<Self>, decode::Error> {
+        let change = |stored: Stored<Event, TokenName>| {
+            let Stored { revision, term, cluster_ms, wall_ms, events, by } = stored;
+            let at = At { revision, term, stamp: Stamp { cluster_ms, wall_ms } };
+            Self::new(at, events).requested_by(by)
+        };
+        Ok(read_all(bytes)?.into_iter().map(change).collect())
+    }
 }
 
 /// A buffer that accepts bytes up to a length.

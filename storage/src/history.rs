@@ -828,7 +828,7 @@ impl History {
                 changes.retain(|change| change.at.revision <= row.upto);
                 Ok(changes)
             }
-            Err(why) => Err(self.mark_damaged(&mut pending, &current, &why)),
+            Err(why) => Err(self.mark_damaged(&mut pending, &current, &why.to_string())),
         }
     }
 
@@ -852,12 +852,12 @@ impl History {
     fn load<T>(
         &self,
         row: &Row,
-        read: impl FnOnce(&Checked<'_>) -> Result<T, String>,
-    ) -> Result<T, String> {
+        read: impl FnOnce(&Checked<'_>) -> Result<T, keys::Unreadable>,
+    ) -> Result<T, keys::Unreadable> {
         let bytes = self.bytes(row).map_err(|e| match e {
-            StoreError::Damaged(why) => why,
+            StoreError::Damaged(why) => keys::Unreadable::Other(why),
             StoreError::Busy(_) | StoreError::Panicked(_) | StoreError::Io(_) => {
-                self.fail(e).to_string()
+                keys::Unreadable::Other(self.fail(e).to_string())
             }
         })?;
         block::check(row, &bytes).and_then(|block| read(&block))

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use futures::FutureExt;
 use openraft::async_runtime::AsyncRuntime;
 use openraft::impls::TokioRuntime as Tokio;
 use rand::SeedableRng;
@@ -35,7 +36,8 @@ impl AsyncRuntime for RaftRuntime {
         T: Future + Send + 'static,
         T::Output: Send + 'static,
     {
-        Tokio::spawn(future)
+        // With the box, tokio's code for a task is compiled once for each type of result.
+        Tokio::spawn(future.boxed())
     }
 
     fn sleep(duration: Duration) -> Self::Sleep {

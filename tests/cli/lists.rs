@@ -199,12 +199,14 @@ async fn differences_between_nodes_are_shown() {
 #[tokio::test]
 async fn writes_succeed_through_a_drained_node_unless_another_check_fails() {
     for (failed, code, text) in [
-        ("in_service: this node is drained", 0, "\nwrites succeed\n"),
-        ("disk: it is full; in_service: this node is drained", 5, "\nwrites fail: disk: "),
+        (json!(["in_service"]), 0, "\nwrites succeed\n"),
+        (json!(["disk", "in_service"]), 5, "\nwrites fail: the reasons"),
     ] {
         let cluster = answers::cluster(json!({}));
-        let refusal =
-            json!({"code": "not-ready", "detail": failed, "outcome": "none", "retryable": true});
+        let refusal = json!({
+            "code": "not-ready", "detail": "the reasons", "failed_checks": failed,
+            "outcome": "none", "retryable": true,
+        });
         let node = Scripted::on([
             ("/v1/cluster", vec![Action::Answer(200, cluster)]),
             ("/v1/node", vec![Action::Answer(200, answers::node("3", json!({})))]),

@@ -232,6 +232,25 @@ fn token(secrets: Value) -> Action {
 }
 
 #[tokio::test]
+async fn the_socket_and_the_data_folder_of_another_user_are_refused() {
+    // Only root can change the owner of a file.
+    if !rustix::process::geteuid().is_root() {
+        return;
+    }
+    let folder = tempfile::tempdir().expect("a folder");
+    let _planted = std::os::unix::net::UnixListener::bind(folder.path().join("admin.sock"));
+    std::os::unix::fs::chown(folder.path(), Some(1), None).expect("another owner");
+    let (data, backups) = (folder.path().display().to_string(), tempfile::tempdir().expect("one"));
+    let backups = backups.path().display().to_string();
+    let asked = end(roster(&["whoami"], "").env("ROSTER_DATA_DIR", &data)).await;
+    assert_exit(&asked, 2, "a process of user 0 answers at this socket");
+    let serve = ["serve", "--node-id=1", "--cluster=1=127.0.0.1:7500", "--data-dir", &data];
+    assert_exit(&ended(&serve, "").await, 2, "the folder belongs to user 1");
+    let backup = ended(&["backup", &backups, "--data-dir", &data], "").await;
+    assert_exit(&backup, 1, "the folder belongs to user 1");
+}
+
+#[tokio::test]
 async fn neither_the_new_nor_the_last_token_is_lost_if_the_outcome_is_unknown() {
     let folder = tempfile::tempdir().expect("a folder");
     let file = folder.path().join("token");

@@ -296,10 +296,43 @@ pub struct ProblemDocument {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>))]
     pub restart_from: Option<Revision>,
+    /// The checks that have failed. Only in the answer of `/readyz`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub failed_checks: Vec<CheckName>,
     /// The fields, parameters or headers that are invalid.
     #[serde(default)]
     #[cfg_attr(feature = "openapi", schema(required))]
     pub errors: Vec<FieldError>,
+}
+
+/// A check of `/readyz`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum CheckName {
+    Cluster,
+    Leader,
+    CaughtUp,
+    Disk,
+    State,
+    InService,
+    /// A check of a newer version.
+    #[serde(other)]
+    Other,
+}
+
+impl CheckName {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Cluster => "cluster",
+            Self::Leader => "leader",
+            Self::CaughtUp => "caught_up",
+            Self::Disk => "disk",
+            Self::State => "state",
+            Self::InService => "in_service",
+            Self::Other => "other",
+        }
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -34,7 +34,7 @@ pub const BINARY_PARAMETER: &str = "key";
 
 /// Reads an optional number or flag whose value must not be empty. Otherwise `?epoch=` would be
 /// read as a request without that condition.
-fn not_empty<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
+pub fn not_empty<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
     value: D,
 ) -> Result<Option<T>, D::Error> {
     T::deserialize(value).map(Some)

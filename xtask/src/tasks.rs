@@ -80,7 +80,7 @@ const TESTS: Task = task(
 const QUICK_TESTS: Task = task(
     "quick-tests",
     "Run the Rust tests that start no cluster",
-    "cargo test --locked --workspace --no-fail-fast --lib --bins --test api --test client --test scripts",
+    "cargo test --locked --workspace --no-fail-fast --lib --bins --test api --test client --test registry",
 );
 const FUZZER: Task =
     task("fuzzer", "Run 16 seeds of the fuzzer", r#""$(dirname "$roster")/fuzz" 0..16"#);
@@ -130,7 +130,7 @@ pub const CHORES: &[Task] = &[
     task(
         "scripts",
         "Write the present effects into the scripts of the state machine",
-        "UPDATE_SCRIPTS=1 cargo test --workspace --test scripts",
+        "UPDATE_SCRIPTS=1 cargo test --workspace --test registry scripts::",
     ),
     task(
         "openapi",

@@ -105,7 +105,8 @@ impl Tls {
         static VERIFYING: Config = LazyLock::new(|| {
             roster_client::tls_config(None).map(Arc::new).map_err(|e| e.to_string())
         });
-        static TRUSTING: Config = LazyLock::new(tls_without_verification);
+        static TRUSTING: Config =
+            LazyLock::new(|| tls_without_verification().map_err(|e| e.to_string()));
         if self.skips_verify { TRUSTING.clone() } else { VERIFYING.clone() }
     }
 }
@@ -114,9 +115,9 @@ impl Tls {
 ///
 /// # Errors
 /// The cryptography supports no safe version of TLS.
-pub fn tls_without_verification() -> Result<Arc<ClientConfig>, String> {
+pub fn tls_without_verification() -> Result<Arc<ClientConfig>, rustls::Error> {
     let builder = ClientConfig::builder_with_provider(Arc::new(default_provider()));
-    let builder = builder.with_safe_default_protocol_versions().map_err(|e| e.to_string())?;
+    let builder = builder.with_safe_default_protocol_versions()?;
     let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(AnyCertificate));
     Ok(Arc::new(builder.with_no_client_auth()))
 }

@@ -19,8 +19,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::Settings;
 use super::directory::{Directory, Host, Replica, Target};
-use crate::Agent;
 use crate::service::is_host_name;
+use crate::{Agent, AgentError};
 
 /// The largest answers: by UDP without EDNS, with it (what no network fragments), and by TCP.
 const PLAIN_BYTES: u16 = 512;
@@ -107,16 +107,19 @@ impl Zone {
     ///
     /// # Errors
     /// The settings are not valid.
-    pub fn follow(agent: &Agent, settings: Settings) -> Result<Arc<Self>, String> {
+    pub fn follow(agent: &Agent, settings: Settings) -> Result<Arc<Self>, AgentError> {
         let zone = settings.zone.trim_matches('.');
         let origin = Name::from_ascii(format!("{zone}.")).ok();
         let origin = origin.filter(|_| is_host_name(zone) && zone.len() <= ZONE_BYTES_MAX);
-        let origin = origin.ok_or_else(|| format!("the DNS zone {zone:?} is not a domain name"))?;
+        let origin = origin.ok_or_else(|| {
+            AgentError::Invalid(format!("the DNS zone {zone:?} is not a domain name"))
+        })?;
         if settings.apps.is_empty() {
-            return Err("name the apps that DNS shows, or * for all".into());
+            return Err(AgentError::Invalid("name the apps that DNS shows, or * for all".into()));
         }
         for app in settings.apps.iter().filter(|app| *app != "*") {
-            AppName::check(app).map_err(|why| format!("the app {app:?} for DNS {why}"))?;
+            AppName::check(app)
+                .map_err(|why| AgentError::Invalid(format!("the app {app:?} for DNS {why}")))?;
         }
         let (salt, known, is_loaded) =
             (hash(&agent.0.settings.name), Mutex::default(), CancellationToken::new());

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use roster_agent::Settings;
+use roster_agent::{AgentError, Settings};
 use serde_json::json;
 use simulator::{apply, simulated};
 use tokio::time::sleep;
@@ -119,7 +119,7 @@ async fn the_port_is_for_programs_on_this_host() {
         assert_eq!(local.call_with("GET /v1/agent/self", headers, "").await.0, status, "{headers}");
     }
     let everywhere = roster_agent::consul::serve(&local.agent, ([0, 0, 0, 0], 8500).into());
-    assert!(everywhere.expect_err("it is refused").contains("only for this host"));
+    assert!(matches!(everywhere, Err(AgentError::NotLoopback { .. })), "{everywhere:?}");
 }
 
 #[apply(simulated)]

@@ -17,7 +17,7 @@ fn a_wrong_file_names_the_line() {
         ("[[service]", "5: "),
     ] {
         std::fs::write(&path, format!("{good}{more}")).expect("it is written");
-        let error = roster_agent::file::read(&path).expect_err(more);
+        let error = roster_agent::file::read(&path).expect_err(more).to_string();
         assert!(error.contains(&format!("agent.toml:{expected}")), "{more}: {error}");
     }
 }

@@ -163,8 +163,8 @@ mod tests {
     #[test]
     fn a_field_hides_metadata_of_its_name_even_if_it_is_empty() {
         assert_selected(
-            &["metadata.version=2.4", "metadata.team=Checkout", "!version", "version=", "zone"],
-            &["version=2.4", "version", "version!=", "metadata.zone"],
+            &["metadata.version=2.4", "metadata.team=Checkout", "!version", "version!=", "zone"],
+            &["version=2.4", "version", "version=", "metadata.zone"],
         );
     }
 
@@ -178,6 +178,11 @@ mod tests {
             ("id.endsWith('7')", "has `(` at position 12, and needs =, !=, in, notin"),
             ("zone inside (a)", "has `i` at position 6, and needs =, !=, in, notin"),
             ("zone in ['a']", "has `[` at position 9, and needs values in round brackets"),
+            ("zone!=[a]", "has `[` at position 7, and needs a comma or the end"),
+            ("zone!=a*", "has `*` at position 8, and needs a comma or the end"),
+            ("zone~=a", "has `~` at position 5, and needs =, !=, in, notin"),
+            ("port!=80.0", "has `8` at position 7, and needs a whole number"),
+            ("state notin (up,DOWN)", "has `D` at position 17, and needs a state"),
             ("zone in (a", "has the end at position 11, and needs a comma or a closing bracket"),
             ("zone=a,", "has the end at position 8, and needs a key"),
             ("!zone=a", "has `=` at position 6, and needs a comma or the end"),

@@ -11,7 +11,7 @@
 //! the latter. Unlike in Kubernetes, keys and values may have any characters but white space and
 //! [`RESERVED`], since ids and metadata do.
 
-use roster_registry::catalog::Instance;
+use roster_registry::catalog::{Instance, State};
 use roster_registry::names::{AppName, InstanceId};
 
 use crate::error::Invalid;
@@ -24,7 +24,7 @@ const REQUIREMENTS_MAX: usize = 16;
 
 /// The characters that end a key or a value. Those that the grammar does not use are refused, so
 /// that an expression of another language is an error rather than a value that nothing has.
-const RESERVED: &str = ",()=!<>&|\"'";
+const RESERVED: &str = ",()[]=!<>&|*~\"'";
 
 const EXAMPLE: &str = "zone=a,version in (1,2),!canary";
 
@@ -95,25 +95,28 @@ impl Selector {
             let value = match key {
                 Key::App => Some(app.as_str()),
                 Key::Id => Some(id.as_str()),
-                Key::Ip => Some(profile.ip()),
+                Key::Ip => if_set(profile.ip()),
                 Key::Port => Some(digits.format(profile.port())),
-                Key::Hostname => Some(profile.hostname()),
-                Key::Version => Some(profile.version()),
-                Key::Zone => Some(profile.zone()),
+                Key::Hostname => if_set(profile.hostname()),
+                Key::Version => if_set(profile.version()),
+                Key::Zone => if_set(profile.zone()),
                 Key::Weight => Some(digits.format(profile.weight())),
                 Key::State => Some(state),
                 Key::Metadata(key) => {
                     profile.metadata().find_map(|(name, value)| (name == key).then_some(value))
                 }
             };
-            let is_met = value.is_some_and(|value| match values {
-                Some(values) => values.iter().any(|one| one == value),
-                // A field that was not set is empty.
-                None => matches!(key, Key::Metadata(_)) || !value.is_empty(),
+            let is_met = value.is_some_and(|value| {
+                values.as_ref().is_none_or(|values| values.iter().any(|one| one == value))
             });
             is_met != *is_negated
         })
     }
+}
+
+/// A field that was not set is empty.
+fn if_set(field: &str) -> Option<&str> {
+    Some(field).filter(|field| !field.is_empty())
 }
 
 /// What should have come at the place where a [`Parser`] has stopped.
@@ -146,34 +149,46 @@ impl<'a> Parser<'a> {
             return Ok(Requirement { key, values: None, is_negated });
         }
         let (values, is_negated) = if self.take("==") || self.take("=") {
-            (vec![self.value()?], false)
+            (vec![self.value(&key)?], false)
         } else if self.take("!=") {
-            (vec![self.value()?], true)
+            (vec![self.value(&key)?], true)
         } else if let operator @ ("in" | "notin") = self.next_word() {
             self.take(operator);
-            (self.values()?, operator == "notin")
+            (self.values(&key)?, operator == "notin")
         } else {
             return Err("=, !=, in, notin or a comma");
         };
         Ok(Requirement { key, values: Some(values), is_negated })
     }
 
-    fn values(&mut self) -> Result<Vec<String>, Expected> {
+    fn values(&mut self, key: &Key) -> Result<Vec<String>, Expected> {
         if !self.take("(") {
             return Err("values in round brackets");
         }
-        let mut values = vec![self.value()?];
+        let mut values = vec![self.value(key)?];
         while self.take(",") {
-            values.push(self.value()?);
+            values.push(self.value(key)?);
         }
         if self.take(")") { Ok(values) } else { Err("a comma or a closing bracket") }
     }
 
-    fn value(&mut self) -> Result<String, Expected> {
+    fn value(&mut self, key: &Key) -> Result<String, Expected> {
         if self.rest.starts_with(['"', '\'']) {
             return Err("a value without quotes");
         }
-        Ok(self.word().to_owned())
+        // With a value that the field cannot have, `!=` would select every instance.
+        let value = self.next_word();
+        match key {
+            Key::Port | Key::Weight
+                if !value.parse::<u16>().is_ok_and(|n| n.to_string() == value) =>
+            {
+                Err("a whole number")
+            }
+            Key::State if State::ALL.iter().all(|state| state.as_str() != value) => {
+                Err("a state in lower case, such as up or draining,")
+            }
+            _ => Ok(self.word().to_owned()),
+        }
     }
 
     /// Reads a key or a value, which may be empty.

@@ -19,7 +19,7 @@ use crate::http::access::Subject;
 use crate::http::answer::{Answer, HandlerResult};
 use crate::http::query::Query;
 use crate::http::token_expiry;
-use crate::registry::{Check, ClusterNode, Consistency};
+use crate::registry::{Check, CheckName, ClusterNode, Consistency};
 use crate::route::{Routes, routes};
 use crate::state::{Api, ApiState};
 
@@ -225,7 +225,7 @@ async fn readyz(
     let (verbose, stale) = (params.verbose.is_some(), params.stale.is_some());
     let mut status = state.node().node();
     if stale {
-        status.checks.retain(|check| check.name == "in_service");
+        status.checks.retain(|check| check.name == CheckName::InService);
         status.checks.insert(0, state.check_stale_reads().await);
     }
     if caller.is_err() {
@@ -240,7 +240,7 @@ async fn readyz(
             let not_ready = ApiError::not_ready("").status();
             Ok((not_ready, Answer::text(listing)).into_response())
         }
-        (false, false) => Err(ApiError::not_ready(failures(&status.checks))),
+        (false, false) => Err(ApiError::failed(&status.checks)),
     }
 }
 
@@ -248,16 +248,9 @@ fn listing(checks: &[Check]) -> String {
     checks.iter().fold(String::new(), |mut text, check| {
         // Writing to a string cannot fail.
         let _ = match &check.result {
-            Ok(()) => writeln!(text, "[+] {} ok", check.name),
-            Err(why) => writeln!(text, "[-] {}: {why}", check.name),
+            Ok(()) => writeln!(text, "[+] {} ok", check.name.as_str()),
+            Err(why) => writeln!(text, "[-] {}: {why}", check.name.as_str()),
         };
         text
     })
-}
-
-fn failures(checks: &[Check]) -> String {
-    let failed = checks.iter().filter_map(|check| {
-        check.result.as_ref().err().map(|why| format!("{}: {why}", check.name))
-    });
-    failed.collect::<Vec<_>>().join("; ")
 }

@@ -220,6 +220,7 @@ async fn the_newest_record_of_a_client_counts_whatever_the_order_of_arrival() {
     }
     register(&server, "PAY", &at(30, "DOWN")).await;
     assert_eq!(send(&server, "PUT", "a?lastDirtyTimestamp=30").await, 200);
+    assert_eq!(send(&server, "PUT", "a?lastDirtyTimestamp=").await, 400);
     assert_eq!(listed(&server, APPS).await.2, ["a DOWN ADDED"]);
 }
 
@@ -339,6 +340,12 @@ async fn one_unusual_instance_does_not_break_the_list_for_clients() {
     assert!(unusual["instance"]["other"].is_null());
     let xml = server.get(&format!("{APPS}/PAY/strange")).await.text();
     assert!(xml.contains("<metadata><_1__b_>&lt;&amp;&quot;&gt;</_1__b_></metadata>"), "{xml}");
+    // A record of Eureka that is written again through Roster's API keeps only its app's name.
+    let payload = STANDARD.encode(r#"{"vipAddress":"other","lastDirtyTimestamp":1}"#);
+    let record = json!({"ip": "10.0.0.1", "port": 1, "payload": payload});
+    server.call("PUT /v1/apps/PAY/instances/copy", &record.to_string()).await;
+    let copy = read(&server, &format!("{APPS}/PAY/copy")).await.json();
+    assert_eq!(copy["instance"]["vipAddress"], "pay");
 }
 
 #[tokio::test(start_paused = true)]

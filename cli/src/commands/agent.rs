@@ -5,7 +5,7 @@ use std::io::{self, IsTerminal};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 use std::path::{Path, PathBuf};
 
-use roster_agent::{Agent, Settings, consul, dns, file};
+use roster_agent::{Agent, AgentError, Settings, consul, dns, file};
 use roster_registry::duration::Span;
 use rustix::process::Signal;
 
@@ -96,7 +96,7 @@ impl HostOptions {
             ttl: self.ttl.map(|Span(ttl)| ttl),
             data_dir,
         };
-        let agent = Agent::start(connection.client()?, settings).map_err(CommandError::Usage)?;
+        let agent = Agent::start(connection.client()?, settings).map_err(CommandError::usage)?;
         tracing::info!("this host is {name} at {ip}");
         Ok(agent)
     }
@@ -125,7 +125,7 @@ fn own_address(connection: &Connection) -> Option<IpAddr> {
 impl AgentCommand {
     pub async fn run(self) -> Result<(), CommandError> {
         let services =
-            self.file.as_deref().map(file::read).transpose().map_err(CommandError::Usage)?;
+            self.file.as_deref().map(file::read).transpose().map_err(CommandError::usage)?;
         let services = services.unwrap_or_default();
         if self.validate {
             return print(&format!("the file is valid; services: {}", services.len()));
@@ -140,10 +140,10 @@ impl AgentCommand {
             }
         }
         agent.stop().await;
-        Ok(listening?)
+        listening.map_err(CommandError::failed)
     }
 
-    async fn listen(&self, agent: &Agent) -> Result<(), String> {
+    async fn listen(&self, agent: &Agent) -> Result<(), AgentError> {
         if !self.no_listen {
             let address = consul::serve(agent, self.listen)?;
             tracing::info!("serving Consul's agent API on {address}");

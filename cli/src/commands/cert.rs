@@ -134,16 +134,22 @@ fn host(text: &str) -> Result<SanType, String> {
 /// # Errors
 /// Fails without writing anything if a node already has a certificate and `replace` is false. Also
 /// fails if the CA cannot be used or a file cannot be written.
-pub fn create(folder: &Path, nodes: &[NodeHosts], replace: bool) -> Result<Vec<String>, String> {
+pub fn create(
+    folder: &Path,
+    nodes: &[NodeHosts],
+    replace: bool,
+) -> Result<Vec<String>, CommandError> {
     for (index, node) in nodes.iter().enumerate() {
         if nodes[..index].iter().any(|earlier| earlier.id == node.id) {
-            return Err(format!("node {} is given twice; join its hosts by commas", node.id));
+            return Err(format!("node {} is given twice; join its hosts by commas", node.id).into());
         }
         let own = folder.join(node.id.to_string());
         let existing = ["ca.crt", "tls.crt", "tls.key"].map(|name| own.join(name));
         if let Some(file) = existing.iter().find(|file| !replace && file.exists()) {
             let file = file.display();
-            return Err(format!("{file} exists; to replace the node's certificate, add --replace"));
+            return Err(
+                format!("{file} exists; to replace the node's certificate, add --replace").into()
+            );
         }
     }
     create_folder(folder)?;
@@ -199,7 +205,7 @@ impl Ca {
         Err(format!("{key_file} fits no certificate in {crt}"))
     }
 
-    fn create(folder: &Path) -> Result<Self, String> {
+    fn create(folder: &Path) -> Result<Self, CommandError> {
         // Each CA has a unique name. If names were equal, a client with the CA of another cluster
         // would report a bad signature instead of an unknown issuer.
         let name = format!("Roster CA {:08x}", fastrand::u32(..));
@@ -217,7 +223,7 @@ impl Ca {
 
     /// Issues a certificate for a node and writes it to the node's directory. Returns a message for
     /// the user.
-    fn issue(&self, folder: &Path, node: &NodeHosts) -> Result<String, String> {
+    fn issue(&self, folder: &Path, node: &NodeHosts) -> Result<String, CommandError> {
         let mut params = named(&format!("Roster node {}", node.id));
         params.not_after = self.end.min(OffsetDateTime::now_utc() + NODE_LIFETIME);
         let fixed = [NODE_NAME].into_iter().chain(LOCAL_NAMES).map(host);

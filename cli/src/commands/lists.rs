@@ -115,8 +115,7 @@ impl<T: Serialize + DeserializeOwned> Source<'_, T> {
                 (self.row)(&mut table, item);
             }
             let is_json = watch && output == Output::Json;
-            let json =
-                if is_json { json_line(item).map_err(Error::Invalid)? } else { String::new() };
+            let json = if is_json { json_line(item)? } else { String::new() };
             Ok(Entry { name: (self.name)(item), rows: table.take_rows(), json })
         };
         items.iter().map(entry).collect()
@@ -316,7 +315,7 @@ impl Position {
         page.items_mut().retain(|item| self.seen.insert(name(item)));
         page.items_mut().truncate(self.left.unwrap_or(usize::MAX));
         if self.restarts > 0 {
-            answer.body = json_line(&page).map_err(Error::Invalid)?.into();
+            answer.body = json_line(&page)?.into();
         }
         let items = std::mem::take(page.items_mut());
         self.left = self.left.map(|left| left.saturating_sub(items.len()));

@@ -302,11 +302,15 @@ struct NewToken<'a> {
 }
 
 impl<'a> NewToken<'a> {
-    fn new(name: &'a TokenName, out: Option<&'a Path>, replaces: bool) -> Result<Self, String> {
+    fn new(
+        name: &'a TokenName,
+        out: Option<&'a Path>,
+        replaces: bool,
+    ) -> Result<Self, CommandError> {
         let text = new_token(name)?;
         let write = |path| {
             let file = StagedFile::write(path, PRIVATE, &format!("{text}\n"), replaces)?;
-            Ok::<_, String>((path, file.with_access_of_replaced()?))
+            Ok::<_, CommandError>((path, file.with_access_of_replaced()?))
         };
         let out = out.map(write).transpose()?;
         Ok(Self { name, text, out })
@@ -361,10 +365,10 @@ impl<'a> NewToken<'a> {
 }
 
 /// Returns the text of a token with a new secret.
-pub(crate) fn new_token(name: &TokenName) -> Result<String, String> {
+pub(crate) fn new_token(name: &TokenName) -> Result<String, CommandError> {
     let mut secret = [0; 32];
     let filled = default_provider().secure_random.fill(&mut secret);
-    filled.map_err(|_| "the system has no random numbers for a secret")?;
+    filled.map_err(|_| CommandError::failed("the system has no random numbers for a secret"))?;
     Ok(format!("rst_{name}_{}", URL_SAFE_NO_PAD.encode(secret)))
 }
 

@@ -7,7 +7,7 @@ use roster_client::{Error, with_tls};
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::files::{self, PRIVATE};
+use crate::files::{self, FileError, PRIVATE};
 
 /// The contents of `login.toml`: the cluster and token that `roster login` stored.
 #[derive(Debug, Deserialize)]
@@ -39,7 +39,7 @@ impl Login {
         addresses(&given).all(|node| addresses(&self.endpoint).any(|known| known == node))
     }
 
-    pub fn write(&self, path: &Path) -> Result<(), String> {
+    pub fn write(&self, path: &Path) -> Result<(), FileError> {
         if let Some(folder) = path.parent() {
             files::create_folder(folder)?;
         }
@@ -47,7 +47,12 @@ impl Login {
         let line = |key: &str, value: &str| format!("{key} = {}\n", Value::from(value));
         let mut text = line("endpoint", &self.endpoint);
         if let Some(file) = &self.ca_file {
-            let file = file.to_str().ok_or("the path of the CA file is not UTF-8")?;
+            let file = file.to_str().ok_or_else(|| {
+                FileError::Write(
+                    path.into(),
+                    io::Error::other("the path of the CA file is not UTF-8"),
+                )
+            })?;
             text += &line("ca_file", file);
         }
         text += &line("token", &self.token);

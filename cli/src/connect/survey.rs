@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use roster_client::{Answer, Call, Error, Options};
 use roster_wire::cluster::{AlarmView, ClusterView, MemberView, NodeView};
+use roster_wire::error::CheckName;
 use roster_wire::scalar::Hex;
 
 use crate::connect::connection::Connection;
@@ -57,6 +58,13 @@ impl Report {
 
     fn id(&self) -> Option<&str> {
         self.node.as_ref().ok().map(|node| node.id.as_str())
+    }
+
+    fn failed_checks(&self) -> &[CheckName] {
+        match &self.ready {
+            Err(Error::Refused(problem)) => &problem.failed_checks,
+            Ok(()) | Err(_) => &[],
+        }
     }
 
     fn members(&self) -> &[MemberView] {
@@ -116,10 +124,8 @@ impl Survey {
         for report in &self.0 {
             match &report.ready {
                 Ok(()) => return Ok(()),
-                // A drained node fails `/readyz` but still accepts writes. It fails the check
-                // `in_service`, which comes last, so if the error starts with that name, all other
-                // checks passed.
-                Err(e) if reason(e).starts_with("in_service: ") => return Ok(()),
+                // A drained node fails `/readyz` but still accepts writes.
+                Err(_) if report.failed_checks() == [CheckName::InService] => return Ok(()),
                 // Prefer a node's explicit refusal, which explains more than a connection error
                 // from another node.
                 Err(e @ Error::Refused(_)) => refused = Some(e),
@@ -142,12 +148,7 @@ impl Survey {
     /// about the leader when the cluster has none.
     pub fn differences(&self) -> Vec<String> {
         let Ok((cluster, _)) = self.cluster() else { return Vec::new() };
-        let is_alarm =
-            |why: &String| cluster.alarms.iter().any(|alarm| why.contains(&alarm.detail));
-        let is_known = |why: &String| {
-            is_alarm(why) || (cluster.leader.is_none() && why.contains(": leader: "))
-        };
-        let mut found: Vec<_> = self.not_ready().filter(|why| !is_known(why)).collect();
+        let mut found: Vec<_> = self.not_ready(cluster).collect();
         // A node that is cut off misses all others, too. So the one that most nodes miss is first.
         let mut cut_off: Vec<_> = cluster.nodes.iter().filter_map(|of| self.cut_off(of)).collect();
         cut_off.sort_by_key(|(missed_by, _)| Reverse(*missed_by));
@@ -198,8 +199,8 @@ impl Survey {
     /// number of those nodes.
     fn cut_off(&self, member: &MemberView) -> Option<(usize, String)> {
         // A node that is starting, or has an empty or a wrong disk, gives its peers no status
-        // either. It fails the check `cluster`, which comes first and names the real reason.
-        if self.report(member)?.ready.as_ref().is_err_and(|e| reason(e).starts_with("cluster: ")) {
+        // either. It fails the check `cluster`, which names the real reason.
+        if self.report(member)?.failed_checks().contains(&CheckName::Cluster) {
             return None;
         }
         let is_silent = |of: &&Report| {
@@ -219,12 +220,15 @@ impl Survey {
         Some((from.len(), text))
     }
 
-    fn not_ready(&self) -> impl Iterator<Item = String> {
-        let ids = self
-            .0
-            .iter()
-            .filter_map(|report| Some((reason(report.ready.as_ref().err()?), report.id()?)));
-        let reasons = grouped(ids).into_iter();
+    fn not_ready(&self, cluster: &ClusterView) -> impl Iterator<Item = String> {
+        let is_leaderless = cluster.leader.is_none();
+        let reasons = self.0.iter().filter_map(|report| {
+            let why = reason(report.ready.as_ref().err()?);
+            let is_known = cluster.alarms.iter().any(|alarm| why.contains(&alarm.detail))
+                || (is_leaderless && report.failed_checks().first() == Some(&CheckName::Leader));
+            (!is_known).then_some((why, report.id()?))
+        });
+        let reasons = grouped(reasons).into_iter();
         reasons.map(|(why, ids)| {
             let verb = if ids.len() == 1 { "is" } else { "are" };
             format!("{} {verb} not ready: {why}", nodes(&ids))

@@ -336,9 +336,9 @@ impl Fleet {
         self.client(0).send(call).await?.json()
     }
 
-    /// Stops all instances and deletes everything that the demo created. The error lists what could
-    /// not be deleted.
-    pub async fn clean_up(mut self) -> Result<(), String> {
+    /// Stops all instances and deletes everything that the demo created. Returns what could not
+    /// be deleted.
+    pub async fn clean_up(mut self) -> Vec<String> {
         // Let the workers leave concurrently: if the cluster is down, each one waits for a timeout.
         // Services and caches do not deregister; they are deleted with their apps.
         let leaving = std::mem::take(&mut self.workers).into_values().map(ShardWorker::leave);
@@ -353,7 +353,7 @@ impl Fleet {
             let call = call.and_then(|call| call.params(&DeleteAppParams { cascade: true }));
             self.delete(call, &format!("app {app}"), &mut left).await;
         }
-        if left.is_empty() { Ok(()) } else { Err(format!("not deleted: {}", left.join("; "))) }
+        left
     }
 
     /// Returns the shell commands with which a user can do the same as [`Fleet::clean_up`].

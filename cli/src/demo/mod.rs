@@ -97,7 +97,9 @@ async fn run_scenario(
     };
     let by_hand = fleet.cleanup_commands();
     let cleared = tokio::select! {
-        cleared = fleet.clean_up() => cleared,
+        left = fleet.clean_up() => {
+            if left.is_empty() { Ok(()) } else { Err(format!("not deleted: {}", left.join("; "))) }
+        }
         () = force.cancelled() => Err(match cluster.own {
             Some(_) => format!("{CLEANUP_INTERRUPTED}; the rest is deleted with the temporary cluster"),
             None => format!("{CLEANUP_INTERRUPTED}; to delete the rest, run: {by_hand}"),

@@ -2,7 +2,7 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 
-use roster_agent::{Agent, Settings, consul, dns};
+use roster_agent::{Agent, AgentError, Settings, consul, dns};
 
 use crate::connect::connection::Connection;
 
@@ -19,14 +19,17 @@ pub(super) struct DevAgent {
 
 impl DevAgent {
     /// Starts the agent. It takes free ports unless it `has_usual_ports` and those are available.
-    pub async fn start(connection: &Connection, has_usual_ports: bool) -> Result<Self, String> {
+    pub async fn start(connection: &Connection, has_usual_ports: bool) -> Result<Self, AgentError> {
         let settings = Settings {
             name: "dev".into(),
             ip: Ipv4Addr::LOCALHOST.to_string(),
             ttl: None,
             data_dir: None,
         };
-        let agent = Agent::start(connection.client().map_err(|e| e.to_string())?, settings)?;
+        let agent = Agent::start(
+            connection.client().map_err(|e| AgentError::Invalid(e.to_string()))?,
+            settings,
+        )?;
         let at =
             |port| SocketAddr::from((Ipv4Addr::LOCALHOST, if has_usual_ports { port } else { 0 }));
         let all = dns::Settings::of(vec!["*".into()]);

@@ -226,7 +226,7 @@ impl LocalCluster {
     }
 
     /// Creates the certificates of nodes that have none yet.
-    fn create_certificates(&self) -> Result<(), String> {
+    fn create_certificates(&self) -> Result<(), CommandError> {
         let certs = self.folder.path().join(CERTS);
         let ids = (1..=self.dev.nodes).filter(|id| !certs.join(id.to_string()).exists());
         let nodes =
@@ -250,7 +250,7 @@ impl LocalCluster {
     }
 
     /// Only the cluster on the default ports gives its agent the usual ones.
-    async fn start_agent(&self) -> Result<DevAgent, String> {
+    async fn start_agent(&self) -> Result<DevAgent, roster_agent::AgentError> {
         let mut connection = self.connection();
         if self.dev.secure {
             connection.ca_file = Some(self.folder.path().join(CERTS).join("ca.crt"));

@@ -109,24 +109,24 @@ fn listen(port: u16) -> std::io::Result<TcpListener> {
 /// listeners that keep them reserved.
 fn or_free(asked: u16, nodes: u16) -> Result<(u16, Vec<TcpListener>), CommandError> {
     match asked {
-        0 => Ok(free_row(nodes)?),
+        0 => free_row(nodes),
         asked => Ok((asked, Vec::new())),
     }
 }
 
 /// Returns the first of `count` consecutive free ports.
-pub fn free_ports(count: u16) -> Result<u16, String> {
+pub fn free_ports(count: u16) -> Result<u16, CommandError> {
     Ok(free_row(count)?.0)
 }
 
-fn free_row(count: u16) -> Result<(u16, Vec<TcpListener>), String> {
+fn free_row(count: u16) -> Result<(u16, Vec<TcpListener>), CommandError> {
     let row = |first: u16| {
         let all: std::io::Result<Vec<_>> = (first..first + count).map(listen).collect();
         Some((first, all.ok()?))
     };
     (0..TRIES)
         .find_map(|_| row(fastrand::u16(RANGE)))
-        .ok_or_else(|| format!("found no {count} consecutive free ports in {RANGE:?}"))
+        .ok_or_else(|| format!("found no {count} consecutive free ports in {RANGE:?}").into())
 }
 
 #[cfg(test)]

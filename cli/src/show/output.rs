@@ -10,6 +10,7 @@ use roster_client::{Answer, Code, Error};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde::Serialize;
 
+use crate::files::FileError;
 use crate::show::escape::{escaped, escaped_json};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -58,6 +59,22 @@ pub enum CommandError {
 /// A command or a part of one. The functions that commands share take and return it, so that they
 /// are compiled once and not for each command.
 pub(crate) type Running<'a> = LocalBoxFuture<'a, Result<(), CommandError>>;
+
+impl CommandError {
+    pub fn failed(why: impl ToString) -> Self {
+        Self::Failed(why.to_string())
+    }
+
+    pub fn usage(why: impl ToString) -> Self {
+        Self::Usage(why.to_string())
+    }
+}
+
+impl From<FileError> for CommandError {
+    fn from(error: FileError) -> Self {
+        Self::failed(error)
+    }
+}
 
 impl From<Error> for CommandError {
     fn from(error: Error) -> Self {
@@ -218,9 +235,9 @@ pub(crate) fn print_json(json: &str) -> Result<(), CommandError> {
 }
 
 /// Returns a message as one line of JSON, with its fields in alphabetical order.
-pub(crate) fn json_line(message: &impl Serialize) -> Result<String, String> {
-    let value = serde_json::to_value(message);
-    value.map(|value| value.to_string()).map_err(|e| format!("cannot print the answer: {e}"))
+pub(crate) fn json_line(message: &impl Serialize) -> Result<String, Error> {
+    let value = serde_json::to_value(message).map(|value| value.to_string());
+    value.map_err(|e| Error::Invalid(format!("cannot print the answer: {e}")))
 }
 
 /// Prints a name for use by other commands; on a terminal, control characters are escaped.
@@ -292,6 +309,7 @@ mod tests {
                 revision: None,
                 incarnation: None,
                 restart_from: None,
+                failed_checks: Vec::new(),
                 retry_after: None,
             };
             code_of(&Error::Refused(Box::new(problem)))

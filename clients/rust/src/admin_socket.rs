@@ -9,13 +9,24 @@ use std::{fs, io};
 use rustix::process::geteuid;
 use tokio::net::UnixStream;
 
-/// Mode bits that let the group or everyone write.
-const WRITABLE_BY_OTHERS: u32 = 0o022;
+/// The mode bit that lets everyone write.
+const WRITABLE_BY_ALL: u32 = 0o002;
 
 /// The users of systemd's `DynamicUser`. Since systemd 257 their folders belong to [`NOBODY`], and
 /// only the service sees them as its own.
 const DYNAMIC_USERS: RangeInclusive<u32> = 61_184..=65_519;
 const NOBODY: u32 = 65_534;
+
+/// Another user than the expected one answers at the socket.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "a process of user {peer} answers at this socket, but its folder belongs to user {owner}; name \
+     the socket in a folder of the node's user, or run this as that user"
+)]
+pub(super) struct WrongPeer {
+    peer: u32,
+    owner: u32,
+}
 
 pub(super) async fn connect(path: &Path) -> io::Result<UnixStream> {
     let stream = UnixStream::connect(path).await?;
@@ -25,18 +36,14 @@ pub(super) async fn connect(path: &Path) -> io::Result<UnixStream> {
     if is_expected(peer, (owner, folder.mode()), geteuid().as_raw()) {
         return Ok(stream);
     }
-    let why = format!(
-        "a process of user {peer} answers at this socket, but its folder belongs to user {owner}; \
-         name the socket in a folder of the node's user"
-    );
-    Err(io::Error::new(io::ErrorKind::PermissionDenied, why))
+    Err(io::Error::new(io::ErrorKind::PermissionDenied, WrongPeer { peer, owner }))
 }
 
 /// Returns whether `caller` may take a process of the user `peer` for the node of a folder.
 fn is_expected(peer: u32, (owner, mode): (u32, u32), caller: u32) -> bool {
     match owner {
-        // The top folder of a volume, `/run` or `/tmp`.
-        0 => mode & WRITABLE_BY_OTHERS == 0 || peer == caller,
+        // The top folder of a volume, `/run` or `/tmp`. If a group may write, root has chosen it.
+        0 => mode & WRITABLE_BY_ALL == 0 || peer == caller,
         NOBODY => peer == owner || DYNAMIC_USERS.contains(&peer),
         _ => peer == owner,
     }
@@ -55,7 +62,8 @@ mod tests {
             (2, (1, 0o700), 0, false),
             (0, (1, 0o700), 0, false),
             (1, (0, 0o755), 0, true),
-            (1, (0, 0o2775), 1, true),
+            (1, (0, 0o2775), 0, true),
+            (1, (0, 0o1777), 1, true),
             (2, (0, 0o1777), 1, false),
             (61_200, (NOBODY, 0o700), 0, true),
             (0, (NOBODY, 0o700), 0, false),

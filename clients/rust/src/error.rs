@@ -8,8 +8,10 @@ use http::StatusCode;
 use hyper_util::client::legacy;
 use roster_registry::names::{Incarnation, Revision};
 pub(super) use roster_wire::error::Outcome;
-use roster_wire::error::{Code, ProblemDocument};
+use roster_wire::error::{CheckName, Code, ProblemDocument};
 use rustls::CertificateError;
+
+use crate::admin_socket::WrongPeer;
 
 /// An error of the HTTP client.
 type Cause = dyn std::error::Error + 'static;
@@ -170,6 +172,10 @@ impl Error {
     }
 
     pub(super) fn no_response(endpoint: &dyn std::fmt::Display, e: &Cause) -> Self {
+        let cause = innermost(e).downcast_ref().and_then(io::Error::get_ref);
+        if let Some(wrong) = cause.and_then(|cause| cause.downcast_ref::<WrongPeer>()) {
+            return Self::Invalid(format!("{endpoint}: {wrong}"));
+        }
         let is_unsent = e.downcast_ref().is_some_and(legacy::Error::is_connect);
         let outcome = if is_unsent { Outcome::Nothing } else { Outcome::Unknown };
         let is_closed = has_no_connection(e);
@@ -285,6 +291,8 @@ pub struct Problem {
     pub incarnation: Option<Incarnation>,
     /// For the code `compacted`: the minimum revision at which to list the objects again.
     pub restart_from: Option<Revision>,
+    /// For `/readyz`: the checks that have failed.
+    pub failed_checks: Vec<CheckName>,
     /// The `Retry-After` header.
     pub retry_after: Option<Duration>,
 }
@@ -314,6 +322,7 @@ impl Problem {
             revision: Some(document.revision),
             incarnation: document.incarnation,
             restart_from: document.restart_from,
+            failed_checks: document.failed_checks,
             retry_after,
         }
     }
@@ -330,6 +339,7 @@ impl Problem {
             revision: None,
             incarnation: None,
             restart_from: None,
+            failed_checks: Vec::new(),
             retry_after: None,
         }
     }

@@ -5,6 +5,17 @@ use std::ops::Deref;
 use roster_registry::names::Revision;
 use roster_wire::event::{AssignmentView, EventView, MarkKind, MarkView, WatchLine};
 
+/// The reason why a line is no event.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum InvalidEvent {
+    #[error("invalid event: {0}")]
+    Json(#[from] serde_json::Error),
+    #[error("event {0:?} without {1}")]
+    Lacks(&'static str, &'static str),
+    #[error("unexpected event in the history")]
+    NoChange,
+}
+
 /// A change of one object. It dereferences to an [`EventView`], whose strings are as the node sent
 /// them; escape them before printing to a terminal.
 ///
@@ -59,12 +70,12 @@ impl Event {
     }
 
     /// Parses an event of the history.
-    pub fn parse(json: &str) -> Result<Self, String> {
+    pub(super) fn parse(json: &str) -> Result<Self, InvalidEvent> {
         // `Event::line` must be a single line. In JSON, line breaks are only whitespace.
         let line = json.replace(['\n', '\r'], " ");
         match Message::parse(line)? {
             Message::Change(event) => Ok(*event),
-            _ => Err("unexpected event in the history".into()),
+            _ => Err(InvalidEvent::NoChange),
         }
     }
 }
@@ -112,8 +123,8 @@ pub(super) enum Message {
 
 impl Message {
     /// Parses a line. The error says what is wrong with it.
-    pub fn parse(line: String) -> Result<Self, String> {
-        match WatchLine::parse(&line).map_err(|e| format!("invalid event: {e}"))? {
+    pub fn parse(line: String) -> Result<Self, InvalidEvent> {
+        match WatchLine::parse(&line)? {
             Some(WatchLine::Event(view)) => Ok(Self::Change(Event::new(*view, line.into()).into())),
             Some(WatchLine::Mark(mark)) => Self::of_mark(mark, line.into()),
             None => Ok(Self::Unknown),
@@ -121,9 +132,9 @@ impl Message {
     }
 
     /// Checks that a marker has the fields that its kind needs.
-    fn of_mark(mark: MarkView, line: Box<str>) -> Result<Self, String> {
+    fn of_mark(mark: MarkView, line: Box<str>) -> Result<Self, InvalidEvent> {
         let kind = mark.event.as_str();
-        let at = mark.revision.ok_or_else(|| format!("event {kind:?} without a revision"));
+        let at = mark.revision.ok_or(InvalidEvent::Lacks(kind, "a revision"));
         let detail = mark.detail.unwrap_or_default();
         Ok(match mark.event {
             MarkKind::InitialStateBegin => Self::InitialStateBegin { revision: at?, line },
@@ -133,7 +144,7 @@ impl Message {
             MarkKind::Lagging => Self::Lagging { revision: at?, detail },
             MarkKind::Bye => Self::Bye { revision: at?, detail },
             MarkKind::Compacted => {
-                let from = mark.restart_from.ok_or("event \"compacted\" without restart_from")?;
+                let from = mark.restart_from.ok_or(InvalidEvent::Lacks(kind, "restart_from"))?;
                 Self::Compacted { restart_from: from, detail, line }
             }
             MarkKind::Forbidden => Self::Forbidden { detail },
@@ -192,7 +203,7 @@ mod tests {
 
     #[test]
     fn a_missing_field_is_named_and_an_unknown_event_ignored() {
-        let parse_error = |line: &str| Message::parse(line.into()).expect_err(line);
+        let parse_error = |line: &str| Message::parse(line.into()).expect_err(line).to_string();
         let put = r#"{"event":"put","kind":"app","id":"pay"}"#;
         assert!(parse_error(put).contains("missing field `revision`"));
         assert!(parse_error(r#"{"event":"bookmark"}"#).contains("without a revision"));

@@ -93,7 +93,7 @@ impl Events {
             .iter()
             .map(|event| Event::parse(event.get()))
             .collect::<Result<Vec<_>, _>>()
-            .map_err(|why| answer.invalid_response(why))?;
+            .map_err(|why| answer.invalid_response(why.to_string()))?;
         if next_cursor.is_some() && next_cursor == self.cursor {
             return Err(answer.invalid_response("the next page has the same cursor".into()));
         }

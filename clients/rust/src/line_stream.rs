@@ -12,6 +12,21 @@ use crate::error::broken_connection;
 /// with 10,000 workers.
 const LINE_BYTES_MAX: usize = 64 * 1024 * 1024;
 
+/// The reason why a stream has no further line.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum StreamEnd {
+    #[error("the node ended the stream")]
+    Closed,
+    #[error("the node sent nothing for {}", humantime::format_duration(*.0))]
+    Silent(Duration),
+    #[error("{}", broken_connection(.0))]
+    Broken(hyper::Error),
+    #[error("invalid UTF-8 in a line")]
+    NoText,
+    #[error("a line exceeds the limit of {LINE_BYTES_MAX} bytes")]
+    TooLong,
+}
+
 /// A streaming response that is read line by line.
 #[derive(Debug)]
 pub(super) struct LineStream {
@@ -29,44 +44,38 @@ impl LineStream {
 
     /// Returns the next line that is not empty. The error says how the stream ended; an incomplete
     /// last line is dropped.
-    pub async fn next(&mut self) -> Result<String, String> {
+    pub async fn next(&mut self) -> Result<String, StreamEnd> {
         let idle_timeout = self.idle_timeout;
-        match timeout(idle_timeout, self.read()).await {
-            Ok(line) => line,
-            Err(_) => {
-                let span = humantime::format_duration(idle_timeout);
-                Err(format!("the node sent nothing for {span}"))
-            }
-        }
+        timeout(idle_timeout, self.read()).await.unwrap_or(Err(StreamEnd::Silent(idle_timeout)))
     }
 
-    async fn read(&mut self) -> Result<String, String> {
+    async fn read(&mut self) -> Result<String, StreamEnd> {
         loop {
             if let Some(line) = self.cut()? {
                 return Ok(line);
             }
             match next_chunk(&mut self.response).await {
                 Ok(Some(chunk)) => self.buffer.extend_from_slice(&chunk),
-                Ok(None) => return Err("the node ended the stream".into()),
-                Err(e) => return Err(broken_connection(&e)),
+                Ok(None) => return Err(StreamEnd::Closed),
+                Err(e) => return Err(StreamEnd::Broken(e)),
             }
         }
     }
 
     /// Takes the next complete line from the buffer, if any.
-    fn cut(&mut self) -> Result<Option<String>, String> {
+    fn cut(&mut self) -> Result<Option<String>, StreamEnd> {
         while let Some(at) = self.buffer[self.searched..].iter().position(|byte| *byte == b'\n') {
             let line = self.buffer.split_to(self.searched + at);
             self.buffer.advance(1);
             self.searched = 0;
             if !line.trim_ascii().is_empty() {
                 let line = String::from_utf8(line.trim_ascii().to_vec());
-                return line.map(Some).map_err(|_| "invalid UTF-8 in a line".into());
+                return line.map(Some).map_err(|_| StreamEnd::NoText);
             }
         }
         self.searched = self.buffer.len();
         if self.searched > LINE_BYTES_MAX {
-            return Err(format!("a line exceeds the limit of {LINE_BYTES_MAX} bytes"));
+            return Err(StreamEnd::TooLong);
         }
         Ok(None)
     }

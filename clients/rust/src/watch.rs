@@ -289,7 +289,7 @@ impl WatchConnection {
                 None => self.connect().await?,
                 Some(lines) => match lines.next().await {
                     Ok(line) => self.take(line)?,
-                    Err(why) => self.broke(why)?,
+                    Err(why) => self.broke(&why)?,
                 },
             }
         }
@@ -397,7 +397,7 @@ impl WatchConnection {
     fn take(&mut self, line: String) -> Result<(), Error> {
         let message = match Message::parse(line) {
             Ok(message) => message,
-            Err(why) => return self.broke(why),
+            Err(why) => return self.broke(&why),
         };
         match self.state.take(message, &mut self.ready) {
             Ok(Next::Continue) => Ok(()),
@@ -418,12 +418,12 @@ impl WatchConnection {
                 self.ready.extend(self.request.subscriber.clone().map(request));
                 Ok(())
             }
-            Ok(Next::Bye(detail)) => self.broke(format!("bye: {detail}")),
+            Ok(Next::Bye(detail)) => self.broke(&format!("bye: {detail}")),
             Ok(Next::Compacted { restart_from, detail, line }) => {
                 self.compacted(restart_from, detail, Some(line))
             }
             Ok(Next::Forbidden(detail)) => self.forbidden(&detail),
-            Err(Rejected::OutOfOrder(why)) => self.broke(why),
+            Err(Rejected::OutOfOrder(why)) => self.broke(&why),
             Err(Rejected::TooLarge { revision, .. }) if self.request.restart => {
                 self.stream = None;
                 self.compacted(revision, format!("revision {revision} has too many changes"), None)
@@ -470,11 +470,11 @@ impl WatchConnection {
             None => self.client.endpoints.node_count(),
         };
         self.compaction = Some(Compaction { restart_from, detail: detail.clone(), others });
-        self.broke(format!("compacted: {detail}"))
+        self.broke(&format!("compacted: {detail}"))
     }
 
     /// Handles the end of a stream. The watch will reconnect.
-    fn broke(&mut self, why: String) -> Result<(), Error> {
+    fn broke(&mut self, why: &dyn fmt::Display) -> Result<(), Error> {
         if self.connected.take().is_some_and(|since| since.elapsed() > HEALTHY_CONNECTION_MIN) {
             // The connection worked for a while, so its end does not count as a repeated failure.
             // Proxies routinely close idle connections.
@@ -482,7 +482,12 @@ impl WatchConnection {
             self.client.endpoints.answered();
         }
         let (endpoint, outcome) = (self.endpoint(), Outcome::Nothing);
-        self.failed(Error::NoAnswer { endpoint, detail: why, is_closed: false, outcome })
+        self.failed(Error::NoAnswer {
+            endpoint,
+            detail: why.to_string(),
+            is_closed: false,
+            outcome,
+        })
     }
 
     /// Moves on to the next node after a pause, unless the error is final.

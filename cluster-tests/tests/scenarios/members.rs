@@ -254,6 +254,7 @@ async fn a_drained_node_does_not_lead_until_it_is_resumed() {
     assert_ne!(next, leader);
     let not_ready = client.at(leader).ready().await.expect_err("it is drained");
     assert!(not_ready.problem().detail.contains("roster node resume"), "{not_ready}");
+    assert_eq!(not_ready.problem().body["failed_checks"], json!(["in_service"]));
 
     let lead = change(&client, next, Method::POST, &path("lead")).await;
     assert_eq!(refusal(lead), "cannot-lead");

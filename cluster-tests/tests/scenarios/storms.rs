@@ -128,4 +128,6 @@ async fn too_many_heartbeats_raise_an_alarm_on_every_node_while_they_last() {
     assert_eq!(fleet.lost(), [""; 0], "evicted despite heartbeats");
     fleet.stop().await;
     wait_for_alarms(&[]).await;
+    let logs: String = cluster.ids().into_iter().flat_map(|node| cluster.logs(node)).collect();
+    assert_eq!(logs.matches("--max-heartbeats-per-second").count(), 2, "its start and its end");
 }

@@ -32,6 +32,7 @@ pub(crate) struct RegionsParams {
 pub(crate) struct DirtyParams {
     /// When the client last changed its record. A heartbeat with a later time than the registered
     /// one gets 404.
+    #[serde(deserialize_with = "roster_wire::query::not_empty")]
     #[cfg_attr(feature = "openapi", param(value_type = Number))]
     pub last_dirty_timestamp: Option<u64>,
 }

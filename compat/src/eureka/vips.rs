@@ -29,8 +29,9 @@ pub(crate) fn vips_in(payload: &Value, member: &Member<'_>, field: &str) -> Opti
         other_services(list, member.app).all(|name| aliases.binary_search(&name).is_ok())
     };
     // Spring finds services by `vipAddress`, not by the name of the app. So instances that did not
-    // register through Eureka get one.
-    let needs_one = field == "vipAddress" && !payload[DIRTY].is_u64();
+    // register through Eureka get one, and so do those whose own one is not granted.
+    let needs_one =
+        field == "vipAddress" && (!payload[DIRTY].is_u64() || payload[field].is_string());
     let given = payload[field].as_str().map(str::to_owned).filter(is_granted);
     given.or_else(|| needs_one.then(|| member.app.as_str().to_lowercase()).filter(is_granted))
 }

@@ -6,6 +6,7 @@
 use super::{ApplyResult, At, CachedResponse, Catalog};
 use crate::command::{Outcome, Refusal, Request};
 use crate::limits::{IDEMPOTENCY_BYTES_MAX, IDEMPOTENCY_MS};
+use crate::msgpack;
 
 impl Catalog {
     /// Applies a request. If it was applied before, returns the first response again, with its
@@ -47,5 +48,6 @@ impl Catalog {
 }
 
 fn size_of(outcome: &Outcome) -> u64 {
-    rmp_serde::to_vec(outcome).map_or(0, |bytes| bytes.len() as u64)
+    let mut bytes = Vec::new();
+    msgpack::write(&mut bytes, outcome).map_or(0, |()| bytes.len() as u64)
 }

@@ -8,26 +8,30 @@ use std::path::Path;
 use roster_storage::disk::LOG_DIR;
 use rustix::process::geteuid;
 
+use crate::config::ConfigError;
+
 /// Checks that this process is the user's who owns `folder`.
 ///
 /// # Errors
 /// The folder is another user's.
-pub fn require_owner(folder: &Path) -> Result<(), String> {
+pub fn require_owner(folder: &Path) -> Result<(), ConfigError> {
     require(folder, geteuid().as_raw())
 }
 
-fn require(folder: &Path, user: u32) -> Result<(), String> {
+fn require(folder: &Path, user: u32) -> Result<(), ConfigError> {
     let owner_of = |path: &Path| fs::metadata(path).ok().map(|file| file.uid());
     // The top folder of a volume may be root's although the node does not run as root. Then the
     // log's folder decides, once there is one.
     let owner = owner_of(folder).filter(|owner| *owner != 0);
     match owner.or_else(|| owner_of(&folder.join(LOG_DIR))) {
-        Some(owner) if owner != user => Err(format!(
-            "--data-dir {}: the folder belongs to user {owner}, and this is user {user}. Run this \
-             as user {owner}, or on a copy that you make with `cp -r`, or give the folder to user \
-             {user} with `chown -R`",
-            folder.display()
-        )),
+        Some(owner) if owner != user => Err(ConfigError {
+            setting: format!("--data-dir {}", folder.display()),
+            problem: format!(
+                "the folder belongs to user {owner}, and this is user {user}. Run this as user \
+                 {owner}, or on a copy that you make with `cp -r`, or give the folder to user \
+                 {user} with `chown -R`"
+            ),
+        }),
         Some(_) | None => Ok(()),
     }
 }
@@ -42,10 +46,10 @@ mod tests {
     fn a_folder_is_only_for_the_user_of_its_node() {
         let data = tempfile::tempdir().expect("a folder");
         let (data, own) = (data.path(), geteuid().as_raw());
-        assert_eq!(require(&data.join("new"), own + 1), Ok(()));
+        require(&data.join("new"), own + 1).expect("it has no owner yet");
         fs::create_dir(data.join(LOG_DIR)).expect("made");
-        assert_eq!(require_owner(data), Ok(()));
-        let refused = require(data, own + 1).expect_err("another user");
+        require_owner(data).expect("the same user");
+        let refused = require(data, own + 1).expect_err("another user").problem;
         assert!(refused.contains(&format!("Run this as user {own}")), "{refused}");
         // Only root can change the owner of a file.
         if own == 0 {

@@ -52,7 +52,8 @@ pub struct FullDisks {
     pub majority: Option<Full>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
+#[error("{why}")]
 pub struct Full {
     /// Time at which disk space ran low, in milliseconds since 1970.
     pub since_ms: u64,
@@ -75,15 +76,15 @@ impl DiskGuard {
     }
 
     /// Returns `Ok` if this node accepts writes, or the reason why not and what to do.
-    pub fn writable(&self) -> Result<(), String> {
-        self.full.borrow().own.as_ref().map_or(Ok(()), |full| Err(full.why.clone()))
+    pub fn writable(&self) -> Result<(), Full> {
+        self.full.borrow().own.clone().map_or(Ok(()), Err)
     }
 
     /// Returns `Ok` if this node accepts writes and a majority can store them, or the reason why
     /// not and what to do.
-    pub fn committable(&self) -> Result<(), String> {
+    pub fn committable(&self) -> Result<(), Full> {
         let full = self.full.borrow();
-        full.own.as_ref().or(full.majority.as_ref()).map_or(Ok(()), |full| Err(full.why.clone()))
+        full.own.as_ref().or(full.majority.as_ref()).cloned().map_or(Ok(()), Err)
     }
 
     pub fn full(&self) -> FullDisks {

@@ -1,7 +1,7 @@
 //! Checks the commands that another node forwards, before the leader appends them. A committed entry
 //! that cannot be stored, read or applied would stop every node, at each start.
 
-use roster_registry::command::{BatchItem, Command, EncodedCommand, Register};
+use roster_registry::command::{BatchItem, Command, EncodedCommand, Register, UnreadableCommand};
 use roster_registry::limits::{COMMAND_BYTES_MAX, SHARD_COPIES_MAX, TTL_MS_MAX, WEIGHT_MAX};
 use tokio::task::yield_now;
 
@@ -11,13 +11,26 @@ use crate::raft::rpc::Proposed;
 /// Size of the commands that are checked before other tasks of the thread get a turn.
 const BYTES_AT_ONCE: usize = 64 * 1024;
 
+/// The reason why the leader refuses a forwarded command.
+#[derive(Debug, thiserror::Error)]
+pub enum Unacceptable {
+    #[error("it has {0} bytes; the limit is {COMMAND_BYTES_MAX}")]
+    TooLarge(usize),
+    #[error(transparent)]
+    Unreadable(#[from] UnreadableCommand),
+    #[error("it needs level {needed}, and the cluster has {level}")]
+    Level { needed: u32, level: u32 },
+    #[error("it has a TTL, a weight or a count that the API does not accept")]
+    Numbers,
+}
+
 impl Leader {
     /// Like [`Self::propose`], for commands that this node has not encoded itself. An error means
     /// that none of them was appended.
     pub async fn propose_forwarded(
         &self,
         commands: Vec<EncodedCommand>,
-    ) -> Result<Vec<Proposed>, String> {
+    ) -> Result<Vec<Proposed>, Unacceptable> {
         let level = self.published.peek(|version| version.catalog.clock().level);
         let mut bytes = 0;
         for command in &commands {
@@ -25,12 +38,7 @@ impl Leader {
                 bytes = 0;
                 yield_now().await;
             }
-            check(command, level).map_err(|why| {
-                format!(
-                    "a forwarded command was refused, and nothing was done: {why}. Check which \
-                     version of Roster the sending node runs"
-                )
-            })?;
+            check(command, level)?;
             bytes += command.len();
         }
         Ok(self.propose(commands).await)
@@ -38,16 +46,16 @@ impl Leader {
 }
 
 /// Checks that all nodes of a cluster with this `level` can store, read and apply a command.
-fn check(encoded: &EncodedCommand, level: u32) -> Result<(), String> {
+fn check(encoded: &EncodedCommand, level: u32) -> Result<(), Unacceptable> {
     if encoded.len() > COMMAND_BYTES_MAX {
-        return Err(format!("it has {} bytes; the limit is {COMMAND_BYTES_MAX}", encoded.len()));
+        return Err(Unacceptable::TooLarge(encoded.len()));
     }
-    let command = encoded.decode().map_err(|e| e.to_string())?;
+    let command = encoded.decode()?;
     if command.level() > level {
-        return Err(format!("it needs level {}, and the cluster has {level}", command.level()));
+        return Err(Unacceptable::Level { needed: command.level(), level });
     }
     if !has_valid_numbers(&command) {
-        return Err("it has a TTL, a weight or a count that the API does not accept".into());
+        return Err(Unacceptable::Numbers);
     }
     Ok(())
 }
@@ -82,8 +90,8 @@ mod tests {
     fn a_command_of_a_higher_level_than_the_cluster_has_is_refused() {
         let encoded = EncodedCommand::new(&Command::Tick).expect("it is small");
         let level = Command::Tick.level();
-        assert_eq!(check(&encoded, level), Ok(()));
+        check(&encoded, level).expect("the cluster has its level");
         let why = check(&encoded, level - 1).expect_err("it is refused");
-        assert!(why.contains("needs level 1"), "{why}");
+        assert!(matches!(why, Unacceptable::Level { needed: 1, .. }), "{why}");
     }
 }

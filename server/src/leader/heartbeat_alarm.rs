@@ -25,6 +25,7 @@ struct Excess {
     since_ms: u64,
     /// The latest rate.
     per_second: u64,
+    is_logged: bool,
 }
 
 impl HeartbeatAlarm {
@@ -32,18 +33,40 @@ impl HeartbeatAlarm {
         Self { per_second_max, excess: Mutex::default() }
     }
 
-    /// Records the number of heartbeats in the last second.
+    /// Records the number of heartbeats in the last second. Logs the alarm's start and end.
     pub fn record(&self, per_second: u64) {
         let mut excess = self.excess.lock();
         *excess = match *excess {
-            _ if per_second <= self.per_second_max => None,
+            known if per_second <= self.per_second_max => {
+                if known.is_some_and(|known| known.is_logged) {
+                    tracing::info!("the heartbeats are within --max-heartbeats-per-second again");
+                }
+                None
+            }
             Some(known) => Some(Excess { per_second, ..known }),
-            None => Some(Excess { since: Instant::now(), since_ms: wall_ms(), per_second }),
+            None => Some(Excess {
+                since: Instant::now(),
+                since_ms: wall_ms(),
+                per_second,
+                is_logged: false,
+            }),
         };
+        if let Some(excess) = excess.as_mut().filter(|excess| !excess.is_logged)
+            && let Some(alarm) = self.describe(*excess)
+        {
+            tracing::warn!("{}", alarm.detail);
+            excess.is_logged = true;
+        }
     }
 
     pub fn alarm(&self) -> Option<Alarm> {
-        let excess = self.excess.lock().filter(|excess| excess.since.elapsed() >= RAISED_AFTER)?;
+        self.describe((*self.excess.lock())?)
+    }
+
+    fn describe(&self, excess: Excess) -> Option<Alarm> {
+        if excess.since.elapsed() < RAISED_AFTER {
+            return None;
+        }
         let detail = format!(
             "the cluster gets {} heartbeats per second, and --max-heartbeats-per-second is {}. Run \
              an agent on each host, put the instances of a process on one session, or use longer \

@@ -261,8 +261,8 @@ impl Leader {
         let Some(stamp) = self.stamp() else {
             return none(NotAppended::NotLeader(self.raft.current_leader().await));
         };
-        if let Err(why) = self.disk.committable() {
-            return none(NotAppended::ReadOnly(why));
+        if let Err(full) = self.disk.committable() {
+            return none(NotAppended::ReadOnly(full.why));
         }
         let proposals = commands.into_iter().map(|command| Proposal { stamp, command });
         let mut results = match self.raft.client_write_many(proposals).await {
@@ -877,7 +877,7 @@ mod tests {
             (open(Some(TTL_MS_MAX + 1)), "a TTL"),
         ] {
             let refused = leader.propose_forwarded(vec![open(None), command]).await;
-            let why = refused.expect_err("it is refused");
+            let why = refused.expect_err("it is refused").to_string();
             assert!(why.contains(reason), "{why}");
         }
         let opened = leader.propose_forwarded(vec![open(None)]).await.expect("it is appended");

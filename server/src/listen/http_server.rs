@@ -406,7 +406,7 @@ async fn serve_tls(
 ) {
     let accepted = tokio::select! {
         accepted = timeout(HANDSHAKE_TIMEOUT, certificates.accept(stream, caller.is_peer)) => {
-            accepted.unwrap_or_else(|_| Err("it has not finished the TLS handshake in time".into()))
+            accepted.unwrap_or(Err(tls::HandshakeError::TimedOut))
         }
         () = closed.cancelled() => return,
     };
@@ -417,7 +417,7 @@ async fn serve_tls(
             serve_http(stream, http2, caller, &port.handler, &port.stop, closed).await;
         }
         (Err(why), Callers::Nodes(refusals)) => {
-            refusals.record(refused_caller(caller.connection.address, &why));
+            refusals.record(refused_caller(caller.connection.address, &why.to_string()));
         }
         (Err(why), Callers::Clients(_)) => {
             tracing::debug!(client = %caller.connection.address, "TLS connection refused: {why}");

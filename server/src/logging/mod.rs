@@ -9,11 +9,11 @@ use roster_api::AUDIT;
 use serde::{Deserialize, Serialize};
 use tracing::Dispatch;
 use tracing::level_filters::LevelFilter;
-use tracing_subscriber::filter::Targets;
+use tracing_subscriber::filter::{ParseError, Targets};
 use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::fmt::writer::MakeWriterExt;
 use tracing_subscriber::layer::SubscriberExt;
-use tracing_subscriber::util::SubscriberInitExt;
+use tracing_subscriber::util::{SubscriberInitExt, TryInitError};
 
 /// Filters for noisy dependencies. openraft logs every vote and timeout, so only its errors are
 /// kept. Two of its modules are off entirely, because they log errors whenever a node stops:
@@ -29,22 +29,28 @@ pub enum LogFormat {
     Json,
 }
 
+/// The reason why the log cannot be started.
+#[derive(Debug, thiserror::Error)]
+pub enum LogError {
+    #[error("{0:?} is not a log filter: {1}; write a level such as info, or roster=debug")]
+    Filter(String, ParseError),
+    #[error(transparent)]
+    Started(#[from] TryInitError),
+}
+
 /// Builds the log filter from a setting. The audit lines are kept unless the setting names them.
 ///
 /// # Errors
 /// Fails if the text is not a valid filter.
-pub fn filter(filter: &str) -> Result<Targets, String> {
-    format!("{QUIET},{AUDIT}=info,{filter}").parse().map_err(|e| {
-        let example = "write a level such as info, or roster=debug";
-        format!("{filter:?} is not a log filter: {e}; {example}")
-    })
+pub fn filter(filter: &str) -> Result<Targets, LogError> {
+    format!("{QUIET},{AUDIT}=info,{filter}").parse().map_err(|e| LogError::Filter(filter.into(), e))
 }
 
 /// Starts logging. Call it once per process.
-pub fn start(given: &str, format: LogFormat) -> Result<(), String> {
+pub fn start(given: &str, format: LogFormat) -> Result<(), LogError> {
     let writer = std::io::stderr.and(|| recent::Recent);
     let has_colours = std::io::stderr().is_terminal();
-    subscriber(filter(given)?, format, writer, has_colours).try_init().map_err(|e| e.to_string())
+    Ok(subscriber(filter(given)?, format, writer, has_colours).try_init()?)
 }
 
 fn subscriber(

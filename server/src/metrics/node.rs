@@ -33,7 +33,7 @@ fn service(source: &MetricsSource, to: &mut Families<'_>) -> Result<(), Error> {
             "ready_check",
             "1 if this check of /readyz passes, else 0. A starting node has only one check.",
         ),
-        source.checks.iter().map(|c| (vec![("check", c.name)], flag(c.result.is_ok()))),
+        source.checks.iter().map(|c| (vec![("check", c.name.as_str())], flag(c.result.is_ok()))),
     )?;
     to.gauge(
         family("starting", "1 while the node starts, joins or loads its state, else 0."),

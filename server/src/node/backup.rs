@@ -78,15 +78,15 @@ fn unusable(cause: &BackupError, problem: String) -> StartError {
 ///
 /// # Errors
 /// The node runs, or the folder is another user's, has no data, has a symbolic link or is damaged.
-pub fn read_stopped_node(folder: &Path, before: Option<Revision>) -> Result<Version, String> {
+pub fn read_stopped_node(folder: &Path, before: Option<Revision>) -> Result<Version, StartError> {
     make_files_private();
     require_owner(folder)?;
     if !Identity::read_unlocked(folder).is_some_and(|identity| identity.log_begun) {
         let problem = format!("{} has no data of a node", folder.display());
-        return Err(ConfigError { setting: "--data-dir".into(), problem }.to_string());
+        return Err(ConfigError { setting: "--data-dir".into(), problem }.into());
     }
-    let _locked = DataDir::open(folder).map_err(|e| e.to_string())?;
-    disk::read_stopped_node(folder, before).map_err(|e| e.to_string())
+    let _locked = DataDir::open(folder)?;
+    disk::read_stopped_node(folder, before).map_err(StartError::Disk)
 }
 
 /// Returns the state with which a new cluster begins, and logs which data was restored.

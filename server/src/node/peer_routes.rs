@@ -89,8 +89,8 @@ impl IntoResponse for Refused {
     }
 }
 
-fn not_serving(why: String) -> Refused {
-    Refused(StatusCode::SERVICE_UNAVAILABLE, why)
+fn not_serving(why: impl ToString) -> Refused {
+    Refused(StatusCode::SERVICE_UNAVAILABLE, why.to_string())
 }
 
 type Answer = Result<Bytes, Refused>;
@@ -115,7 +115,7 @@ impl Peer {
         if self.node.local.timing.is_in_time(headers, body.len()) {
             return Ok(());
         }
-        Err(not_serving("the call took too long to arrive, so nothing was done".into()))
+        Err(not_serving("the call took too long to arrive, so nothing was done"))
     }
 }
 
@@ -296,7 +296,7 @@ async fn append(State(peer): State<Peer>, body: Bytes) -> Answer {
             .replica
             .disk
             .writable()
-            .map_err(|why| Refused(StatusCode::INSUFFICIENT_STORAGE, why))?;
+            .map_err(|full| Refused(StatusCode::INSUFFICIENT_STORAGE, full.why))?;
     }
     render(&running.replica.raft.append_entries(rpc).await.map_err(fatal)?)
 }
@@ -352,9 +352,9 @@ async fn snapshot(State(peer): State<Peer>, request: Request) -> Answer {
         .replica
         .disk
         .writable()
-        .map_err(|why| Refused(StatusCode::INSUFFICIENT_STORAGE, why))?;
+        .map_err(|full| Refused(StatusCode::INSUFFICIENT_STORAGE, full.why))?;
     let Ok(_one_at_a_time) = peer.receiving.try_acquire() else {
-        return Err(not_serving("another snapshot is being received".into()));
+        return Err(not_serving("another snapshot is being received"));
     };
     let free_bytes = running.replica.disk.free_bytes().unwrap_or(u64::MAX);
     let (head, incoming) = receive(&peer.node.local, free_bytes, request.into_body()).await?;
@@ -440,15 +440,15 @@ async fn probe(State(peer): State<Peer>, body: Bytes) -> Answer {
 
 async fn form(State(peer): State<Peer>, body: Bytes) -> Answer {
     let joined = peer.node.local.join_new_cluster(parse(&body)?);
-    render(&joined.map_err(|why| Refused(StatusCode::CONFLICT, why))?)
+    render(&joined.map_err(|why| Refused(StatusCode::CONFLICT, why.to_string()))?)
 }
 
 async fn add(State(peer): State<Peer>, body: Bytes) -> Answer {
     // The response omits the reason why Raft is not running. That reason may quote an error that
     // this node got from the caller, so two waiting nodes would keep nesting each other's messages.
-    let running = peer.running().map_err(|_| not_serving("it is not running Raft yet".into()))?;
+    let running = peer.running().map_err(|_| not_serving("it is not running Raft yet"))?;
     let added = running.member_changes.add_member(parse(&body)?).await;
-    render(&added.map_err(|why| Refused(StatusCode::CONFLICT, why))?)
+    render(&added.map_err(|why| Refused(StatusCode::CONFLICT, why.to_string()))?)
 }
 
 async fn status(State(peer): State<Peer>) -> Answer {
@@ -463,7 +463,13 @@ async fn propose(State(peer): State<Peer>, headers: HeaderMap, body: Bytes) -> A
     peer.ensure_in_time(&headers, &body)?;
     let question: Propose = parse(&body)?;
     let proposed = peer.running()?.replica.leader.propose_forwarded(question.commands).await;
-    render(&proposed.map_err(|why| Refused(StatusCode::BAD_REQUEST, why))?)
+    render(&proposed.map_err(|why| {
+        let text = format!(
+            "a forwarded command was refused, and nothing was done: {why}. Check which version of \
+             Roster the sending node runs"
+        );
+        Refused(StatusCode::BAD_REQUEST, text)
+    })?)
 }
 
 async fn read_index(State(peer): State<Peer>) -> Answer {

@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures::future::{BoxFuture, join_all};
 use roster_api::registry::{
-    Administration, Alarm, Background, Check, ClusterNode, ClusterStatus, Consistency,
+    Administration, Alarm, Background, Check, CheckName, ClusterNode, ClusterStatus, Consistency,
     DesiredWorkers, Events, Exposition, Feed, Health, Heartbeat, Heartbeats, HistoryIndex,
     HistoryPage, HistoryQuery, IfBusy, LastHeartbeat, Monitoring, NodeChange, NodeRefusal,
     NodeStatus, Renewal, ResponseHeader, Role, Sample, SelfPreservationSettings, Store,
@@ -30,6 +30,8 @@ use crate::VERSION;
 use crate::metrics::MetricsSource;
 use crate::raft::known_leader;
 use crate::raft::rpc::StatusAnswer;
+use crate::replica::Behind;
+use crate::replica::leader_status::Leaderless;
 use crate::replica::raft_node::RaftNode;
 use crate::replica::round_trips::SLOW_NETWORK;
 use crate::runtime::process;
@@ -80,7 +82,7 @@ impl Node {
         author: Option<Author>,
     ) -> Result<Outcome, Unavailable> {
         let running = self.serving_write().await?;
-        running.replica.disk.writable().map_err(Unavailable::ReadOnly)?;
+        running.replica.disk.writable().map_err(|full| Unavailable::ReadOnly(full.why))?;
         // The level never falls, so a stale copy on this node can only make the check too strict.
         let level = running.replica.published.load().catalog.clock().level;
         if command.level() > level {
@@ -100,11 +102,11 @@ impl Node {
     /// Returns the checks of `/readyz`.
     fn checks(&self) -> Vec<Check> {
         let Some(running) = self.running() else {
-            return vec![Check { name: "cluster", result: Err(self.why_down()) }];
+            return vec![Check::new(CheckName::Cluster, Err(self.why_down()))];
         };
         let leader = match known_leader(&running.replica.raft) {
             Some(_) => running.replica.leader_status.answered(),
-            None => Err("no leader is known".into()),
+            None => Err(Leaderless::NoneKnown),
         };
         let cluster = match self.local.refusals.recent() {
             _ if running.replica.members().is_empty() => Err(self.local.waits_for()),
@@ -121,11 +123,11 @@ impl Node {
             Ok(())
         };
         vec![
-            Check { name: "cluster", result: cluster },
-            Check { name: "leader", result: leader },
-            Check { name: "caught_up", result: running.replica.caught_up() },
-            Check { name: "disk", result: running.replica.disk.committable() },
-            Check { name: "in_service", result: in_service },
+            Check::new(CheckName::Cluster, cluster),
+            Check::new(CheckName::Leader, leader),
+            Check::new(CheckName::CaughtUp, running.replica.caught_up()),
+            Check::new(CheckName::Disk, running.replica.disk.committable()),
+            Check::new(CheckName::InService, in_service),
         ]
     }
 }
@@ -176,7 +178,7 @@ impl Store for Node {
         let version = running.replica.published.load();
         // A new node's memory is empty, but the registry is not (invariant S8).
         if consistency == Consistency::Stale && version.revision() == Revision(0) {
-            return Err(Unavailable::NotReady("the leader has not sent the state yet".into()));
+            return Err(Behind::NoState.into());
         }
         if version.revision() >= wanted {
             return Ok(version);
@@ -223,7 +225,7 @@ impl Events for Node {
     ) -> Result<Box<dyn Feed>, SubscribeError> {
         let running = self.serving()?;
         // A node that cannot apply the newest committed entries has no new changes to send.
-        running.replica.can_apply(running.replica.commit()).map_err(Unavailable::NotReady)?;
+        running.replica.can_apply(running.replica.commit()).map_err(Unavailable::from)?;
         let slot = running.watches.slot()?;
         let current = || Revision(*running.leases.applied().borrow());
         match running.wait_seen(after, max_wait).await {

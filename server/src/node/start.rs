@@ -5,6 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt;
 use futures::future::BoxFuture;
 use openraft::async_runtime::WatchReceiver;
 use roster_api::Authentication;
@@ -224,7 +225,7 @@ async fn join_cluster(
     let local = &node.local;
     find_cluster(local).await?;
     if let Err(why) = local.check_addresses() {
-        local.report_refused(why);
+        local.report_refused(why.to_string());
         return std::future::pending().await;
     }
     if let Some(problem) = local.identity().unfit {
@@ -281,7 +282,8 @@ async fn join_cluster(
     }
 }
 
-/// Starts the tasks that run as long as Raft does.
+/// Starts the tasks that run as long as Raft does. They are boxed, so that tokio's code for a task
+/// is compiled once.
 fn spawn_tasks(
     node: &Arc<LocalNode>,
     running: &RaftNode,
@@ -292,14 +294,6 @@ fn spawn_tasks(
     let (config, raft, leader) = (&node.config, &replica.raft, &replica.leader);
     let (log, election_timeout) = (&storage.log, config.election_timeout);
     let election_min = Duration::from_millis(raft.config().election_timeout_min);
-    let mut tasks = JoinSet::new();
-    tasks.spawn_on(dispatch(watches.clone()), &runtimes.clients);
-    tasks.spawn(leader.clone().send_raft_heartbeats());
-    tasks.spawn(expiry_loop::run(leader.clone(), config.self_preservation));
-    tasks.spawn(rebalance::run(leader.clone()));
-    tasks.spawn(candidacy.clone().follow_membership());
-    tasks.spawn(candidacy.clone().control_election_timer(election_timeout));
-    tasks.spawn(watch_leader(raft.clone(), peers, candidacy.clone(), election_timeout));
     let maintenance = Maintenance {
         replica: replica.clone(),
         storage: storage.clone(),
@@ -310,14 +304,26 @@ fn spawn_tasks(
         snapshot_every: config.snapshot_every,
         snapshot_every_bytes: config.snapshot_every_bytes,
     };
-    tasks.spawn(maintenance.run());
-    tasks.spawn(stored_access::keep(replica.published.clone(), node.data.clone()));
-    tasks.spawn(member_changes.clone().adjust_voters());
     let (forward, samples) = (running.forward.clone(), running.samples.clone());
-    tasks.spawn(check_leader(replica.clone(), forward, status.clone(), samples, election_timeout));
-    tasks.spawn(healing::watch_disk(node.clone(), replica.clone(), candidacy.clone(), log.clone()));
-    tasks.spawn(replica.leader_status.clone().follow());
-    tasks.spawn(slow_writes::report(log.clone(), config.data_dir.clone(), election_min));
+    let mut tasks = JoinSet::new();
+    tasks.spawn_on(dispatch(watches.clone()).boxed(), &runtimes.clients);
+    for task in [
+        leader.clone().send_raft_heartbeats().boxed(),
+        expiry_loop::run(leader.clone(), config.self_preservation).boxed(),
+        rebalance::run(leader.clone()).boxed(),
+        candidacy.clone().follow_membership().boxed(),
+        candidacy.clone().control_election_timer(election_timeout).boxed(),
+        watch_leader(raft.clone(), peers, candidacy.clone(), election_timeout).boxed(),
+        maintenance.run().boxed(),
+        stored_access::keep(replica.published.clone(), node.data.clone()).boxed(),
+        member_changes.clone().adjust_voters().boxed(),
+        check_leader(replica.clone(), forward, status.clone(), samples, election_timeout).boxed(),
+        healing::watch_disk(node.clone(), replica.clone(), candidacy.clone(), log.clone()).boxed(),
+        replica.leader_status.clone().follow().boxed(),
+        slow_writes::report(log.clone(), config.data_dir.clone(), election_min).boxed(),
+    ] {
+        tasks.spawn(task);
+    }
     tasks
 }
 

@@ -24,6 +24,15 @@ pub const SILENT_TIMEOUTS: u32 = 4;
 /// even very busy nodes finish an election eventually.
 const DOUBLINGS_MAX: u64 = 4;
 
+/// The reason why this node does not vote.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Abstention {
+    #[error("it has just started, and may still owe the last leader its lease")]
+    OwesLease,
+    #[error("it has lost entries, and the candidate's log may lack them, too")]
+    LostEntries,
+}
+
 /// Decides whether this node may stand for election: only if the membership lists it as a voter
 /// with its current disk id, and it may vote for itself. A node that an operator has drained stands
 /// only as a last resort: it may be the only one whose log can win.
@@ -69,12 +78,12 @@ impl Candidacy {
 
     /// Checks what Raft cannot know about a request for a vote, because this node has forgotten it:
     /// a leader lease from before its start (invariant S2), and lost log entries (invariant S18).
-    pub fn may_vote(&self, request: &VoteRequest<TypeConfig>) -> Result<(), String> {
+    pub fn may_vote(&self, request: &VoteRequest<TypeConfig>) -> Result<(), Abstention> {
         if Instant::now() < self.abstains_until && !request.leadership_transfer {
-            return Err("it has just started, and may still owe the last leader its lease".into());
+            return Err(Abstention::OwesLease);
         }
         if self.required_log.get().is_some_and(|required| request.last_log_id < *required) {
-            return Err("it has lost entries, and the candidate's log may lack them, too".into());
+            return Err(Abstention::LostEntries);
         }
         Ok(())
     }

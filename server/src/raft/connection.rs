@@ -1,5 +1,6 @@
 //! An open connection to a peer, over HTTP/1.1 or HTTP/2.
 
+use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,11 +19,26 @@ use super::dns::Lookups;
 use crate::listen::{KEEP_ALIVE_EVERY, KEEP_ALIVE_TIMEOUT};
 use crate::tls::{self, Encryption};
 
-pub type Body = BoxBody<Bytes, std::io::Error>;
+pub type Body = BoxBody<Bytes, io::Error>;
 
 /// Time limit for opening a connection to a peer. If a call with a shorter time limit gives up, the
 /// attempt continues in the background.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The reason why a connection to a peer was not opened.
+#[derive(Debug, thiserror::Error)]
+pub enum ConnectError {
+    #[error(transparent)]
+    Lookup(#[from] Arc<io::Error>),
+    #[error(transparent)]
+    Tcp(#[from] io::Error),
+    #[error(transparent)]
+    Tls(#[from] tls::HandshakeError),
+    #[error(transparent)]
+    Http(#[from] hyper::Error),
+    #[error("no answer within {CONNECT_TIMEOUT:?}")]
+    TimedOut,
+}
 
 /// Concurrency of calls over a connection, which decides the HTTP version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,13 +77,13 @@ impl Connection {
         lookups: Arc<Lookups>,
         encryption: Encryption,
         disconnects: watch::Sender<u64>,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, ConnectError> {
         let addresses = lookups.addresses(&peer).await?;
         if let Some(certificates) = encryption.certificates() {
             let stream = connect(&addresses).await?;
             match certificates.connect(stream, protocol.alpn()).await {
                 Ok(stream) => return Self::over(stream, protocol, disconnects).await,
-                Err(why) if matches!(encryption, Encryption::Required(_)) => return Err(why),
+                Err(why) if matches!(encryption, Encryption::Required(_)) => return Err(why.into()),
                 Err(why) => {
                     tracing::info!("the connection to {peer} is not encrypted, because {why}");
                 }
@@ -80,12 +96,12 @@ impl Connection {
         stream: impl Stream,
         protocol: Protocol,
         disconnects: watch::Sender<u64>,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, ConnectError> {
         match protocol {
             Protocol::Http2 => Self::http2(stream, disconnects).await,
             Protocol::Http1 => Self::http1(stream, disconnects).await,
         }
-        .map_err(|e| e.to_string())
+        .map_err(ConnectError::Http)
     }
 
     async fn http2(stream: impl Stream, disconnects: watch::Sender<u64>) -> hyper::Result<Self> {
@@ -146,10 +162,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> Stream for S {}
 
 /// Nodes keep idle connections open, to avoid slow DNS lookups. TCP's probes detect a peer that dies
 /// meanwhile.
-async fn connect(addresses: &[SocketAddr]) -> Result<Box<dyn Socket>, String> {
-    let stream = roster_world::connect(addresses, CONNECT_TIMEOUT).await;
-    let stream = stream.map_err(|e| e.to_string())?;
-    stream.keep_alive(KEEP_ALIVE_EVERY, KEEP_ALIVE_TIMEOUT).map_err(|e| e.to_string())?;
+async fn connect(addresses: &[SocketAddr]) -> io::Result<Box<dyn Socket>> {
+    let stream = roster_world::connect(addresses, CONNECT_TIMEOUT).await?;
+    stream.keep_alive(KEEP_ALIVE_EVERY, KEEP_ALIVE_TIMEOUT)?;
     Ok(stream)
 }
 

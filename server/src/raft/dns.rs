@@ -4,7 +4,9 @@
 //! time, and more and more threads would wait for the DNS server.
 
 use std::collections::HashMap;
+use std::io;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
@@ -16,7 +18,7 @@ use tokio::time::Instant;
 /// because a restarted node may have another address.
 const ANSWER_KEPT: Duration = Duration::from_secs(2);
 
-type Found = Result<Vec<SocketAddr>, String>;
+type Found = Result<Vec<SocketAddr>, Arc<io::Error>>;
 /// A DNS lookup that several callers can await. Yields the result and the time when it arrived.
 type Lookup = Shared<BoxFuture<'static, (Found, Instant)>>;
 
@@ -65,14 +67,12 @@ fn is_usable(lookup: &Lookup, now: Instant) -> bool {
 /// Runs the lookup on a task of its own, so that it survives its caller.
 fn spawn_lookup(lookup: impl Future<Output = Found> + Send + 'static) -> Lookup {
     let task = tokio::spawn(async { (lookup.await, Instant::now()) });
-    let ended = async {
-        task.await.unwrap_or_else(|e| (Err(format!("the DNS lookup failed: {e}")), Instant::now()))
-    };
+    let ended = async { task.await.unwrap_or_else(|e| (Err(Arc::new(e.into())), Instant::now())) };
     ended.boxed().shared()
 }
 
 async fn look_up(peer: String) -> Found {
-    roster_world::look_up(peer).await.map_err(|e| e.to_string())
+    roster_world::look_up(peer).await.map_err(Arc::new)
 }
 
 #[cfg(test)]
@@ -84,19 +84,27 @@ mod tests {
 
     const PEER: &str = "node-1:7500";
 
-    fn address(last: u8) -> Found {
+    type Answer = Result<Vec<SocketAddr>, io::ErrorKind>;
+
+    fn found(answer: Answer) -> Found {
+        answer.map_err(|kind| Arc::new(kind.into()))
+    }
+
+    fn address(last: u8) -> Answer {
         Ok(vec![([10, 0, 0, last], 7500).into()])
     }
 
-    async fn ask(lookups: &Lookups, now: Instant, answer: Found) -> Found {
-        lookups.addresses_by(PEER, now, async move |_| answer).await
+    async fn ask(lookups: &Lookups, now: Instant, answer: Answer) -> Answer {
+        let found = lookups.addresses_by(PEER, now, async move |_| found(answer)).await;
+        found.map_err(|e| e.kind())
     }
 
     #[tokio::test]
     async fn a_lookup_that_outlives_its_caller_is_not_repeated() {
         let lookups = Lookups::default();
         let (now, (name_server, answer)) = (Instant::now(), oneshot::channel());
-        let slow = lookups.addresses_by(PEER, now, async |_| answer.await.expect("it answers"));
+        let slow =
+            lookups.addresses_by(PEER, now, async |_| found(answer.await.expect("it answers")));
         timeout(Duration::ZERO, slow).await.expect_err("the name server has not answered");
         name_server.send(address(1)).expect("the look-up goes on");
         assert_eq!(ask(&lookups, now, address(2)).await, address(1));
@@ -115,7 +123,7 @@ mod tests {
     #[tokio::test]
     async fn a_failed_lookup_returns_the_reason_and_is_repeated() {
         let lookups = Lookups::default();
-        let unknown = Err("Name or service not known".to_owned());
+        let unknown = Err(io::ErrorKind::NotFound);
         let now = Instant::now();
         assert_eq!(ask(&lookups, now, unknown.clone()).await, unknown);
         assert_eq!(ask(&lookups, now, address(1)).await, address(1));

@@ -20,7 +20,7 @@ use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
 pub use super::connection::{Body, Protocol};
-use super::connection::{CONNECT_TIMEOUT, Connection};
+use super::connection::{CONNECT_TIMEOUT, ConnectError, Connection};
 use super::dns::Lookups;
 use super::peer_timing::PeerTiming;
 use super::removal::{Dismissal, Removal};
@@ -123,7 +123,7 @@ struct KeptConnection {
     /// Attempt to open a connection. It continues after its caller has given up, and the next call
     /// waits for the same attempt or uses its connection. Otherwise a peer would never be reached
     /// if connecting takes longer than a call may wait.
-    opening: Option<AbortOnDropHandle<Result<Connection, String>>>,
+    opening: Option<AbortOnDropHandle<Result<Connection, ConnectError>>>,
 }
 
 impl Link {
@@ -283,7 +283,7 @@ impl Link {
         }
         let opened = kept.opening.get_or_insert_with(|| self.open()).await;
         kept.opening = None;
-        let opened = opened.map_err(|e| e.to_string()).flatten();
+        let opened = opened.unwrap_or_else(|stopped| Err(ConnectError::Tcp(stopped.into())));
         kept.open = Some(opened.map_err(|e| CallError::NotSent(format!("{self}: {e}")))?);
         let taken = Connection::take(&mut kept.open).await;
         taken.ok_or_else(|| CallError::NotSent(format!("{self}: it closed the connection at once")))
@@ -295,15 +295,13 @@ impl Link {
         }
     }
 
-    fn open(&self) -> AbortOnDropHandle<Result<Connection, String>> {
+    fn open(&self) -> AbortOnDropHandle<Result<Connection, ConnectError>> {
         let LinkContext { encryption, lookups, .. } = &*self.link_context;
         let (peer, disconnects) = (self.node.peer.clone(), self.disconnects.clone());
         let opening =
             Connection::open(self.protocol, peer, lookups.clone(), encryption.clone(), disconnects);
         AbortOnDropHandle::new(self.runtime.spawn(async {
-            timeout(CONNECT_TIMEOUT, opening)
-                .await
-                .unwrap_or_else(|_| Err(format!("no answer within {CONNECT_TIMEOUT:?}")))
+            timeout(CONNECT_TIMEOUT, opening).await.unwrap_or(Err(ConnectError::TimedOut))
         }))
     }
 }

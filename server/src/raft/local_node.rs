@@ -21,6 +21,21 @@ use crate::disk::identity::{ClusterIdentity, DataDir, Identity};
 use crate::listen::refusals::Refusals;
 use crate::tls::Encryption;
 
+/// The reason why this node cannot be a member.
+#[derive(Debug, thiserror::Error)]
+pub enum CannotJoin {
+    #[error(
+        "{setting} of node {node} is {given}, but the cluster knows the node as {known}, so it calls \
+         no other node and serves nothing. Start it with {known}. To move the node, start it with an \
+         empty data folder and --replace-disk; to make a copy of the cluster, restore a backup"
+    )]
+    Moved { setting: &'static str, node: NodeId, given: String, known: String },
+    #[error("this node's disk changed while the cluster was being created")]
+    DiskChanged,
+    #[error(transparent)]
+    NotStored(#[from] std::io::Error),
+}
+
 /// This node's identity, its means to call other nodes, and what it has heard from them while it
 /// looked for its cluster.
 pub struct LocalNode {
@@ -116,7 +131,7 @@ impl LocalNode {
 
     /// Checks that this node was started with the addresses that the membership has for its disk.
     /// Otherwise the disk may be a copy, whose node must not take the original's place.
-    pub fn check_addresses(&self) -> Result<(), String> {
+    pub fn check_addresses(&self) -> Result<(), CannotJoin> {
         let Some(ClusterIdentity { member: known, .. }) = self.identity().cluster else {
             return Ok(());
         };
@@ -125,15 +140,10 @@ impl LocalNode {
             ("--advertise-peer", advertise_peer, known.peer),
             ("--advertise-api", advertise_api, known.api),
         ];
-        match addresses.iter().find(|(_, given, known)| *given != known) {
-            None => Ok(()),
-            Some((setting, given, known)) => Err(format!(
-                "{setting} of node {node_id} is {given}, but the cluster knows the node as {known}, so \
-                 it calls no other node and serves nothing. Start it with {known}. To move the node, \
-                 start it with an empty data folder and --replace-disk; to make a copy of the \
-                 cluster, restore a backup"
-            )),
-        }
+        let moved = addresses.into_iter().find(|(_, given, known)| *given != known);
+        moved.map_or(Ok(()), |(setting, given, known)| {
+            Err(CannotJoin::Moved { setting, node: *node_id, given: given.clone(), known })
+        })
     }
 
     /// Returns whether this node is to replace an earlier disk of its own in an existing cluster.
@@ -271,12 +281,12 @@ impl LocalNode {
 
     /// Joins a new cluster at the request of the node that creates it. Fails if the request does
     /// not list this node's current disk id, as when the disk was replaced after it was probed.
-    pub fn join_new_cluster(&self, form: FormCluster) -> Result<(), String> {
+    pub fn join_new_cluster(&self, form: FormCluster) -> Result<(), CannotJoin> {
         let me = form.members.get(&self.config.node_id);
         let Some(me) = me.filter(|member| member.disk_id == self.identity.borrow().disk_id) else {
-            return Err("this node's disk changed while the cluster was being created".into());
+            return Err(CannotJoin::DiskChanged);
         };
-        self.store_joined_cluster(form.cluster_id, me, 0).map_err(|e| e.to_string())
+        Ok(self.store_joined_cluster(form.cluster_id, me, 0)?)
     }
 
     /// Records on disk that this node joined a cluster created by another node. `joined_at` is a

@@ -167,11 +167,26 @@ pub struct Propose {
 /// Result of one forwarded command.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Proposed {
-    Decided(Outcome),
+    Decided(#[serde(with = "encoded")] Outcome),
     /// The command was not appended to the log and never will be.
     NotAppended(NotAppended),
     /// The command may still be committed.
     Unknown(String),
+}
+
+/// An outcome travels as bytes, so that its large decoder is not compiled a second time.
+mod encoded {
+    use roster_registry::command::Outcome;
+    use serde::de::Error;
+    use serde::{Deserialize, Deserializer, Serializer};
+
+    pub fn serialize<S: Serializer>(outcome: &Outcome, to: S) -> Result<S::Ok, S::Error> {
+        to.serialize_bytes(&outcome.to_bytes())
+    }
+
+    pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Outcome, D::Error> {
+        Outcome::from_bytes(<&[u8]>::deserialize(from)?).map_err(D::Error::custom)
+    }
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -12,11 +12,12 @@ use std::time::Duration;
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 use parking_lot::RwLock;
-use roster_api::registry::{Alarm, Role};
+use roster_api::registry::{Alarm, Role, Unavailable};
 use roster_registry::names::{NodeId, Revision};
 use roster_world::wall_ms;
 use tokio::time::Instant;
 
+use super::Behind;
 use crate::leader::Leader;
 use crate::raft::bootstrap::RESTORE_ADVICE;
 use crate::raft::recent_elections::RecentElections;
@@ -25,6 +26,21 @@ use crate::raft::{Raft, known_leader};
 /// Time after the start of a node during which a missing leader is not logged, since the first
 /// election takes a moment.
 const LEADERLESS_START: Duration = Duration::from_secs(10);
+
+/// The reason why this node has no leader with a majority.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum Leaderless {
+    #[error("no leader is known")]
+    NoneKnown,
+    #[error("no leader has answered yet")]
+    NotYet,
+    #[error("no answer from a leader with a majority within {0:?}")]
+    Silent(Duration),
+    #[error("{0}")]
+    Unreachable(String),
+    #[error(transparent)]
+    Unavailable(Unavailable),
+}
 
 /// Leader changes and availability, as seen by this node.
 pub struct LeaderStatus {
@@ -49,7 +65,7 @@ struct CatchUp {
 #[derive(Clone, Debug)]
 struct Service {
     /// `Ok` if a leader with a majority answered, else the reason why none did.
-    answered: Result<(), String>,
+    answered: Result<(), Leaderless>,
     /// Time at which `answered` last changed between `Ok` and `Err`, in milliseconds since 1970.
     since_ms: u64,
     /// True if the current lack of a leader has been logged, so that it is logged only once.
@@ -58,7 +74,7 @@ struct Service {
 
 impl LeaderStatus {
     pub fn new(raft: Raft, own: Arc<Leader>) -> Self {
-        let answered = Err("no leader has answered yet".into());
+        let answered = Err(Leaderless::NotYet);
         let service = RwLock::new(Service { answered, since_ms: wall_ms(), is_logged: false });
         let (changes, elections) = (AtomicU64::new(0), RecentElections::default());
         Self { raft, own, changes, elections, service, catch_up: RwLock::default() }
@@ -70,7 +86,7 @@ impl LeaderStatus {
     }
 
     /// Returns `Ok` if a leader with a majority answered the last check, else the reason.
-    pub fn answered(&self) -> Result<(), String> {
+    pub fn answered(&self) -> Result<(), Leaderless> {
         self.service.read().answered.clone()
     }
 
@@ -86,18 +102,18 @@ impl LeaderStatus {
     /// Checks that this node has caught up with the leader since its start, and has not taken longer
     /// than `limit` to reach a revision of the leader. Its own commit index cannot tell that: it
     /// stands still, too, if the leader's entries do not arrive.
-    pub fn keeps_up(&self, limit: Duration) -> Result<(), String> {
+    pub fn keeps_up(&self, limit: Duration) -> Result<(), Behind> {
         let Some(CatchUp { revision, since }) = *self.catch_up.read() else { return Ok(()) };
         let applied = self.own.applied();
         if applied >= revision.0 || since.is_some_and(|since| since.elapsed() < limit) {
             return Ok(());
         }
-        Err(format!("this node is at revision {applied}, and the leader has reached {revision}"))
+        Err(Behind::Leader { applied, leader: revision })
     }
 
     /// Stores the result of the periodic check that a leader answers. Logs when a leader becomes
     /// available or unavailable.
-    pub fn record_check(&self, answered: Result<(), String>) {
+    pub fn record_check(&self, answered: Result<(), Leaderless>) {
         let mut service = self.service.write();
         let was_available = service.answered.is_ok();
         if was_available != answered.is_ok() {

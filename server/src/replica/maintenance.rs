@@ -12,6 +12,7 @@ use roster_world::wall_ms;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use super::Replica;
+use super::leader_status::Leaderless;
 use super::members::MemberChanges;
 use super::raft_node::Storage;
 use super::samples::Samples;
@@ -261,9 +262,9 @@ pub async fn check_leader(
                 replica.leader_status.record_revision(revision);
                 Ok(())
             }
-            Ok(Err(Unavailable::NoLeader(why))) => Err(why),
-            Ok(Err(why)) => Err(why.to_string()),
-            Err(_) => Err(format!("no answer from a leader with a majority within {limit:?}")),
+            Ok(Err(Unavailable::NoLeader(why))) => Err(Leaderless::Unreachable(why)),
+            Ok(Err(why)) => Err(Leaderless::Unavailable(why)),
+            Err(_) => Err(Leaderless::Silent(limit)),
         };
         if answered.is_err() {
             // A slow network may be the reason why no leader answers. Querying all nodes measures

@@ -1,22 +1,24 @@
 //! Raft membership changes, which the leader makes: adding nodes, choosing the voters, transferring
 //! its leadership, and removing nodes.
 
+mod errors;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
-use openraft::errors::{ChangeMembershipError, ClientWriteError, ForwardReason, RaftError};
 use openraft::raft::Precondition;
 use openraft::{ChangeMembers, Instant as _};
 use roster_api::AUDIT;
 use roster_api::log_limiter::LogLimiter;
 use roster_api::registry::{NodeChange, NodeRefusal, Unavailable};
 use roster_registry::names::NodeId;
-use roster_storage::raft_types::{LogId, PeerNode, TypeConfig};
+use roster_storage::raft_types::{LogId, PeerNode};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
+use self::errors::{NoSuccessor, NotAdded, Unchanged};
 use super::Replica;
 use super::status::Status;
 use crate::config::Config;
@@ -194,41 +196,38 @@ impl MemberChanges {
         entry: Option<LogId>,
         change: ChangeMembers<NodeId, PeerNode>,
         retain: bool,
-    ) -> Result<(), String> {
+    ) -> Result<(), Unchanged> {
         // Raft would complete the earlier change along with this one, and without `retain` remove
         // the voters that were to become standbys.
         if !retain && self.see_members().is_joint {
-            return Err("another change of the members came first".into());
+            return Err(Unchanged::Overtaken);
         }
         let raft = self.replica.raft.clone();
         let unchanged = Precondition::LastMembershipLogId { last_membership_log_id: entry };
         let changing = tokio::spawn(async move {
             raft.change_membership_if(change, retain, [unchanged]).await.map(drop)
         });
-        changing.await.map_err(|e| e.to_string())?.map_err(why_unchanged)
+        Ok(changing.await.map_err(|e| Unchanged::Failed(e.to_string()))??)
     }
 
     /// Adds a node as a standby. If the node is already a member with another
     /// disk, the new disk replaces the old one. The node becomes a voter once it has caught up, if
     /// the cluster has too few voters.
-    pub async fn add_member(&self, add: AddMember) -> Result<(), String> {
+    pub async fn add_member(&self, add: AddMember) -> Result<(), NotAdded> {
         let AddMember { cluster_id, node: id, member: new, level } = add;
         let own = &self.cluster_id;
         if cluster_id != *own {
-            return Err(format!("this node belongs to cluster {own}, not {cluster_id}"));
+            return Err(NotAdded::OtherCluster { own: own.clone(), asked: cluster_id });
         }
         if !self.replica.leader.has_newest_state() {
-            return Err("this node is not the leader, or was just elected and is not ready".into());
+            return Err(NotAdded::NotLeader);
         }
         let needed = self.replica.published.load().catalog.clock().level;
         if level < needed {
-            return Err(format!(
-                "the cluster has level {needed}, and node {id} runs a version of level {level}; start \
-                 the version of the other nodes there"
-            ));
+            return Err(NotAdded::OldVersion { node: id, level, needed });
         }
         if id == self.replica.id() {
-            return Err("the leader cannot replace its own disk".into());
+            return Err(NotAdded::IsLeader);
         }
         if self.replica.members().get(&id) == Some(&new) {
             return Ok(());
@@ -236,19 +235,12 @@ impl MemberChanges {
         // Verifies the advertised address first: once the node is a member, only an operator can
         // correct a wrong address.
         if !self.is_at_its_address(id, &new).await {
-            return Err(format!(
-                "the leader does not reach node {id} at {}, the address that this node advertises \
-                 (--advertise-peer)",
-                new.peer
-            ));
+            return Err(NotAdded::Unreachable { node: id, peer: new.peer });
         }
         if let Some(old) = self.replica.members().get(&id) {
             if self.status.is_running(id, old).await {
-                return Err(format!(
-                    "node {id} is running at {} with disk {}; stop it first, or check --node-id and \
-                     the addresses",
-                    old.peer, old.disk_id
-                ));
+                let PeerNode { peer, disk_id, .. } = old.clone();
+                return Err(NotAdded::Running { node: id, peer, disk_id });
             }
             let (term, applied) = (self.replica.term(), self.replica.applied());
             tracing::warn!(
@@ -273,7 +265,7 @@ impl MemberChanges {
         self.admissions.fetch_add(1, Ordering::Relaxed);
         tracing::info!(target: AUDIT, "admitting node {id} at {} with disk {}", new.peer, new.disk_id);
         let entry = self.see_members().entry;
-        self.change_members(entry, ChangeMembers::AddNodes([(id, new)].into()), true).await
+        Ok(self.change_members(entry, ChangeMembers::AddNodes([(id, new)].into()), true).await?)
     }
 
     /// Returns whether the joining node answers at the address in `member`, with the expected node
@@ -305,7 +297,7 @@ impl MemberChanges {
                 Err(why) => why,
             };
             if Instant::now() >= deadline {
-                return Err(Unavailable::Unknown(why));
+                return Err(Unavailable::Unknown(why.to_string()));
             }
             may_be_removed = was_member && matches!(question.change, NodeChange::Remove { .. });
             sleep(RETRY).await;
@@ -315,15 +307,15 @@ impl MemberChanges {
     async fn ask_leader_to_change(
         &self,
         question: &ChangeNode,
-    ) -> Result<Result<(), NodeRefusal>, String> {
-        let leader = known_leader(&self.replica.raft).ok_or("no leader has been elected")?;
+    ) -> Result<Result<(), NodeRefusal>, Unchanged> {
+        let leader = known_leader(&self.replica.raft).ok_or(Unchanged::NoLeader)?;
         if leader == self.replica.id() {
             return self.change_node_as_leader(question).await;
         }
         let link = self.peers.link(&self.replica.raft, leader, Purpose::Status);
-        let link = link.ok_or("the leader is not a member any more")?;
+        let link = link.ok_or(Unchanged::LeaderRemoved)?;
         let answer = link.call(path::CHANGE_NODE, question, self.request_timeout).await;
-        answer.map_err(|e| e.to_string()).flatten()
+        answer.map_err(|e| Unchanged::Failed(e.to_string())).flatten()
     }
 
     /// Removes a node, or hands the leadership to that node. An error says why this node cannot
@@ -331,9 +323,9 @@ impl MemberChanges {
     pub async fn change_node_as_leader(
         &self,
         &ChangeNode { node: id, change }: &ChangeNode,
-    ) -> Result<Result<(), NodeRefusal>, String> {
+    ) -> Result<Result<(), NodeRefusal>, Unchanged> {
         if self.replica.leader.term().is_none() {
-            return Err(format!("node {} is no longer the leader", self.replica.id()));
+            return Err(Unchanged::NotLeader(self.replica.id()));
         }
         let own = self.replica.id();
         let answers = self.status.ask_all().await;
@@ -365,8 +357,9 @@ impl MemberChanges {
             });
         }
         if seen.is_changing() {
-            return Err("another change of the members is not complete yet".into());
+            return Err(Unchanged::Changing);
         }
+        let not_ready = |why: NoSuccessor| NodeRefusal::NotReady(why.to_string());
         match change {
             NodeChange::Lead if id == own => Ok(Ok(())),
             NodeChange::Lead if !can_lead || !seen.members.voters().contains(&id) => {
@@ -374,7 +367,7 @@ impl MemberChanges {
                     "node {id} cannot lead: it is a standby, drained, stopping or catching up, or its disk is full"
                 ))))
             }
-            NodeChange::Lead => Ok(self.hand_over(Some(id)).await.map_err(NodeRefusal::NotReady)),
+            NodeChange::Lead => Ok(self.hand_over(Some(id)).await.map_err(not_ready)),
             NodeChange::Remove { shrink } => match self.plan_removal(&seen, id, shrink) {
                 Err(refusal) => Ok(Err(refusal)),
                 // Removing the only voter makes another node the voter. That node must be able to
@@ -389,10 +382,8 @@ impl MemberChanges {
                 }
                 Ok(_) if id == own && seen.members.voters().len() > 1 => {
                     match self.hand_over(None).await {
-                        Ok(()) => Err(format!(
-                            "node {own} hands its leadership over, so that it can be removed"
-                        )),
-                        Err(why) => Ok(Err(NodeRefusal::NotReady(why))),
+                        Ok(()) => Err(Unchanged::HandedOver(own)),
+                        Err(why) => Ok(Err(not_ready(why))),
                     }
                 }
                 Ok(removal) => {
@@ -500,25 +491,22 @@ impl MemberChanges {
     /// Transfers the leadership to another voter, trying the most up-to-date one first. If `only`
     /// is set, tries only that node. Returns `Ok` once another node leads, or the reason why the
     /// transfer failed.
-    pub async fn hand_over(&self, only: Option<NodeId>) -> Result<(), String> {
+    pub async fn hand_over(&self, only: Option<NodeId>) -> Result<(), NoSuccessor> {
         let members = self.see_members().members;
         let own = self.replica.id();
         let others = members.all.iter().filter(|(id, _)| only.is_none_or(|only| only == **id));
         let voters = others.filter(|(id, member)| member.votes && **id != own);
         let mut candidates: Vec<_> = voters.map(|(id, member)| (member.lag, *id)).collect();
         candidates.sort_unstable();
-        let mut why = match only {
-            None => "no other node votes".to_owned(),
-            Some(id) => format!("node {id} does not vote"),
-        };
+        let mut why = only.map_or(NoSuccessor::NoVoter, NoSuccessor::Standby);
         for (lag, target) in candidates {
             let Some(answer) = self.status.ask(target).await.filter(|answer| answer.can_lead)
             else {
-                why = format!("node {target} does not answer, or cannot lead now");
+                why = NoSuccessor::Unable(target);
                 continue;
             };
             if self.lag(lag, &answer) > LEADER_LAG_MAX {
-                why = format!("node {target} has not caught up");
+                why = NoSuccessor::Behind(target);
                 continue;
             }
             let (term, applied) = (self.replica.term(), self.replica.applied());
@@ -532,7 +520,7 @@ impl MemberChanges {
             if timeout(TAKES_OVER_WITHIN, another).await.is_ok() {
                 return Ok(());
             }
-            why = format!("node {target} did not take over within {TAKES_OVER_WITHIN:?}");
+            why = NoSuccessor::TooSlow(target);
         }
         Err(why)
     }
@@ -630,24 +618,5 @@ impl MemberChanges {
         let wanted = self.replica.wanted_voters(seen.members.all.len());
         let next = seen.members.next_voters(wanted, self.voter_limits)?;
         Some(ChangeMembers::ReplaceAllVoters(next))
-    }
-}
-
-/// Returns the reason for a failed change of the members, as a text for operators.
-fn why_unchanged(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> String {
-    use ClientWriteError as Error;
-    match error {
-        RaftError::APIError(Error::ForwardToLeader(to)) if to.reason == ForwardReason::LeaseExpired => {
-            "no majority acknowledges the leader; a majority of the nodes must run and reach each other"
-                .into()
-        }
-        RaftError::APIError(Error::ForwardToLeader(_) | Error::LogEntryDiscarded(_)) => {
-            "the leader has changed meanwhile".into()
-        }
-        RaftError::APIError(
-            Error::PreconditionFailed(_)
-            | Error::ChangeMembershipError(ChangeMembershipError::InProgress(_)),
-        ) => "another change of the members came first".into(),
-        other => other.to_string(),
     }
 }

@@ -16,13 +16,13 @@ use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
 use roster_api::registry::Unavailable;
-use roster_registry::names::NodeId;
+use roster_registry::names::{NodeId, Revision};
 use roster_storage::raft_types::{PeerNode, StoredMembership};
 use roster_storage::version::Published;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use crate::disk::space::{DiskGuard, FullDisks};
+use crate::disk::space::{DiskGuard, Full, FullDisks};
 use crate::leader::Leader;
 use crate::raft::Raft;
 use crate::replica::leader_status::LeaderStatus;
@@ -31,6 +31,30 @@ use crate::replica::leader_status::LeaderStatus;
 /// Only such a node is ready or may take over the leadership. The limit is not zero, because a node
 /// under load always lags a little.
 pub const CAUGHT_UP_WITHIN: u64 = 10_000;
+
+/// The reason why a node lacks entries that are committed.
+#[derive(Debug, thiserror::Error)]
+pub enum Behind {
+    #[error("the leader has not sent the state yet")]
+    NoState,
+    #[error("{0} committed entries are not yet applied")]
+    Applying(u64),
+    #[error("this node is at revision {applied}, and the leader has reached {leader}")]
+    Leader { applied: u64, leader: Revision },
+    #[error(
+        "it is at revision {applied} and cannot reach {index}; try another node. The cause: {full}"
+    )]
+    Stuck { applied: u64, index: u64, full: Full },
+    /// Like `Stuck`, without the cause, which the readiness check `disk` reports.
+    #[error("full disks keep this node from applying revision {0}")]
+    FullDisks(u64),
+}
+
+impl From<Behind> for Unavailable {
+    fn from(why: Behind) -> Self {
+        Self::NotReady(why.to_string())
+    }
+}
 
 /// This node's Raft instance and its copy of the state.
 pub struct Replica {
@@ -128,13 +152,13 @@ impl Replica {
                 Ok(Err(_)) => Err(Unavailable::NotReady("this node is stopping".into())),
                 Err(_) => Err(Unavailable::Timeout(limit)),
             },
-            why = self.cannot_apply(index) => Err(Unavailable::NotReady(why)),
+            why = self.cannot_apply(index) => Err(why.into()),
         }
     }
 
     /// Returns an explanation as soon as [`Self::can_apply`] fails for `index`. Used to end a wait
     /// for `index` early.
-    async fn cannot_apply(&self, index: u64) -> String {
+    async fn cannot_apply(&self, index: u64) -> Behind {
         let mut changes = self.disk.changes();
         loop {
             changes.mark_unchanged();
@@ -149,29 +173,22 @@ impl Replica {
     /// Returns an error if full disks keep this node from applying `index`. There are two cases:
     /// this node's disk is full and its log ends before `index`, or no majority of the nodes has
     /// free disk space and `index` is not committed.
-    pub fn can_apply(&self, index: u64) -> Result<(), String> {
+    pub fn can_apply(&self, index: u64) -> Result<(), Behind> {
         let FullDisks { own, majority } = self.disk.full();
         let last = self.raft.data_metrics().borrow_watched().last_log.map_or(0, |id| id.index);
         let own = own.filter(|_| last < index);
         let Some(full) = own.or(majority.filter(|_| self.commit() < index)) else { return Ok(()) };
-        Err(format!(
-            "it is at revision {} and cannot reach {index}; try another node. The cause: {}",
-            self.applied(),
-            full.why
-        ))
+        Err(Behind::Stuck { applied: self.applied(), index, full })
     }
 
     /// Checks that this node has nearly all that is committed, by its own and the leader's account.
-    pub fn caught_up(&self) -> Result<(), String> {
+    pub fn caught_up(&self) -> Result<(), Behind> {
         match (self.applied(), self.commit()) {
-            (0, 1..) => Err("the leader has not sent the state yet".into()),
+            (0, 1..) => Err(Behind::NoState),
             (applied, commit) if commit.saturating_sub(applied) > CAUGHT_UP_WITHIN => {
-                Err(format!("{} committed entries are not yet applied", commit - applied))
+                Err(Behind::Applying(commit - applied))
             }
-            // The error's details are dropped, since the `disk` check already reports them.
-            (_, commit) if self.can_apply(commit).is_err() => {
-                Err(format!("full disks keep this node from applying revision {commit}"))
-            }
+            (_, commit) if self.can_apply(commit).is_err() => Err(Behind::FullDisks(commit)),
             _ => self.leader_status.keeps_up(self.request_timeout),
         }
     }

@@ -30,7 +30,7 @@ const ALARM_PARTS: u64 = 10;
 const ALARM_BEFORE_MAX: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
 /// The reason why certificate files cannot be used, with what to do.
-#[derive(Debug, thiserror::Error)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Unusable {
     /// Passes by itself.
     #[error(
@@ -100,7 +100,7 @@ impl std::fmt::Debug for Identity {
 
 impl Files {
     /// Reads the files without parsing them. An error message includes the path of the file.
-    pub fn read(folder: &Path) -> Result<Self, String> {
+    pub fn read(folder: &Path) -> Result<Self, Unusable> {
         let has_api = ["api.crt", "api.key"].iter().any(|name| folder.join(name).exists());
         Ok(Self {
             ca: read(&folder.join("ca.crt"), false)?,

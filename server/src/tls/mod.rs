@@ -6,6 +6,7 @@
 mod folder;
 mod reload;
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -145,14 +146,13 @@ impl Certificates {
         })
     }
 
-    /// Performs the TLS handshake with a client, or with another node if `is_peer` is set. The
-    /// error is a message for users that says why the caller was refused.
+    /// Performs the TLS handshake with a client, or with another node if `is_peer` is set.
     pub async fn accept(
         &self,
         stream: Box<dyn Socket>,
         is_peer: bool,
-    ) -> Result<server::TlsStream<Box<dyn Socket>>, String> {
-        let hello = LazyConfigAcceptor::new(Default::default(), stream).await.map_err(describe)?;
+    ) -> Result<server::TlsStream<Box<dyn Socket>>, HandshakeError> {
+        let hello = LazyConfigAcceptor::new(Default::default(), stream).await?;
         let set = self.current.load_full();
         let (config, turns) = if is_peer {
             (&set.peer_server, &self.peer_key_exchanges)
@@ -166,7 +166,7 @@ impl Certificates {
             yield_now().await;
             hello.into_stream(config.clone())
         };
-        let stream = accepting.await.map_err(describe)?;
+        let stream = accepting.await?;
         // rustls has checked the CA and the dates of the caller's certificate, but not its name.
         let is_node = |stream: &server::TlsStream<_>| {
             let certificate = stream.get_ref().1.peer_certificates()?.first()?;
@@ -175,11 +175,7 @@ impl Certificates {
                 .verify_is_valid_for_subject_name(&node_name())
                 .ok()
         };
-        if is_peer && is_node(&stream).is_none() {
-            Err(format!("its certificate is not for a node: it lacks the name {NODE_NAME}"))
-        } else {
-            Ok(stream)
-        }
+        if is_peer && is_node(&stream).is_none() { Err(HandshakeError::NoNode) } else { Ok(stream) }
     }
 
     /// Performs the TLS handshake with another node as the client. `protocol` is the ALPN id.
@@ -187,10 +183,10 @@ impl Certificates {
         &self,
         stream: Box<dyn Socket>,
         protocol: &[u8],
-    ) -> Result<client::TlsStream<Box<dyn Socket>>, String> {
+    ) -> Result<client::TlsStream<Box<dyn Socket>>, HandshakeError> {
         let connector = TlsConnector::from(self.current.load().peer_client.clone());
         let connector = connector.with_alpn(vec![protocol.to_owned()]);
-        connector.connect(node_name(), stream).await.map_err(describe)
+        Ok(connector.connect(node_name(), stream).await?)
     }
 }
 
@@ -199,31 +195,51 @@ fn node_name() -> ServerName<'static> {
     ServerName::try_from(NODE_NAME).expect("it is a DNS name")
 }
 
-/// Returns the reason for a failed handshake. It has no times or other details that change with
-/// each attempt, so that a repeated problem can be recognized.
-fn describe(e: std::io::Error) -> String {
-    let Some(reason) = e.get_ref().and_then(|e| e.downcast_ref::<Error>()) else {
-        return format!("it closed the connection: {e}");
-    };
-    match reason {
-        Error::NoCertificatesPresented => "it has no certificate".into(),
-        // `BadSignature` means that the certificate comes from another CA with the same name.
-        Error::InvalidCertificate(
-            CertificateError::UnknownIssuer | CertificateError::BadSignature,
-        ) => "its certificate is not signed by a CA in ca.crt".into(),
-        Error::InvalidCertificate(
-            CertificateError::Expired | CertificateError::ExpiredContext { .. },
-        ) => "its certificate has expired".into(),
-        Error::InvalidCertificate(
-            CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. },
-        ) => "its certificate is not valid yet; check the clocks".into(),
-        Error::InvalidCertificate(
-            CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
-        ) => format!("its certificate is not for a node: it lacks the name {NODE_NAME}"),
-        Error::PeerIncompatible(PeerIncompatible::Tls12NotOfferedOrEnabled) => {
-            "it does not support TLS 1.3".into()
+/// The reason for a failed handshake. Its text has no times or other details that change with each
+/// attempt, so that a repeated problem can be recognized.
+#[derive(Debug, thiserror::Error)]
+pub enum HandshakeError {
+    #[error("it closed the connection: {0}")]
+    Closed(io::Error),
+    #[error("it has not finished the TLS handshake in time")]
+    TimedOut,
+    #[error("it has no certificate")]
+    NoCertificate,
+    #[error("its certificate is not signed by a CA in ca.crt")]
+    UnknownIssuer,
+    #[error("its certificate has expired")]
+    Expired,
+    #[error("its certificate is not valid yet; check the clocks")]
+    NotValidYet,
+    #[error("its certificate is not for a node: it lacks the name {NODE_NAME}")]
+    NoNode,
+    #[error("it does not support TLS 1.3")]
+    OldVersion,
+    #[error("it does not use TLS")]
+    NoTls,
+    #[error(transparent)]
+    Other(Error),
+}
+
+impl From<io::Error> for HandshakeError {
+    fn from(e: io::Error) -> Self {
+        use CertificateError as Why;
+        let Some(reason) = e.get_ref().and_then(|e| e.downcast_ref::<Error>()) else {
+            return Self::Closed(e);
+        };
+        match reason {
+            Error::NoCertificatesPresented => Self::NoCertificate,
+            Error::InvalidCertificate(why) => match why {
+                // `BadSignature` means that the certificate comes from another CA with the same name.
+                Why::UnknownIssuer | Why::BadSignature => Self::UnknownIssuer,
+                Why::Expired | Why::ExpiredContext { .. } => Self::Expired,
+                Why::NotValidYet | Why::NotValidYetContext { .. } => Self::NotValidYet,
+                Why::NotValidForName | Why::NotValidForNameContext { .. } => Self::NoNode,
+                _ => Self::Other(reason.clone()),
+            },
+            Error::PeerIncompatible(PeerIncompatible::Tls12NotOfferedOrEnabled) => Self::OldVersion,
+            Error::InvalidMessage(_) => Self::NoTls,
+            other => Self::Other(other.clone()),
         }
-        Error::InvalidMessage(_) => "it does not use TLS".into(),
-        other => other.to_string(),
     }
 }

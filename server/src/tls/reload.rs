@@ -8,7 +8,7 @@ use roster_registry::names::NodeId;
 use roster_world::wall_ms;
 use tokio::time::sleep;
 
-use super::folder::{self, CertificateSet, Files, Unusable};
+use super::folder::{self, CertificateSet, Files};
 use super::{Certificates, READ_EVERY};
 
 impl Certificates {
@@ -33,7 +33,7 @@ impl Certificates {
                 *self.unused.lock() = None;
                 continue;
             }
-            match read.map_err(Unusable::Wrong).and_then(CertificateSet::new) {
+            match read.and_then(CertificateSet::new) {
                 Ok(set) => {
                     let expires = folder::date(set.expires_at());
                     tracing::info!(folder = %self.folder.display(), expires, "using new certificates");

@@ -512,22 +512,8 @@ impl Block {
         if is_compressed {
             bytes = decompress_size_prepended(&bytes).map_err(|why| damaged(&why))?;
         }
-        // `from_read_ref` borrows strings from the block; `from_read` would copy each twice.
-        let mut input = rmp_serde::Deserializer::from_read_ref(&bytes);
-        let mut records = Vec::new();
-        loop {
-            match Record::deserialize(&mut input) {
-                Ok(record) => records.push(record),
-                // The end of the block. If its last record was truncated, the record count in the
-                // file's footer will not match.
-                Err(rmp_serde::decode::Error::InvalidMarkerRead(e))
-                    if e.kind() == io::ErrorKind::UnexpectedEof =>
-                {
-                    break;
-                }
-                Err(e) => return Err(damaged(&e)),
-            }
-        }
+        // If the last record is cut short, the record count in the file's footer will not match.
+        let records = Record::read_all(&bytes).map_err(|why| damaged(&why))?;
         Ok(Decoded { at, counted: HashedRecords::new(records) })
     }
 }

@@ -3,8 +3,8 @@
 //!
 //! ```text
 //! header:   format u8 | from u64 | upto u64 | parts u32 | uncompressed length of the body u32
-//! body:     the changes, compressed in the LZ4 block format. Each is a msgpack array of the fields
-//!           of `Stored`
+//! body:     the changes, compressed in the LZ4 block format. Each as `Change::write_at_most`
+//!           writes it
 //! checksum: XXH64 of the header and the body, u64
 //! ```
 //!
@@ -18,13 +18,9 @@ use std::sync::Arc;
 use twox_hash::XxHash64;
 
 use super::Sizes;
-use super::keys::{FORMAT, Key, Mark, Rest, Row};
-use roster_registry::catalog::At;
-use roster_registry::command::Stamp;
-use roster_registry::events::{Change, Event};
-use roster_registry::msgpack;
-use roster_registry::names::{Revision, TokenName};
-use serde::{Deserialize, Serialize};
+use super::keys::{FORMAT, Key, Mark, Rest, Row, Unreadable};
+use roster_registry::events::Change;
+use roster_registry::names::Revision;
 
 /// The maximum encoded size of one log entry's changes, which also bounds the uncompressed size of
 /// a block. Larger changes are not stored, see [`super::GapReason::TooLarge`].
@@ -141,19 +137,21 @@ const SUM_BYTES: usize = 8;
 
 /// Checks a stored block: its checksum must be right, and its header must match `row`, the block's
 /// index record.
-pub(super) fn check<'a>(row: &Row, bytes: &'a [u8]) -> Result<Checked<'a>, String> {
-    let (content, sum) = bytes.split_last_chunk().ok_or("it is cut short")?;
+pub(super) fn check<'a>(row: &Row, bytes: &'a [u8]) -> Result<Checked<'a>, Unreadable> {
+    let (content, sum) = bytes.split_last_chunk().ok_or(Unreadable::Short)?;
     if XxHash64::oneshot(0, content) != u64::from_be_bytes(*sum) {
-        return Err("its checksum is wrong".into());
+        return Err(Unreadable::Checksum);
     }
     let mut rest = Rest(content);
     let format = rest.u8()?;
     if format != FORMAT {
-        return Err(format!("it has format {format}; this binary reads {FORMAT}"));
+        return Err(Unreadable::Format(format));
     }
     let (from, upto) = (Revision(rest.u64()?), Revision(rest.u64()?));
     if (from, upto, rest.u32()?) != (row.from, row.upto, row.parts) {
-        return Err(format!("it covers the revisions after {from} up to {upto}"));
+        return Err(Unreadable::Other(format!(
+            "it covers the revisions after {from} up to {upto}"
+        )));
     }
     let raw_bytes = rest.u32()? as usize;
     Ok(Checked { from, upto, raw_bytes, body: rest.0 })
@@ -169,74 +167,41 @@ pub(super) struct Checked<'a> {
 
 impl Checked<'_> {
     /// The changes of the block, oldest first.
-    pub fn changes(&self) -> Result<Vec<Arc<Change>>, String> {
+    pub fn changes(&self) -> Result<Vec<Arc<Change>>, Unreadable> {
         if self.raw_bytes > self.body.len().saturating_mul(EXPANSION_MAX).min(2 * CHANGE_BYTES_MAX)
         {
-            return Err(format!("it would be {} bytes large", self.raw_bytes));
+            return Err(Unreadable::Other(format!("it would be {} bytes large", self.raw_bytes)));
         }
         let raw = lz4_flex::block::decompress(self.body, self.raw_bytes)
-            .map_err(|e| format!("it cannot be decompressed: {e}"))?;
-        let mut rest = &raw[..];
-        let mut changes = Vec::new();
+            .map_err(|e| Unreadable::Other(format!("it cannot be decompressed: {e}")))?;
+        let changes = Change::read_all(&raw)
+            .map_err(|e| Unreadable::Other(format!("a change cannot be read: {e}")))?;
         let mut last = self.from;
-        while !rest.is_empty() {
-            let change = decode(&mut rest).map_err(|e| format!("a change cannot be read: {e}"))?;
-            let revision = change.at.revision;
+        for revision in changes.iter().map(|change| change.at.revision) {
             if revision <= last || revision > self.upto {
-                return Err(format!(
-                    "revision {revision} is out of order or outside the block's range"
-                ));
+                let why =
+                    format!("revision {revision} is out of order or outside the block's range");
+                return Err(Unreadable::Other(why));
             }
             last = revision;
-            changes.push(Arc::new(change));
         }
-        Ok(changes)
+        Ok(changes.into_iter().map(Arc::new).collect())
     }
-}
-
-/// A change as it is stored. Fields are encoded by position, without names, so their order must not
-/// change.
-#[derive(Serialize, Deserialize)]
-struct Stored<E, N> {
-    revision: Revision,
-    term: u64,
-    cluster_ms: u64,
-    wall_ms: u64,
-    events: Vec<E>,
-    /// The name of the token that requested the change. Omitted if there is none.
-    #[serde(default = "Option::default", skip_serializing_if = "Option::is_none")]
-    by: Option<N>,
 }
 
 /// Encodes a change and appends it to `out`. Returns `None` and appends nothing if the encoding
 /// exceeds [`CHANGE_BYTES_MAX`].
 pub(super) fn encode(change: &Change, out: &mut Vec<u8>) -> Option<()> {
     let start = out.len();
-    let At { revision, term, stamp: Stamp { cluster_ms, wall_ms } } = change.at;
-    let (events, by) = (change.visible().collect::<Vec<_>>(), change.by.as_ref());
-    let stored = Stored { revision, term, cluster_ms, wall_ms, events, by };
-    match msgpack::write_at_most(CHANGE_BYTES_MAX, out, &stored) {
-        Ok(()) => Some(()),
-        Err(_full) => {
-            out.truncate(start);
-            None
-        }
-    }
-}
-
-fn decode(bytes: &mut &[u8]) -> Result<Change, rmp_serde::decode::Error> {
-    let mut input = rmp_serde::Deserializer::new(bytes);
-    let Stored::<Event, TokenName> { revision, term, cluster_ms, wall_ms, events, by } =
-        Stored::deserialize(&mut input)?;
-    let at = At { revision, term, stamp: Stamp { cluster_ms, wall_ms } };
-    Ok(Change::new(at, events).requested_by(by))
+    change.write_at_most(CHANGE_BYTES_MAX, out).map_err(|_full| out.truncate(start)).ok()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use roster_registry::command::AppPolicy;
-    use roster_registry::events::Reason;
+    use roster_registry::catalog::At;
+    use roster_registry::command::{AppPolicy, Stamp};
+    use roster_registry::events::{Event, Reason};
     use roster_registry::names::{AppName, SessionId};
 
     fn change(revision: u64) -> Change {
@@ -311,6 +276,6 @@ mod tests {
         let bytes = joined(&block);
         let checked = check(&block.row, &bytes).expect("it is whole");
         let forged = Checked { raw_bytes: 1_000_000, ..checked };
-        assert_eq!(forged.changes(), Err("it would be 1000000 bytes large".to_owned()));
+        assert_eq!(forged.changes(), Err("it would be 1000000 bytes large".into()));
     }
 }

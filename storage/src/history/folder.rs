@@ -12,7 +12,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use super::keys::{GapRecord, Key, Row, UNKNOWN_FORMAT};
+use super::keys::{GapRecord, Key, Row, Unreadable};
 use super::section::Section;
 use super::store::StoreError;
 use super::{HistoryError, Sizes};
@@ -101,15 +101,15 @@ fn opened(
 
 fn read(folder: &Path, store: Section, notes: &mut Vec<String>) -> Result<Contents, StoreError> {
     let (mut rows, mut gap_records, mut lost) = (Vec::new(), Vec::new(), Vec::new());
-    let mut unreadable = |what: &str, key: &[u8], why: &str| {
-        notes.push(format!("{what} {key:02x?} of the history in {} {why}", folder.display()));
+    let mut unreadable = |what: &str, key: &[u8], why: Unreadable| {
+        notes.push(format!("{what} {key:02x?} of the history in {}: {why}", folder.display()));
     };
     for (key, value) in store.all(&Key::all_rows())? {
         match Row::read(&key, &value) {
             Ok(row) => rows.push(row),
             // Another version of Roster wrote this row. Reporting damage sets the whole folder
             // aside unchanged, so that this other version can still use it.
-            Err(UNKNOWN_FORMAT) => return Err(StoreError::Damaged(format!("it {UNKNOWN_FORMAT}"))),
+            Err(why @ Unreadable::Format(_)) => return Err(StoreError::Damaged(why.to_string())),
             Err(why) => {
                 unreadable("the block at", &key, why);
                 lost.extend(first_of(&key));

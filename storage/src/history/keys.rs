@@ -163,9 +163,11 @@ impl Row {
         with_checksum(&self.key(), bytes)
     }
 
-    /// Parses a row. The error describes the damage.
-    pub fn read(key: &[u8], value: &[u8]) -> Result<Self, &'static str> {
-        let Some(Key::Row { first }) = Key::read(key) else { return Err("its key is not a row's") };
+    /// Parses a row.
+    pub fn read(key: &[u8], value: &[u8]) -> Result<Self, Unreadable> {
+        let Some(Key::Row { first }) = Key::read(key) else {
+            return Err("its key is not a row's".into());
+        };
         let mut rest = without_checksum(key, value)?;
         let mut row = Self {
             from: before(first).ok_or("it begins at revision 0")?,
@@ -179,7 +181,7 @@ impl Row {
         let count = rest.u32()?;
         row.marks = (0..count).map(|_| rest.u32().map(Mark)).collect::<Result<_, _>>()?;
         rest.end()?;
-        if row.upto < row.from { Err("it ends before it begins") } else { Ok(row) }
+        if row.upto < row.from { Err("it ends before it begins".into()) } else { Ok(row) }
     }
 }
 
@@ -200,9 +202,9 @@ impl GapRecord {
         with_checksum(key, bytes)
     }
 
-    pub fn read(key: &[u8], value: &[u8]) -> Result<(Revision, Self), &'static str> {
+    pub fn read(key: &[u8], value: &[u8]) -> Result<(Revision, Self), Unreadable> {
         let Some(Key::GapRecord { first }) = Key::read(key) else {
-            return Err("its key is not a gap's");
+            return Err("its key is not a gap's".into());
         };
         let mut rest = without_checksum(key, value)?;
         let upto = Revision(rest.u64()?);
@@ -230,13 +232,16 @@ fn with_checksum(key: &[u8], mut value: Vec<u8>) -> Vec<u8> {
     value
 }
 
-fn without_checksum<'a>(key: &[u8], value: &'a [u8]) -> Result<Rest<'a>, &'static str> {
-    let (value, sum) = value.split_last_chunk().ok_or(SHORT)?;
+fn without_checksum<'a>(key: &[u8], value: &'a [u8]) -> Result<Rest<'a>, Unreadable> {
+    let (value, sum) = value.split_last_chunk().ok_or(Unreadable::Short)?;
     if checksum(key, value) != u64::from_be_bytes(*sum) {
-        return Err("its checksum is wrong");
+        return Err(Unreadable::Checksum);
     }
     let mut rest = Rest(value);
-    if rest.u8()? == FORMAT { Ok(rest) } else { Err(UNKNOWN_FORMAT) }
+    match rest.u8()? {
+        FORMAT => Ok(rest),
+        other => Err(Unreadable::Format(other)),
+    }
 }
 
 fn checksum(key: &[u8], value: &[u8]) -> u64 {
@@ -247,36 +252,51 @@ fn checksum(key: &[u8], value: &[u8]) -> u64 {
     hash.finish()
 }
 
-/// The error for a record in a format that another version of Roster wrote. Such a record is not
-/// damaged.
-pub(super) const UNKNOWN_FORMAT: &str = "has a format that this version of Roster does not know";
+/// The reason why a record or a block cannot be used.
+#[derive(Debug, PartialEq, thiserror::Error)]
+pub(super) enum Unreadable {
+    /// Another version of Roster wrote it. It is not damaged.
+    #[error("it has a format that this version of Roster does not know: {0}, not {FORMAT}")]
+    Format(u8),
+    #[error("its checksum is wrong")]
+    Checksum,
+    #[error("it is cut short")]
+    Short,
+    /// Its content makes no sense, or the store does not return it.
+    #[error("{0}")]
+    Other(String),
+}
 
-const SHORT: &str = "it is cut short";
+impl From<&str> for Unreadable {
+    fn from(why: &str) -> Self {
+        Self::Other(why.into())
+    }
+}
 
 /// The unread remainder of a value.
 pub(super) struct Rest<'a>(pub &'a [u8]);
 
 impl<'a> Rest<'a> {
-    pub fn u8(&mut self) -> Result<u8, &'static str> {
+    pub fn u8(&mut self) -> Result<u8, Unreadable> {
         self.array().map(|[byte]| byte)
     }
 
-    pub fn u32(&mut self) -> Result<u32, &'static str> {
+    pub fn u32(&mut self) -> Result<u32, Unreadable> {
         self.array().map(u32::from_be_bytes)
     }
 
-    pub fn u64(&mut self) -> Result<u64, &'static str> {
+    pub fn u64(&mut self) -> Result<u64, Unreadable> {
         self.array().map(u64::from_be_bytes)
     }
 
-    fn array<const N: usize>(&mut self) -> Result<[u8; N], &'static str> {
-        let (array, rest) = self.0.split_first_chunk().ok_or(SHORT)?;
+    fn array<const N: usize>(&mut self) -> Result<[u8; N], Unreadable> {
+        let (array, rest) = self.0.split_first_chunk().ok_or(Unreadable::Short)?;
         self.0 = rest;
         Ok(*array)
     }
 
-    fn end(&self) -> Result<(), &'static str> {
-        if self.0.is_empty() { Ok(()) } else { Err("something follows its end") }
+    fn end(&self) -> Result<(), Unreadable> {
+        if self.0.is_empty() { Ok(()) } else { Err("something follows its end".into()) }
     }
 }
 

@@ -421,7 +421,10 @@ impl Health for SingleNode {
             state_hash: 0xabc,
             state_hashes: vec![(1024, 0xdef)],
             version: "0.1.0",
-            checks: vec![Check { name: "disk", result: Ok(()) }, Check { name: "leader", result }],
+            checks: vec![
+                Check { name: CheckName::Disk, result: Ok(()) },
+                Check { name: CheckName::Leader, result },
+            ],
             cpu_seconds: 1.5,
             memory_bytes: 4096,
             loading: None,

@@ -131,7 +131,7 @@ fn served(address: &str, host: &str) -> Result<Vec<CertificateDer<'static>>, Str
     let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
     let name = ServerName::try_from(host).map_err(|e| e.to_string())?;
     // Safe here: the certificate is only printed, and nothing secret is sent to the server.
-    let config = tls_without_verification()?;
+    let config = tls_without_verification().map_err(|e| e.to_string())?;
     let mut tls = ClientConnection::new(config, name).map_err(|e| e.to_string())?;
     let mut stream = connect(address).map_err(|e| format!("cannot connect: {e}"))?;
     while tls.is_handshaking() {

@@ -4,7 +4,7 @@
 use roster_registry::limits::{RING_REPLICAS_MAX, RING_SEED_MAX, RING_SLOTS_MAX, WEIGHT_MAX};
 use roster_registry::ring::{Joined, Ring, View};
 
-use crate::actions::id;
+use super::actions::id;
 
 /// Creates a ring of `workers` workers, whose ids have a realistic length of 29 bytes.
 fn ring_of(workers: u32) -> Ring {

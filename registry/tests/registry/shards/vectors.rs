@@ -8,7 +8,7 @@ use roster_registry::names::{InstanceId, Revision, ShardId};
 use roster_registry::shards::{Shard, ShardTable, Worker};
 use serde::Deserialize;
 
-use crate::input::{Input, Member, plan, standbys};
+use super::input::{Input, Member, plan, standbys};
 
 #[derive(Deserialize)]
 struct Vectors {
@@ -50,7 +50,7 @@ struct Step {
 type Record = (Option<InstanceId>, Revision, Option<InstanceId>, bool);
 
 fn vectors() -> Vectors {
-    serde_json::from_str(include_str!("../vectors/ring.json")).expect("the vectors can be read")
+    serde_json::from_str(include_str!("../../vectors/ring.json")).expect("the vectors can be read")
 }
 
 /// Counts the shards whose worker in `target` differs from the one in `input.planned`. Ignores

@@ -9,8 +9,8 @@ use roster_registry::ring::{Description, Joined, KIND, Ring, View};
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::actions::id;
-use crate::model;
+use super::actions::id;
+use super::model;
 
 #[derive(Deserialize)]
 pub struct Vectors {
@@ -85,7 +85,7 @@ struct KeyHere {
 pub fn vectors() -> &'static Vectors {
     static VECTORS: OnceLock<Vectors> = OnceLock::new();
     VECTORS.get_or_init(|| {
-        serde_json::from_str(include_str!("../vectors/ring.json")).expect("the vectors' shape")
+        serde_json::from_str(include_str!("../../vectors/ring.json")).expect("the vectors' shape")
     })
 }
 

@@ -9,7 +9,7 @@ use proptest::option;
 use proptest::prelude::*;
 use roster_registry::names::{InstanceId, ShardId};
 
-use crate::input::{Input, Member, plan, standbys};
+use super::input::{Input, Member, plan, standbys};
 
 type Target = BTreeMap<ShardId, InstanceId>;
 

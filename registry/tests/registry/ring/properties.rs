@@ -7,10 +7,10 @@ use roster_registry::names::{InstanceId, Revision};
 use roster_registry::ring::arithmetic::xxh64;
 use roster_registry::ring::{Description, Joined, Ring, View};
 
-use crate::actions::{
+use super::actions::{
     Action, IDS, actions, any_action, any_id, any_ring, apply, id, keys, owners, perform, texts,
 };
-use crate::model::{self, Model};
+use super::model::{self, Model};
 
 /// A ring's state for comparisons: the weight of each worker, the holder of each slot, and each
 /// vacant slot with its last holder.

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use roster_registry::names::{InstanceId, Revision, ShardId};
 use roster_registry::shards::{Shard, ShardTable, Worker};
 
-use crate::actions::Op;
-use crate::input::{Input, Member, plan};
+use super::actions::Op;
+use super::input::{Input, Member, plan};
 
 #[derive(Clone, Debug, Default)]
 pub struct Reference {

@@ -4,7 +4,7 @@ use proptest::prelude::*;
 use roster_registry::ring::{Description, Ring, View};
 use serde_json::{Value, json};
 
-use crate::actions::{any_ring, id};
+use super::actions::{any_ring, id};
 
 fn good() -> Value {
     json!({"v": 1, "kind": "jump-probe-1", "group": "g", "epoch": 42, "seed": 0, "replicas": 2,

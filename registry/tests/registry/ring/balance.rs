@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use roster_registry::names::InstanceId;
 use roster_registry::ring::Ring;
 
-use crate::actions::{id, keys};
+use super::actions::{id, keys};
 
 /// Builds a ring with the workers `0..all`, cycling through `weights`. Then removes each worker `n`
 /// for which `stays(n)` is false.

@@ -9,7 +9,7 @@ use proptest::prelude::*;
 use roster_registry::names::{InstanceId, Revision, ShardId};
 use roster_registry::shards::{ShardTable, Worker};
 
-use crate::actions::{Op, decision, some_worker, up, worker};
+use super::actions::{Op, decision, some_worker, up, worker};
 
 /// An event in the cluster or at a worker.
 #[derive(Clone, Debug)]

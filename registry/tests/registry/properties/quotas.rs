@@ -7,8 +7,8 @@ use roster_registry::command::{Command, Condition, DeleteToken, PutToken};
 use roster_registry::names::{Revision, TokenName};
 use roster_registry::quota::Quota;
 
-use crate::actions::{World, actions};
-use crate::reopened;
+use super::actions::{World, actions};
+use super::reopened;
 
 const OBJECTS: u64 = 4;
 

@@ -7,8 +7,8 @@ use proptest::prelude::*;
 use roster_registry::names::{InstanceId, Revision, ShardId};
 use roster_registry::shards::{Changed, Shard, ShardTable, Worker};
 
-use crate::actions::{Op, decision, shard, some_shard, some_worker, up, worker};
-use crate::reference::{Reference, records};
+use super::actions::{Op, decision, shard, some_shard, some_worker, up, worker};
+use super::reference::{Reference, records};
 
 /// Generates an operation and a flag. If the flag is true, [`fitted`] makes a release valid by
 /// giving it the shard's current holder and fencing token.

@@ -4,7 +4,7 @@
 use roster_registry::names::Revision;
 use roster_registry::ring::Ring;
 
-use crate::actions::id;
+use super::actions::id;
 
 /// Creates a ring whose workers have different weights. A worker holds one slot per unit of weight.
 /// Two slots are vacant: one because a worker left, and one because a worker lowered its weight.

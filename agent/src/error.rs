@@ -1,0 +1,34 @@
+//! What keeps an agent from starting, or from taking a service.
+
+use std::io;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
+/// An error of an agent. Its text says what to change.
+#[derive(Debug, thiserror::Error)]
+pub enum AgentError {
+    /// A setting, or the definition of a service or a check, is not valid.
+    #[error("{0}")]
+    Invalid(String),
+    /// The file with the services has a mistake. Lines count from 1.
+    #[error("{}:{line}: {problem}", path.display())]
+    InFile { path: PathBuf, line: usize, problem: String },
+    #[error("cannot {action} {}: {source}", path.display())]
+    Io { action: &'static str, path: PathBuf, source: io::Error },
+    /// The registrations in the data folder cannot be parsed.
+    #[error("{} is damaged: {source}; remove it, and let its services register again", path.display())]
+    Damaged { path: PathBuf, source: serde_json::Error },
+    #[error("cannot listen for {callers} on {address}: {source}")]
+    Listen { callers: &'static str, address: SocketAddr, source: io::Error },
+    #[error(
+        "Consul's API is only for this host, since it needs no token; use 127.0.0.1:{} instead of {address}",
+        address.port()
+    )]
+    NotLoopback { address: SocketAddr },
+}
+
+impl AgentError {
+    pub(crate) fn io(action: &'static str, path: impl Into<PathBuf>, source: io::Error) -> Self {
+        Self::Io { action, path: path.into(), source }
+    }
+}

@@ -1,0 +1,7 @@
+//! Tests of the replicated state machine.
+
+mod formats;
+mod properties;
+mod ring;
+mod scripts;
+mod shards;

@@ -1,0 +1,94 @@
+//! The reasons for which the members or their leader do not change.
+
+use openraft::errors::{ChangeMembershipError, ClientWriteError, ForwardReason, RaftError};
+use roster_registry::names::NodeId;
+use roster_storage::raft_types::TypeConfig;
+use serde::{Deserialize, Serialize};
+
+use super::TAKES_OVER_WITHIN;
+
+/// The reason why a change was not made, or not confirmed. Asking the leader again may help.
+#[derive(Debug, thiserror::Error, Serialize, Deserialize)]
+pub enum Unchanged {
+    #[error("no leader has been elected")]
+    NoLeader,
+    #[error("the leader is not a member any more")]
+    LeaderRemoved,
+    #[error("node {0} is no longer the leader")]
+    NotLeader(NodeId),
+    #[error("the leader has changed meanwhile")]
+    LeaderChanged,
+    #[error("node {0} hands its leadership over, so that it can be removed")]
+    HandedOver(NodeId),
+    #[error(
+        "no majority acknowledges the leader; a majority of the nodes must run and reach each other"
+    )]
+    NoMajority,
+    #[error("another change of the members is not complete yet")]
+    Changing,
+    #[error("another change of the members came first")]
+    Overtaken,
+    /// Raft has stopped, or the call to the leader has failed.
+    #[error("{0}")]
+    Failed(String),
+}
+
+impl From<RaftError<TypeConfig, ClientWriteError<TypeConfig>>> for Unchanged {
+    fn from(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> Self {
+        use ClientWriteError as Error;
+        match error.api_error() {
+            Some(Error::ForwardToLeader(to)) if to.reason == ForwardReason::LeaseExpired => {
+                Self::NoMajority
+            }
+            Some(Error::ForwardToLeader(_) | Error::LogEntryDiscarded(_)) => Self::LeaderChanged,
+            Some(
+                Error::PreconditionFailed(_)
+                | Error::ChangeMembershipError(ChangeMembershipError::InProgress(_)),
+            ) => Self::Overtaken,
+            _ => Self::Failed(error.to_string()),
+        }
+    }
+}
+
+/// The reason why a node was not added.
+#[derive(Debug, thiserror::Error)]
+pub enum NotAdded {
+    #[error("this node belongs to cluster {own}, not {asked}")]
+    OtherCluster { own: String, asked: String },
+    #[error("this node is not the leader, or was just elected and is not ready")]
+    NotLeader,
+    #[error(
+        "the cluster has level {needed}, and node {node} runs a version of level {level}; start the \
+         version of the other nodes there"
+    )]
+    OldVersion { node: NodeId, level: u32, needed: u32 },
+    #[error("the leader cannot replace its own disk")]
+    IsLeader,
+    #[error(
+        "the leader does not reach node {node} at {peer}, the address that this node advertises \
+         (--advertise-peer)"
+    )]
+    Unreachable { node: NodeId, peer: String },
+    #[error(
+        "node {node} is running at {peer} with disk {disk_id}; stop it first, or check --node-id and \
+         the addresses"
+    )]
+    Running { node: NodeId, peer: String, disk_id: String },
+    #[error(transparent)]
+    Unchanged(#[from] Unchanged),
+}
+
+/// The reason why no other node has become the leader.
+#[derive(Debug, thiserror::Error)]
+pub enum NoSuccessor {
+    #[error("no other node votes")]
+    NoVoter,
+    #[error("node {0} does not vote")]
+    Standby(NodeId),
+    #[error("node {0} does not answer, or cannot lead now")]
+    Unable(NodeId),
+    #[error("node {0} has not caught up")]
+    Behind(NodeId),
+    #[error("node {0} did not take over within {TAKES_OVER_WITHIN:?}")]
+    TooSlow(NodeId),
+}
