@@ -7,7 +7,7 @@ use std::process::{Command, ExitStatus};
 use std::time::{Duration, Instant};
 use std::{env, fmt, thread};
 
-use crate::tasks::{BUILD, PROGRAM, Plan, Task};
+use crate::tasks::{BUILD, LINT, PROGRAM, Plan, Task};
 
 /// The exit code of a script that lacks a tool, as in automake.
 const LACKS_TOOL: i32 = 77;
@@ -106,7 +106,7 @@ impl Report {
                 let running: Vec<_> = (0..lanes.len()).map(start).collect();
                 steps.extend(running.into_iter().flat_map(|lane| lane.join().expect("no panic")));
             });
-            let builds = [PROGRAM.name, BUILD.name];
+            let builds = [PROGRAM.name, BUILD.name, LINT.name];
             if steps.iter().any(|step| step.ended == Ended::Failed && builds.contains(&step.name)) {
                 break;
             }

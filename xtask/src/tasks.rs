@@ -32,44 +32,47 @@ pub const fn task(name: &'static str, about: &'static str, command: &'static str
 pub type Plan<'a> = &'a [&'a [&'a [Task]]];
 
 /// What to run before a commit.
-pub const CHECK: Plan = &[&[&[FORMAT, BUILD]], &[&[QUICK_TESTS]]];
+pub const CHECK: Plan = &[&[&[FORMAT, LINT]], &[&[QUICK_TESTS]]];
 
 /// All checks.
 pub const CI: Plan = &[
     &[&[PROGRAM], &[FORMAT, LICENCES]],
-    // These suites often wait, for example for an expiry, and leave the CPU to the compiler. Beside
-    // each other they would starve the nodes' low-priority threads.
+    // These suites often wait, for example for an expiry, and leave the CPU to the compiler. With a
+    // third one beside them, they would starve the nodes' low-priority threads.
     &[
-        &[BUILD, DOCS, NO_OPENAPI],
-        &[PYTHON, OPENSTACK, SENTINEL, CONSUL, EUREKA, SCHEMATHESIS, DEPLOY, KUBERNETES],
+        &[BUILD],
+        &[PYTHON, OPENSTACK, EUREKA],
+        &[SENTINEL, CONSUL, SCHEMATHESIS, DEPLOY, KUBERNETES],
     ],
     &[&[TESTS]],
-    &[&[FUZZER]],
-    // On an overloaded machine, the dashboard's pages time out, because they wait for the nodes'
-    // low-priority threads.
-    &[&[DASHBOARD]],
-    &[&[AGENT, CLIENTS, SYSTEMD]],
+    // The dashboard's pages need those threads, so only steps of a still lower priority run beside
+    // them.
+    &[&[DASHBOARD, AGENT, SYSTEMD], &[FUZZER, DOCS]],
+    &[&[CLIENTS]],
 ];
 
 /// `--examples` gives the dependencies the features that the tests need, so they are built once.
-pub const PROGRAM: Task =
-    task("program", "Build the programs", "cargo build --locked --workspace --bins --examples");
+pub const PROGRAM: Task = task(
+    "program",
+    "Build the programs",
+    "cargo build --locked --workspace --profile test --bins --examples",
+);
 const FORMAT: Task = task("format", "Check the formatting", "cargo fmt --all --check");
 const LICENCES: Task = task("licences", "Check the dependencies with cargo-deny", "xtask/deny");
 pub const BUILD: Task = task(
     "build",
-    "Build everything, and check it with Clippy",
-    "nice -n 19 cargo build --locked --workspace --tests",
+    "Build the tests, and check all code with Clippy",
+    "nice -n 19 cargo build --locked --workspace --profile test --tests",
+);
+pub const LINT: Task = task(
+    "lint",
+    "Like build, without optimizing the server",
+    "cargo build --locked --workspace --tests",
 );
 const DOCS: Task = task(
     "docs",
-    "Check the comments with rustdoc",
+    "Check the comments with rustdoc, and the code without the features that tests switch on",
     "RUSTDOCFLAGS=-Dwarnings nice -n 19 cargo doc --locked --workspace --no-deps --document-private-items",
-);
-const NO_OPENAPI: Task = task(
-    "no-openapi",
-    "Check the API as a release has it: without the feature that tests switch on",
-    "nice -n 19 cargo check --locked --package roster-compat",
 );
 /// Tests with real nodes often wait, so more of them run than there are cores.
 const TESTS: Task = task(
@@ -80,10 +83,10 @@ const TESTS: Task = task(
 const QUICK_TESTS: Task = task(
     "quick-tests",
     "Run the Rust tests that start no cluster",
-    "cargo test --locked --workspace --no-fail-fast --lib --bins --test api --test client --test registry",
+    "cargo test --locked --workspace --profile dev --no-fail-fast --lib --bins --test api --test client --test registry",
 );
 const FUZZER: Task =
-    task("fuzzer", "Run 16 seeds of the fuzzer", r#""$(dirname "$roster")/fuzz" 0..16"#);
+    task("fuzzer", "Run 16 seeds of the fuzzer", r#"nice -n 19 "$(dirname "$roster")/fuzz" 0..16"#);
 const PYTHON: Task =
     task("python", "Test the Python client", r#"clients/python/run-tests "$roster""#);
 const OPENSTACK: Task =
@@ -130,12 +133,12 @@ pub const CHORES: &[Task] = &[
     task(
         "scripts",
         "Write the present effects into the scripts of the state machine",
-        "UPDATE_SCRIPTS=1 cargo test --workspace --test registry scripts::",
+        "UPDATE_SCRIPTS=1 cargo test --workspace --profile dev --test registry scripts::",
     ),
     task(
         "openapi",
         "Write api/openapi.json from the routes",
-        "UPDATE_OPENAPI=1 cargo test --workspace --test api checked_in",
+        "UPDATE_OPENAPI=1 cargo test --workspace --profile dev --test api checked_in",
     ),
     task(
         "screenshots",
