@@ -1,5 +1,5 @@
-//! Reads and writes msgpack in memory. Encoded values consist of thousands of pieces of one to nine bytes
-//! (markers, numbers, short texts), so this module keeps the cost per piece low.
+//! Reads and writes msgpack in memory. Encoded values consist of thousands of pieces of one to
+//! nine bytes (markers, numbers, short texts), so this module keeps the cost per piece low.
 //!
 //! A decoder is compiled anew for each type of reader and in each crate that uses it, and those of
 //! commands, records and events are large. So this crate has them all, with one type of reader.
