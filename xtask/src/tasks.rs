@@ -37,17 +37,12 @@ pub const CHECK: Plan = &[&[&[FORMAT, LINT]], &[&[QUICK_TESTS]]];
 /// All checks.
 pub const CI: Plan = &[
     &[&[PROGRAM], &[FORMAT, LICENCES]],
-    // These suites often wait, for example for an expiry, and leave the CPU to the compiler. With a
-    // third one beside them, they would starve the nodes' low-priority threads.
-    &[
-        &[BUILD],
-        &[PYTHON, OPENSTACK, EUREKA],
-        &[SENTINEL, CONSUL, SCHEMATHESIS, DEPLOY, KUBERNETES],
-    ],
+    // These suites often wait, for example for an expiry, and leave the CPU to the compiler.
+    &[&[BUILD], &[PYTHON, EUREKA], &[SENTINEL, CONSUL, SCHEMATHESIS, DEPLOY, KUBERNETES]],
     &[&[TESTS]],
-    // The dashboard's pages need those threads, so only steps of a still lower priority run beside
-    // them.
-    &[&[DASHBOARD, AGENT, SYSTEMD], &[FUZZER, DOCS]],
+    // OpenStack's long lists and the dashboard's pages need the nodes' low-priority threads, which
+    // another suite would starve. Only steps of a still lower priority run beside them.
+    &[&[OPENSTACK, DASHBOARD, AGENT, SYSTEMD], &[FUZZER, DOCS]],
     &[&[CLIENTS]],
 ];
 
