@@ -244,7 +244,9 @@ async fn the_socket_and_the_data_folder_of_another_user_are_refused() {
     let backups = backups.path().display().to_string();
     let asked = end(roster(&["whoami"], "").env("ROSTER_DATA_DIR", &data)).await;
     assert_exit(&asked, 2, "a process of user 0 answers at this socket");
-    let serve = ["serve", "--node-id=1", "--cluster=1=127.0.0.1:7500", "--data-dir", &data];
+    let port = roster_cli::dev::free_ports(1).expect("a free port");
+    let list = format!("--cluster=1=127.0.0.1:{port}");
+    let serve = ["serve", "--node-id=1", &list, "--data-dir", &data];
     assert_exit(&ended(&serve, "").await, 2, "the folder belongs to user 1");
     let backup = ended(&["backup", &backups, "--data-dir", &data], "").await;
     assert_exit(&backup, 1, "the folder belongs to user 1");
