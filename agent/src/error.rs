@@ -1,4 +1,4 @@
-//! What keeps an agent from starting, or from taking a service.
+//! What keeps an agent from starting, or from storing its services.
 
 use std::io;
 use std::net::SocketAddr;
@@ -7,7 +7,7 @@ use std::path::PathBuf;
 /// An error of an agent. Its text says what to change.
 #[derive(Debug, thiserror::Error)]
 pub enum AgentError {
-    /// A setting, or the definition of a service or a check, is not valid.
+    /// A setting is not valid.
     #[error("{0}")]
     Invalid(String),
     /// The file with the services has a mistake. Lines count from 1.

@@ -33,7 +33,7 @@ fn parse(text: &str) -> Result<Vec<Service>, (usize, String)> {
         .map_err(|e| (e.span().unwrap_or_default().start, e.message().to_owned()))?;
     let (mut ids, mut check_ids) = (BTreeSet::new(), BTreeSet::new());
     let mut validate = |service: &Service| {
-        service.find_mistake()?;
+        service.validate()?;
         if !ids.insert(service.id().to_owned()) {
             return Err(format!(
                 "an earlier service has the id {:?}; set another `id`",

@@ -11,8 +11,8 @@ use roster_registry::names::{AppName, InstanceId};
 use roster_wire::app::dns_label;
 use serde::{Deserialize, Serialize};
 
+use crate::Settings;
 use crate::checks::{self, Check};
-use crate::{AgentError, Settings};
 
 /// Maximum length of an agent's name, and of a service's id. Together they fit an instance's id.
 const NAME_BYTES_MAX: usize = 255;
@@ -59,11 +59,7 @@ impl Service {
     ///
     /// # Errors
     /// A text that names the wrong field.
-    pub fn validate(&self) -> Result<(), AgentError> {
-        self.find_mistake().map_err(AgentError::Invalid)
-    }
-
-    pub(crate) fn find_mistake(&self) -> Result<(), String> {
+    pub fn validate(&self) -> Result<(), String> {
         AppName::check(&self.name).map_err(|why| format!("name {why}"))?;
         validate_id("id", self.id(), ID_BYTES_MAX)?;
         self.ip.as_deref().map_or(Ok(()), validate_ip)?;

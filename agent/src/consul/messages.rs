@@ -112,7 +112,7 @@ pub(super) fn service(mut fields: Fields) -> Result<Service, String> {
         ..Service::default()
     };
     fields.end(&IGNORED_OF_SERVICE)?;
-    service.find_mistake()?;
+    service.validate()?;
     Ok(service)
 }
 

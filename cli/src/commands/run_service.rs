@@ -134,7 +134,7 @@ impl RunService {
             checks: self.checks.checks(),
             ..Service::default()
         };
-        service.validate().map_err(CommandError::usage)?;
+        service.validate().map_err(CommandError::Usage)?;
         check_command(&self.command)?;
         let mut signals = Signals::to_pass_on()?;
         let agent = self.host.start(None)?;

@@ -3,8 +3,7 @@
 use std::net::{Ipv4Addr, SocketAddr};
 
 use roster_agent::{Agent, AgentError, Settings, consul, dns};
-
-use crate::connect::connection::Connection;
+use roster_client::Client;
 
 /// The ports that Consul has for its API and for DNS.
 const CONSUL_PORT: u16 = 8500;
@@ -19,17 +18,18 @@ pub(super) struct DevAgent {
 
 impl DevAgent {
     /// Starts the agent. It takes free ports unless it `has_usual_ports` and those are available.
-    pub async fn start(connection: &Connection, has_usual_ports: bool) -> Result<Self, AgentError> {
+    pub async fn start(
+        client: Client,
+        is_secured: bool,
+        has_usual_ports: bool,
+    ) -> Result<Self, AgentError> {
         let settings = Settings {
             name: "dev".into(),
             ip: Ipv4Addr::LOCALHOST.to_string(),
             ttl: None,
             data_dir: None,
         };
-        let agent = Agent::start(
-            connection.client().map_err(|e| AgentError::Invalid(e.to_string()))?,
-            settings,
-        )?;
+        let agent = Agent::start(client, settings)?;
         let at =
             |port| SocketAddr::from((Ipv4Addr::LOCALHOST, if has_usual_ports { port } else { 0 }));
         let all = dns::Settings::of(vec!["*".into()]);
@@ -39,7 +39,7 @@ impl DevAgent {
         };
         let consul =
             || consul::serve(&agent, at(CONSUL_PORT)).or_else(|_| consul::serve(&agent, at(0)));
-        let consul = connection.token.is_none().then(consul).transpose()?;
+        let consul = (!is_secured).then(consul).transpose()?;
         Ok(Self { agent, dns, consul })
     }
 

@@ -250,13 +250,14 @@ impl LocalCluster {
     }
 
     /// Only the cluster on the default ports gives its agent the usual ones.
-    async fn start_agent(&self) -> Result<DevAgent, roster_agent::AgentError> {
+    async fn start_agent(&self) -> Result<DevAgent, Box<dyn std::error::Error>> {
         let mut connection = self.connection();
         if self.dev.secure {
             connection.ca_file = Some(self.folder.path().join(CERTS).join("ca.crt"));
             connection.token = Some(Token::File(self.folder.path().join(TOKEN_FILE)));
         }
-        DevAgent::start(&connection, self.dev.api_port == API_PORT).await
+        let has_usual_ports = self.dev.api_port == API_PORT;
+        Ok(DevAgent::start(connection.client()?, self.dev.secure, has_usual_ports).await?)
     }
 
     /// Returns a connection to all nodes.
