@@ -855,9 +855,9 @@ impl History {
         read: impl FnOnce(&Checked<'_>) -> Result<T, keys::Unreadable>,
     ) -> Result<T, keys::Unreadable> {
         let bytes = self.bytes(row).map_err(|e| match e {
-            StoreError::Damaged(why) => keys::Unreadable::Other(why),
+            StoreError::Damaged(why) => keys::Unreadable::Lost(why),
             StoreError::Busy(_) | StoreError::Panicked(_) | StoreError::Io(_) => {
-                keys::Unreadable::Other(self.fail(e).to_string())
+                keys::Unreadable::Lost(self.fail(e).to_string())
             }
         })?;
         block::check(row, &bytes).and_then(|block| read(&block))

@@ -149,9 +149,7 @@ pub(super) fn check<'a>(row: &Row, bytes: &'a [u8]) -> Result<Checked<'a>, Unrea
     }
     let (from, upto) = (Revision(rest.u64()?), Revision(rest.u64()?));
     if (from, upto, rest.u32()?) != (row.from, row.upto, row.parts) {
-        return Err(Unreadable::Other(format!(
-            "it covers the revisions after {from} up to {upto}"
-        )));
+        return Err(Unreadable::Range { from, upto });
     }
     let raw_bytes = rest.u32()? as usize;
     Ok(Checked { from, upto, raw_bytes, body: rest.0 })
@@ -170,18 +168,14 @@ impl Checked<'_> {
     pub fn changes(&self) -> Result<Vec<Arc<Change>>, Unreadable> {
         if self.raw_bytes > self.body.len().saturating_mul(EXPANSION_MAX).min(2 * CHANGE_BYTES_MAX)
         {
-            return Err(Unreadable::Other(format!("it would be {} bytes large", self.raw_bytes)));
+            return Err(Unreadable::Size(self.raw_bytes));
         }
-        let raw = lz4_flex::block::decompress(self.body, self.raw_bytes)
-            .map_err(|e| Unreadable::Other(format!("it cannot be decompressed: {e}")))?;
-        let changes = Change::read_all(&raw)
-            .map_err(|e| Unreadable::Other(format!("a change cannot be read: {e}")))?;
+        let raw = lz4_flex::block::decompress(self.body, self.raw_bytes)?;
+        let changes = Change::read_all(&raw)?;
         let mut last = self.from;
         for revision in changes.iter().map(|change| change.at.revision) {
             if revision <= last || revision > self.upto {
-                let why =
-                    format!("revision {revision} is out of order or outside the block's range");
-                return Err(Unreadable::Other(why));
+                return Err(Unreadable::Order(revision));
             }
             last = revision;
         }
@@ -276,6 +270,6 @@ mod tests {
         let bytes = joined(&block);
         let checked = check(&block.row, &bytes).expect("it is whole");
         let forged = Checked { raw_bytes: 1_000_000, ..checked };
-        assert_eq!(forged.changes(), Err("it would be 1000000 bytes large".into()));
+        assert!(matches!(forged.changes(), Err(Unreadable::Size(1_000_000))));
     }
 }

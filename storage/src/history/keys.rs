@@ -166,11 +166,11 @@ impl Row {
     /// Parses a row.
     pub fn read(key: &[u8], value: &[u8]) -> Result<Self, Unreadable> {
         let Some(Key::Row { first }) = Key::read(key) else {
-            return Err("its key is not a row's".into());
+            return Err(Unreadable::Key);
         };
         let mut rest = without_checksum(key, value)?;
         let mut row = Self {
-            from: before(first).ok_or("it begins at revision 0")?,
+            from: before(first).ok_or(Unreadable::Key)?,
             upto: Revision(rest.u64()?),
             parts: rest.u32()?,
             bytes: rest.u64()?,
@@ -181,7 +181,8 @@ impl Row {
         let count = rest.u32()?;
         row.marks = (0..count).map(|_| rest.u32().map(Mark)).collect::<Result<_, _>>()?;
         rest.end()?;
-        if row.upto < row.from { Err("it ends before it begins".into()) } else { Ok(row) }
+        let Self { from, upto, .. } = row;
+        if upto < from { Err(Unreadable::Range { from, upto }) } else { Ok(row) }
     }
 }
 
@@ -204,14 +205,14 @@ impl GapRecord {
 
     pub fn read(key: &[u8], value: &[u8]) -> Result<(Revision, Self), Unreadable> {
         let Some(Key::GapRecord { first }) = Key::read(key) else {
-            return Err("its key is not a gap's".into());
+            return Err(Unreadable::Key);
         };
         let mut rest = without_checksum(key, value)?;
         let upto = Revision(rest.u64()?);
         let number = rest.u8()?;
         rest.end()?;
         let reason = GapReason::ALL.into_iter().find(|reason| *reason as u8 == number);
-        let reason = reason.ok_or("its reason is unknown")?;
+        let reason = reason.ok_or(Unreadable::Reason(number))?;
         Ok((first, Self { upto, reason }))
     }
 }
@@ -253,7 +254,7 @@ fn checksum(key: &[u8], value: &[u8]) -> u64 {
 }
 
 /// The reason why a record or a block cannot be used.
-#[derive(Debug, PartialEq, thiserror::Error)]
+#[derive(Debug, thiserror::Error)]
 pub(super) enum Unreadable {
     /// Another version of Roster wrote it. It is not damaged.
     #[error("it has a format that this version of Roster does not know: {0}, not {FORMAT}")]
@@ -262,15 +263,25 @@ pub(super) enum Unreadable {
     Checksum,
     #[error("it is cut short")]
     Short,
-    /// Its content makes no sense, or the store does not return it.
+    #[error("something follows its end")]
+    Long,
+    #[error("its key is of another kind")]
+    Key,
+    #[error("it covers the revisions after {from} up to {upto}")]
+    Range { from: Revision, upto: Revision },
+    #[error("its reason {0} is unknown")]
+    Reason(u8),
+    #[error("it would be {0} bytes large")]
+    Size(usize),
+    #[error("it cannot be decompressed: {0}")]
+    Compression(#[from] lz4_flex::block::DecompressError),
+    #[error("a change cannot be read: {0}")]
+    Change(#[from] rmp_serde::decode::Error),
+    #[error("revision {0} is out of order or outside the block's range")]
+    Order(Revision),
+    /// The store does not return it.
     #[error("{0}")]
-    Other(String),
-}
-
-impl From<&str> for Unreadable {
-    fn from(why: &str) -> Self {
-        Self::Other(why.into())
-    }
+    Lost(String),
 }
 
 /// The unread remainder of a value.
@@ -296,7 +307,7 @@ impl<'a> Rest<'a> {
     }
 
     fn end(&self) -> Result<(), Unreadable> {
-        if self.0.is_empty() { Ok(()) } else { Err("something follows its end".into()) }
+        if self.0.is_empty() { Ok(()) } else { Err(Unreadable::Long) }
     }
 }
 
@@ -344,7 +355,8 @@ mod tests {
         for reason in GapReason::ALL {
             let key = Key::GapRecord { first: Revision(8) }.bytes();
             let record = GapRecord { upto: Revision(9), reason };
-            assert_eq!(GapRecord::read(&key, &record.value(&key)), Ok((Revision(8), record)));
+            let read = GapRecord::read(&key, &record.value(&key));
+            assert_eq!(read.expect("it is whole"), (Revision(8), record));
         }
     }
 
@@ -360,7 +372,7 @@ mod tests {
                 newest_ms, marks: marks.into(),
             };
             let (key, mut value) = (row.key(), row.value());
-            prop_assert_eq!(Row::read(&key, &value), Ok(row));
+            prop_assert_eq!(Row::read(&key, &value)?, row);
             value[flip.index(key.len())] ^= 1;
             prop_assert!(Row::read(&key, &value).is_err());
         }
