@@ -182,10 +182,10 @@ impl<'a> Parser<'a> {
             Key::Port | Key::Weight
                 if !value.parse::<u16>().is_ok_and(|n| n.to_string() == value) =>
             {
-                Err("a whole number")
+                Err("a whole number up to 65535")
             }
             Key::State if State::ALL.iter().all(|state| state.as_str() != value) => {
-                Err("a state in lower case, such as up or draining,")
+                Err("a state in lower case (up, draining, …)")
             }
             _ => Ok(self.word().to_owned()),
         }

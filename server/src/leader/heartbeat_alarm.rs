@@ -36,24 +36,16 @@ impl HeartbeatAlarm {
     /// Records the number of heartbeats in the last second. Logs the alarm's start and end.
     pub fn record(&self, per_second: u64) {
         let mut excess = self.excess.lock();
-        *excess = match *excess {
-            known if per_second <= self.per_second_max => {
-                if known.is_some_and(|known| known.is_logged) {
-                    tracing::info!("the heartbeats are within --max-heartbeats-per-second again");
-                }
-                None
+        if per_second <= self.per_second_max {
+            if excess.take().is_some_and(|ended| ended.is_logged) {
+                tracing::info!("the heartbeats are within --max-heartbeats-per-second again");
             }
-            Some(known) => Some(Excess { per_second, ..known }),
-            None => Some(Excess {
-                since: Instant::now(),
-                since_ms: wall_ms(),
-                per_second,
-                is_logged: false,
-            }),
-        };
-        if let Some(excess) = excess.as_mut().filter(|excess| !excess.is_logged)
-            && let Some(alarm) = self.describe(*excess)
-        {
+            return;
+        }
+        let (since, since_ms) = (Instant::now(), wall_ms());
+        let excess = excess.get_or_insert(Excess { since, since_ms, per_second, is_logged: false });
+        excess.per_second = per_second;
+        if let Some(alarm) = self.describe(*excess).filter(|_| !excess.is_logged) {
             tracing::warn!("{}", alarm.detail);
             excess.is_logged = true;
         }
