@@ -252,14 +252,14 @@ pub struct AppPolicy {
     /// the cluster has no leader does not count.
     pub remove_when_empty_after_ms: Option<u64>,
     /// Every node exports the number of this app's instances as the metric `roster_app_instances`.
-    #[serde(default, skip_serializing_if = "is_false")]
+    #[serde(default)]
     pub metrics: bool,
     /// Whether self-preservation may delay the eviction of the app's instances. For the default,
     /// see [`crate::catalog::Catalog::may_preserve`].
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(default)]
     pub self_preservation: Option<bool>,
     /// Milliseconds in which clients raise the weight of an instance that has come into service.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(default)]
     pub warm_up_ms: Option<u64>,
 }
 

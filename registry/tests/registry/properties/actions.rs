@@ -894,17 +894,21 @@ fn item() -> impl Strategy<Value = Item> {
 
 fn policy() -> impl Strategy<Value = AppPolicy> {
     let ms = || prop::option::of(select(vec![1_000, 8_000, 20_000]));
-    let all = (ms(), ms(), ms(), ms(), any::<bool>());
-    all.prop_map(|(ttl_ms, ttl_min_ms, ttl_max_ms, empty, metrics)| AppPolicy {
-        kind: 0,
-        metrics,
-        ttl_ms,
-        ttl_min_ms,
-        ttl_max_ms,
-        remove_when_empty_after_ms: empty,
-        self_preservation: None,
-        warm_up_ms: None,
-    })
+    let all = (ms(), ms(), ms(), ms(), any::<bool>(), any::<Option<bool>>(), ms());
+    all.prop_map(
+        |(ttl_ms, ttl_min_ms, ttl_max_ms, empty, metrics, self_preservation, warm_up_ms)| {
+            AppPolicy {
+                kind: 0,
+                metrics,
+                ttl_ms,
+                ttl_min_ms,
+                ttl_max_ms,
+                remove_when_empty_after_ms: empty,
+                self_preservation,
+                warm_up_ms,
+            }
+        },
+    )
 }
 
 fn request() -> impl Strategy<Value = Option<Request>> {

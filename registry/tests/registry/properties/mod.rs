@@ -18,7 +18,7 @@ use roster_registry::command::{
     self, BatchItem, Command, EncodedCommand, LEVEL, Outcome, QueueExit, Refusal, Reply, RingPut,
     SessionsChanged,
 };
-use roster_registry::events::Event;
+use roster_registry::events::{Change, Event};
 use roster_registry::names::{InstanceKey, Revision};
 use serde_json::Value;
 
@@ -226,6 +226,17 @@ proptest! {
         follow_events(&actions, |_, events, catalog| {
             model.follow(events);
             model.assert_matches(catalog);
+        });
+    }
+
+    /// Invariant S10. The history has fields by position, so only the last one may be left out.
+    #[test]
+    fn the_history_returns_each_event_as_it_was(actions in actions(80)) {
+        follow_events(&actions, |at, events, _| {
+            let (change, mut bytes) = (Change::new(at, events.to_vec()), Vec::new());
+            change.write_at_most(usize::MAX, &mut bytes).expect("it is written");
+            let read = Change::read_all(&bytes).expect("it is read");
+            assert_eq!(Vec::from_iter(read[0].events.iter()), Vec::from_iter(change.visible()));
         });
     }
 
