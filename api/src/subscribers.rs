@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
+use roster_probes::sometimes;
 use roster_registry::access::Readable;
 use roster_registry::names::{AppName, InstanceId, NodeId, Revision, TokenName};
 use roster_wire::subscriber::SubscriberView;
@@ -190,6 +191,7 @@ impl Subscribers {
             }
         }
         if !is_known {
+            sometimes!("an acknowledgement came to another node than its watch");
             let (Name { token, id }, follows) = (name, Some(BTreeSet::new()));
             let (protocol, id) = (Protocol::WATCH.name, Some(id));
             let subscriber = Subscriber { address: None, protocol, token, id, app: None, follows };

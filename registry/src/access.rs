@@ -9,6 +9,7 @@ use std::hash::Hasher;
 use std::str::FromStr;
 use std::sync::Arc;
 
+use roster_probes::sometimes;
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher24;
 use smol_str::SmolStr;
@@ -417,6 +418,7 @@ impl Access {
         if author.name.as_str() == LOCAL || token.is_some_and(is_unchanged) {
             Ok(())
         } else {
+            sometimes!("a token was revoked while its write was on its way");
             Err(Refusal::TokenRestricted(author.name.clone()))
         }
     }

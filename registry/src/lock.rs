@@ -9,6 +9,7 @@
 use std::sync::Arc;
 
 use imbl::OrdMap;
+use roster_probes::sometimes;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
@@ -193,6 +194,7 @@ impl LockQueue {
                 ..LockRequest::clone(next)
             });
             self.insert(lock_request.clone());
+            sometimes!(!won.is_empty(), "shared waiters got a lock together");
             won.push(lock_request);
         }
     }

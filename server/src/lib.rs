@@ -26,6 +26,7 @@ mod listen;
 pub mod logging;
 mod metrics;
 pub mod node;
+pub mod observed;
 mod raft;
 mod replica;
 pub mod runtime;

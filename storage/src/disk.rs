@@ -68,7 +68,7 @@ pub use measures::{ApplyMeasures, SnapshotMeasures};
 pub use repair::Repair;
 pub use snapshot::{Incoming, Outgoing, SnapshotFile};
 pub use snapshot_format::Summary;
-pub use state_machine::{SnapshotBuilder, SnapshotStore, StateMachine};
+pub use state_machine::{Applied, SnapshotBuilder, SnapshotStore, StateMachine};
 
 use crate::version::{AppliedState, Observer};
 use crate::volume::Volume;

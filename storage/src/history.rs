@@ -49,6 +49,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::{Mutex, RwLock};
+use roster_probes::limit;
 
 use crate::volume::Volume;
 use block::{Block, Builder, Checked};
@@ -646,7 +647,7 @@ impl History {
         let marks = marks(interest);
         let (mut visible, mut upto) = (Vec::new(), revision);
         let mut looked_at = 0;
-        while events_in(&visible) < count.max(1) && looked_at < BLOCKS_PER_READ_MAX {
+        while events_in(&visible) < count.max(1) && looked_at < limit!(BLOCKS_PER_READ_MAX) {
             let row = match self.following(upto) {
                 Lookup::Covered(row) => row,
                 Lookup::End => break,
@@ -684,7 +685,7 @@ impl History {
         let (mut visible, mut downto) = (Vec::new(), start);
         let mut looked_at = 0;
         while events_in(&visible) < count.max(1)
-            && looked_at < BLOCKS_PER_READ_MAX
+            && looked_at < limit!(BLOCKS_PER_READ_MAX)
             && downto > Revision(0)
         {
             let row = match self.leading_to(downto) {
@@ -804,7 +805,7 @@ impl History {
         };
         let changes: Arc<[_]> = changes.into();
         let mut decoded = self.decoded.lock();
-        decoded.truncate(DECODED_MAX - 1);
+        decoded.truncate(limit!(DECODED_MAX) - 1);
         let (from, upto) = (row.from, row.upto);
         decoded.push_front(Decoded { from, upto, changes: changes.clone() });
         Ok(changes)

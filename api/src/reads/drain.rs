@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use roster_probes::sometimes;
 use roster_registry::events::{EventFilter, Kind};
 use roster_registry::names::{AppName, InstanceId, NodeId, Revision};
 use roster_wire::query::{Consistency, DrainWaitParams, ReadParams};
@@ -49,6 +50,8 @@ impl Drain {
         let (mut round, mut pause) = (Round::from(ask(Vec::new()).await), PAUSE_MIN);
         let mut elsewhere = BTreeSet::new();
         while !round.is_complete() && Instant::now() < self.deadline {
+            sometimes!(!round.named.is_empty(), "a drain waited for a subscriber");
+            sometimes!(!round.unanswered_nodes.is_empty(), "a drain waited for a node");
             sleep_until(self.deadline.min(Instant::now() + pause)).await;
             pause = PAUSE_MAX.min(pause * 2);
             elsewhere.retain(|name| round.acknowledged.contains(name));
@@ -59,6 +62,10 @@ impl Drain {
             }
         }
         let complete = round.is_complete();
+        sometimes!(
+            complete && !elsewhere.is_empty(),
+            "a drain was complete after an acknowledgement"
+        );
         let (lacking, left_off, unanswered_nodes) = round.first(NAMED_MAX);
         DrainView { complete, lacking, left_off, unanswered_nodes }
     }
@@ -91,6 +98,7 @@ impl From<Vec<(NodeId, Option<Report>)>> for Round {
                     round.unnamed.push(view);
                     continue;
                 };
+                sometimes!(round.named.contains_key(&name), "two nodes knew the same subscriber");
                 // The node that it has left remembers it for a while.
                 if round.named.get(&name).is_none_or(|other| !other.connected) {
                     round.named.insert(name, view);

@@ -12,6 +12,7 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
+use roster_probes::{limit, sometimes};
 use roster_registry::access::Readable;
 use roster_registry::catalog::{App, Catalog, Instance};
 use roster_registry::names::{
@@ -284,6 +285,7 @@ impl Pins {
         }
         let Pinned { number, version, consistency, .. } = pin;
         let version = version.get().ok_or_else(|| ApiError::compacted(restart_from))?;
+        sometimes!("a list went on at its pinned revision");
         let (after, pins, pin) = (Some(after), self.clone(), Some(number));
         Ok(Page { listed, version, consistency, limit, after, pins, pin })
     }
@@ -292,7 +294,7 @@ impl Pins {
         let mut table = self.pins.lock();
         let used = Instant::now();
         table.pins.retain(|_, pin| used.duration_since(pin.used) < PIN_IDLE);
-        if table.pins.len() >= PINS_MAX
+        if table.pins.len() >= limit!(PINS_MAX)
             && let Some(number) = table.least_needed()
         {
             table.pins.remove(&number);
@@ -388,8 +390,8 @@ impl Page {
                 keys.push(key.clone());
             }
             last = Some(key);
-            let tired =
-                seen == SEARCH_STEP || (!wanted.is_all() && started.elapsed() > SEARCH_STEP_TIME);
+            let tired = seen == limit!(SEARCH_STEP)
+                || (!wanted.is_all() && started.elapsed() > SEARCH_STEP_TIME);
             if tired || keys.len() > self.limit {
                 return last;
             }
@@ -502,10 +504,10 @@ impl ListCache {
         }
         let size = |list: &CachedList| ENTRY_BYTES + name.as_str().len() + list.encoded.len();
         let list = CachedList { members_changed, encoded };
-        if size(&list) > CACHE_BYTES_MAX {
+        if size(&list) > limit!(CACHE_BYTES_MAX) {
             return;
         }
-        if cached.bytes + size(&list) > CACHE_BYTES_MAX {
+        if cached.bytes + size(&list) > limit!(CACHE_BYTES_MAX) {
             *cached = CachedLists::default();
         }
         cached.bytes += size(&list);

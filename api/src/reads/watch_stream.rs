@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use roster_probes::{limit, may_stall};
 use roster_registry::catalog::{App, Catalog};
 use roster_registry::events::{Address, Change, Event, EventFilter, InstanceState, Kind, Kinds};
 use roster_registry::eviction::Scope;
@@ -360,6 +361,7 @@ async fn begin_initial_state(
     // the sending takes.
     let feed = api.registry.follow(options.interest.clone(), revision, options.max_wait).await?;
     let feed = feed.map_err(|why| ApiError::not_followed(why, revision))?;
+    may_stall!("a watch stood still before its initial state");
     frames.mark(&Mark::InitialStateBegin(revision));
     let version = api.kept_versions().keep(&version);
     Ok((Phase::Snapshot { version, revision, position: Box::default(), feed }, revision))
@@ -378,7 +380,7 @@ impl<'a> InitialState<'a> {
     async fn write_chunk(&mut self) -> bool {
         let (began, mut timer) = (Instant::now(), YieldTimer::within(Duration::MAX));
         // A filter may match little. Then the token's other work gets its turn in between.
-        while self.frames.len() < CHUNK_BYTES && began.elapsed() < CHUNK_TIME {
+        while self.frames.len() < limit!(CHUNK_BYTES) && began.elapsed() < CHUNK_TIME {
             let _ = timer.maybe_yield().await;
             let written = self.write_next_ring()
                 || self.write_next_instance()
@@ -627,7 +629,8 @@ impl<'a> InitialState<'a> {
 impl Work {
     /// Counts the ids that are still to be sent, which may outlast the state that they are from.
     fn claim(&mut self, budget: &Budget) -> Result<(), ApiError> {
-        if self.claim.is_none() && self.workers.len() + self.shards.len() > INLINE_ITEMS_MAX {
+        if self.claim.is_none() && self.workers.len() + self.shards.len() > limit!(INLINE_ITEMS_MAX)
+        {
             let workers = self.workers.iter().map(InstanceId::as_str);
             let ids = workers.chain(self.shards.iter().map(ShardId::as_str));
             let bytes = ids.map(|id| size_of::<ShardId>() + id.len()).sum();
@@ -675,11 +678,11 @@ impl ChangeStream {
         options: &Arc<WatchOptions>,
         frames: &mut Frames,
     ) -> Result<(), ApiError> {
-        while frames.len() < CHUNK_BYTES {
+        while frames.len() < limit!(CHUNK_BYTES) {
             if self.current.is_none() {
                 let Some(change) = self.changes.pop_front() else { break };
                 let is_costly =
-                    options.wanted.is_costly() || change.events.len() > INLINE_ITEMS_MAX;
+                    options.wanted.is_costly() || change.events.len() > limit!(INLINE_ITEMS_MAX);
                 let filtered = filter_change(change, options.clone());
                 let filtered =
                     if is_costly { api.run_when_free(filtered).await? } else { filtered.await };
@@ -703,7 +706,7 @@ impl ChangeStream {
             self.sent += 1;
             let last = self.sent == events.len();
             frames.event(change, matched, last);
-            if frames.len() >= CHUNK_BYTES {
+            if frames.len() >= limit!(CHUNK_BYTES) {
                 return last;
             }
         }

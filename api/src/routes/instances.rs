@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use roster_probes::limit;
 use roster_registry::access::Level;
 use roster_registry::catalog::{App as AppEntry, Catalog, Instance};
 use roster_registry::command::{Condition, Deregister, MetadataPatch, Patch, Refusal};
@@ -392,7 +393,7 @@ async fn render_app(
 
 /// Returns whether an app's instances can be listed without delaying heartbeats.
 fn is_small(app: &AppEntry) -> bool {
-    app.instances.len() <= INLINE_ITEMS_MAX && app.instance_bytes <= INLINE_BYTES_MAX
+    app.instances.len() <= limit!(INLINE_ITEMS_MAX) && app.instance_bytes <= INLINE_BYTES_MAX
 }
 
 /// Answers with all instances of an app, using the cache of encoded lists.

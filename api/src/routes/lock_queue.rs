@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::StatusCode;
+use roster_probes::sometimes;
 use roster_registry::access::Level;
 use roster_registry::command::{
     AcquireLock, Acquisition, BreakLock, LeaveQueue, Outcome, QueueExit, Refusal,
@@ -312,6 +313,7 @@ impl QueueEntry {
             .read(&self.lock, LINEARIZABLE_READ)
             .await
             .map_err(Interrupted::Unfollowed)?;
+        sometimes!("a waiter for a lock missed changes, and read the state");
         let at = version.revision();
         let known = version.catalog.lock_request_of(&self.by, &self.lock);
         // A younger place in the queue belongs to another request, which may still give it up.

@@ -1,5 +1,6 @@
 //! `/v1/locks` and `/v1/elections`. An election is a lock whose waiters are its candidates.
 
+use roster_probes::limit;
 use roster_registry::names::{LockKey, LockKind, LockName};
 use roster_wire::list::{ElectionList, LockList};
 use roster_wire::lock::{
@@ -110,7 +111,7 @@ macro_rules! common_routes {
         ) -> HandlerResult {
             let key = LockKey::new(LockKind::$kind, name);
             let lock = api.read_lock(&key, reading, poll).await?;
-            let is_short = lock.len() <= INLINE_REQUESTS_MAX;
+            let is_short = lock.len() <= limit!(INLINE_REQUESTS_MAX);
             let answer = async move { Answer::json(&$view::new(&key.name, &lock)).etag(lock.revision) };
             if is_short { Ok(answer.await) } else { api.run_when_free(answer).await }
         }

@@ -4,6 +4,8 @@
 
 use std::sync::Arc;
 
+use roster_probes::sometimes;
+
 use super::{App, AppRecord, ApplyResult, At, Catalog, State};
 use crate::command::{
     AppPolicy, ClearOverride, Condition, DeleteApp, Put, PutApp, PutOverride, Refusal, Removed,
@@ -144,6 +146,7 @@ impl Catalog {
     /// Removes an override whose time has run out.
     pub(super) fn end_override(&mut self, at: At, key: &InstanceKey, events: &mut Vec<Event>) {
         let before = self.state_of(key);
+        sometimes!("an override expired");
         self.remove_override(key);
         self.override_changed(at, key, before, "", events);
     }

@@ -2,6 +2,7 @@
 //! leader makes these decisions, and replicates them so that the next leader and watchers know them.
 //! Operators can override self-preservation.
 
+use roster_probes::sometimes;
 use smol_str::SmolStr;
 
 use super::{ApplyResult, At, Catalog, Override, State};
@@ -27,6 +28,8 @@ impl Catalog {
             let known = self.sessions.get(&suspicion.session).cloned();
             match known.filter(|s| c.term == at.term && s.touched == suspicion.touched) {
                 Some(mut session) if session.suspect != suspicion.suspect => {
+                    sometimes!(suspicion.suspect, "a session became suspect");
+                    sometimes!(!suspicion.suspect, "a suspect came back");
                     session.suspect = suspicion.suspect;
                     self.insert_session(suspicion.session, session);
                     let was = if suspicion.suspect { State::Up } else { State::Suspect };
@@ -101,6 +104,7 @@ impl Catalog {
                 if self.preserved_scopes.get(&c.scope) == Some(&self_preservation) {
                     return Effect::Unchanged;
                 }
+                sometimes!("self-preservation began");
                 self.insert_self_preservation(c.scope.clone(), self_preservation.clone());
                 events.push(Event::AlarmPut { scope: c.scope.clone(), self_preservation });
             }
@@ -121,6 +125,7 @@ impl Catalog {
         events: &mut Vec<Event>,
     ) -> bool {
         let Some(self_preservation) = self.remove_self_preservation(scope) else { return false };
+        sometimes!("self-preservation ended");
         events.push(Event::AlarmEnded {
             scope: scope.clone(),
             self_preservation,

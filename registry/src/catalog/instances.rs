@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use roster_probes::{limit, sometimes};
 use smol_str::SmolStr;
 
 use super::apps::check;
@@ -79,6 +80,8 @@ impl Catalog {
         let registered = match (stays, live.as_ref()) {
             (Some(live), _) => self.renew(at, c, live, events),
             (None, Some(_)) => {
+                sometimes!(is_restored, "an instance of a backup registered again");
+                sometimes!(!is_restored, "an instance was taken over");
                 let by = at.revision.into();
                 self.end_instance(at, &c.key, &Reason::Replaced { by }, events);
                 self.begin(at, c, app, ttl_ms, events)
@@ -152,6 +155,7 @@ impl Catalog {
             let author = &self.touched.author;
             if value.is_private() && author.is_some() && value.token != *author {
                 let size = Usage::of_instance(&c.key.id, live);
+                sometimes!("an instance passed to another token");
                 let before = std::mem::replace(&mut value.token, author.clone());
                 self.charge(before.as_ref(), size, Usage::default());
                 self.charge(value.token.as_ref(), Usage::default(), size);
@@ -355,6 +359,10 @@ impl Catalog {
     ) -> Result<&Arc<Instance>, Refusal> {
         let unknown = || Refusal::UnknownInstance { app: key.app.clone(), id: key.id.clone() };
         let live = self.known_app(&key.app)?.instances.get(&key.id).ok_or_else(unknown)?;
+        sometimes!(
+            wanted.is_some_and(|it| it != live.incarnation),
+            "a write named an ended incarnation"
+        );
         match wanted {
             None => Ok(live),
             Some(wanted) if wanted == live.incarnation => Ok(live),
@@ -404,10 +412,12 @@ impl Catalog {
         if let (Some(token), Some(author)) = (&named.token, &self.touched.author)
             && token != author
         {
+            sometimes!("a token tried to add to the session of another");
             return Err(Refusal::SessionOfOtherToken { session: id, token: token.clone() });
         }
-        let limit = SESSION_ATTACHMENTS_MAX as u64;
+        let limit = limit!(SESSION_ATTACHMENTS_MAX) as u64;
         if u64::from(named.attachments) >= limit {
+            sometimes!("a session was full");
             return Err(Refusal::SessionFull { session: id, limit });
         }
         Ok(())
@@ -418,6 +428,10 @@ impl Catalog {
 /// a batch might try. Each registration is identified by the revision of its entry (its
 /// incarnation), so two registrations of one id in one entry could not be told apart.
 fn may_end(at: At, live: &Instance) -> Result<(), Refusal> {
+    sometimes!(
+        live.incarnation == at.revision.into(),
+        "a batch tried to end an instance that it had begun"
+    );
     if live.incarnation == Incarnation::from(at.revision) {
         return Err(Refusal::StaleIncarnation { current: live.incarnation });
     }

@@ -8,6 +8,8 @@
 use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::Arc;
 
+use roster_probes::{limit, sometimes};
+
 use super::{ApplyResult, At, Catalog};
 use crate::command::{
     AcquireLock, Acquisition, BreakLock, FormerHolders, LeaveQueue, QueueExit, Refusal, ReleaseLock,
@@ -32,6 +34,7 @@ impl Catalog {
         if let Some(waits) =
             known.as_ref().filter(|known| known.fencing_token.is_none() && !c.waits)
         {
+            sometimes!("a waiter left a queue by asking without a wait");
             // A waiter that repeats its request with `waits: false` leaves the queue.
             self.end_lock_request(at, &c.lock, waits, &Reason::LeftQueue, events);
             return Ok(Acquisition::GivenUp);
@@ -60,6 +63,7 @@ impl Catalog {
         let lock = self.locks.get(&c.lock);
         let grace_left_ms = self.grace_left_ms();
         if let Some(left_ms) = grace_left_ms.filter(|_| !c.waits) {
+            sometimes!("a lock was refused in the grace period");
             return Err(Refusal::GracePeriod { lock: c.lock.clone(), left_ms });
         }
         let free = grace_left_ms.is_none() && lock.is_none_or(|lock| lock.is_free_for(c.mode));
@@ -67,8 +71,9 @@ impl Catalog {
             if !free && !c.waits {
                 return Err(held(&c.lock, lock));
             }
-            if lock.len() >= LOCK_REQUESTS_MAX {
-                let limit = LOCK_REQUESTS_MAX as u64;
+            if lock.len() >= limit!(LOCK_REQUESTS_MAX) {
+                let limit = limit!(LOCK_REQUESTS_MAX) as u64;
+                sometimes!("the queue of a lock was full");
                 return Err(Refusal::LockQueueFull { lock: c.lock.clone(), limit });
             }
         }
@@ -127,8 +132,17 @@ impl Catalog {
         let asked_again = c.last_request.is_some_and(|last| last != known.last_request);
         // A node that withdraws a call knows only that this call has not told the token.
         let may_be_told = asked_again || (c.last_request.is_some() && known.is_repeated);
+        sometimes!(
+            c.if_acquired && may_be_told && known.fencing_token.is_some(),
+            "a withdrawal left a lock whose token may have been told"
+        );
+        sometimes!(
+            asked_again && known.fencing_token.is_none(),
+            "a withdrawal left a waiter that had asked again"
+        );
         let reason = match known.fencing_token {
             Some(fencing_token) if !c.if_acquired => {
+                sometimes!("a wait for a lock ended just after the lock was granted");
                 let told = LockRequest { is_repeated: true, ..LockRequest::clone(&known) };
                 self.insert_lock_request(&c.lock, Arc::new(told));
                 return Ok(QueueExit::Holds { fencing_token });
@@ -192,6 +206,7 @@ impl Catalog {
         if broken.is_empty() {
             return Err(self.stale_token(&c.lock));
         }
+        sometimes!("an operator took a lock away");
         let reason = Reason::operator(&c.reason);
         for lock_request in &broken {
             self.end_lock_request(at, &c.lock, lock_request, &reason, events);
@@ -246,6 +261,10 @@ impl Catalog {
                 self.remove_lock(&key);
                 continue;
             }
+            sometimes!(
+                self.clock.grace_until_ms.is_some(),
+                "a waiter had to wait for the end of the grace period"
+            );
             if self.clock.grace_until_ms.is_some() {
                 continue;
             }

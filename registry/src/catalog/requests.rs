@@ -3,6 +3,8 @@
 //! `IDEMPOTENCY_MS`, not counting time in which the cluster has no leader. The cached responses are
 //! part of the replicated state, so a retry may go to any node.
 
+use roster_probes::sometimes;
+
 use super::{ApplyResult, At, CachedResponse, Catalog};
 use crate::command::{Outcome, Refusal, Request};
 use crate::limits::{IDEMPOTENCY_BYTES_MAX, IDEMPOTENCY_MS};
@@ -21,8 +23,10 @@ impl Catalog {
         let Some(request) = request else { return here(decide(self)) };
         if let Some(first) = self.cached_responses.get(&(request.key.clone(), request.part)) {
             if first.digest != request.digest {
+                sometimes!("an idempotency key was used for another request");
                 return here(Err(Refusal::KeyReused));
             }
+            sometimes!("a repeated request got its first answer");
             return first.outcome.clone();
         }
         let token = self.touched.author.clone();
@@ -33,6 +37,7 @@ impl Catalog {
         let outcome = here(decide(self));
         // The client is told to repeat such a request once there is room.
         if matches!(outcome.result, Err(Refusal::QuotaReached { .. })) {
+            sometimes!("a refusal by a quota was not kept for its idempotency key");
             return outcome;
         }
         let cached = CachedResponse {

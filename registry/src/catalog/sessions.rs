@@ -1,6 +1,8 @@
 //! Sessions: the leases that heartbeats renew. Each instance and lock request is attached to a
 //! session, and is removed in the same log entry that ends the session.
 
+use roster_probes::sometimes;
+
 use super::{ApplyResult, At, Catalog, Session};
 use crate::command::{
     CloseSession, Evict, OpenSession, Refusal, Removed, SessionOpened, SessionsChanged,
@@ -46,6 +48,11 @@ impl Catalog {
         let (mut ended, mut dropped) = (0, 0);
         for eviction in &c.sessions {
             let touched = self.sessions.get(&eviction.session).map(|s| s.touched);
+            sometimes!(c.term != at.term, "an eviction was applied in another term");
+            sometimes!(
+                touched.is_some_and(|it| it != eviction.touched),
+                "a registration cancelled an eviction"
+            );
             if c.term == at.term && touched == Some(eviction.touched) {
                 let reason = Reason::Expired { silent_ms: eviction.silent_ms };
                 self.end_session(at, eviction.session, &reason, events);

@@ -9,6 +9,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use roster_probes::sometimes;
+
 use super::apps::check;
 use super::{ApplyResult, At, Catalog, Instance, ShardSet, ShardSetRecord, State};
 use crate::command::{
@@ -102,6 +104,7 @@ impl Catalog {
         self.update_shard_table(&c.set, |table| {
             for (shard, fencing_token) in &c.shards {
                 let released = table.release(at.revision, worker, shard, *fencing_token);
+                sometimes!(released.is_err(), "a shard was released with an outdated token");
                 each.push(released.map_err(|current| Refusal::StaleToken {
                     current: current.fencing_token,
                     holder: current.holder,
@@ -114,6 +117,7 @@ impl Catalog {
     pub(super) fn rebalance(&mut self, at: At, c: &Rebalance) -> Rebalanced {
         let mut changed = 0;
         if self.clock.grace_until_ms.is_some() {
+            sometimes!("a rebalance came in the grace period");
             return changed;
         }
         for set in &c.sets {
@@ -244,6 +248,8 @@ impl Catalog {
                 self.rehash_shard(&name, shard, before.as_ref(), now.as_ref());
             }
             let by_operator = by_operator || previous_workers.contains_key(&name);
+            sometimes!(counts.suspect > 0, "the holder of a shard was suspect");
+            sometimes!(counts.pending > 0, "a shard waited for its holder's release");
             let why = |worker: &InstanceId| {
                 if ended.contains(&(name.clone(), worker.clone())) {
                     Reason::WorkerLeft

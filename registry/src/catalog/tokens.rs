@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use roster_probes::sometimes;
 use smol_str::format_smolstr;
 
 use super::apps::check;
@@ -108,6 +109,7 @@ impl Catalog {
         events.push(Event::TokenDeleted { name: c.name.clone(), reason: Reason::Operator });
         let reason = Reason::operator(&format_smolstr!("token {} was revoked", c.name));
         for session in self.sessions_of_token(&c.name) {
+            sometimes!("a session ended with its token");
             self.end_session(at, session, &reason, events);
         }
         Ok(())

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use imbl::OrdMap;
+use roster_probes::sometimes;
 
 use super::{App, CachedResponse, Catalog, Document, Instance, Override, Session, ShardSet};
 use crate::access::Level;
@@ -254,6 +255,7 @@ impl Catalog {
     ) -> Result<(), Refusal> {
         match self.access.tokens.get(name).and_then(|token| token.quota(quota, default)) {
             Some(limit) if used >= limit => {
+                sometimes!("a token reached a quota");
                 Err(Refusal::QuotaReached { token: name.clone(), quota, limit })
             }
             Some(_) | None => Ok(()),

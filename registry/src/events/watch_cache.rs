@@ -4,6 +4,8 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use roster_probes::limit;
+
 use super::Change;
 use crate::names::Revision;
 
@@ -158,7 +160,7 @@ fn take_limited<'a>(
     let fits = |change: &&Arc<Change>| {
         let first = bytes == 0;
         bytes += change.bytes();
-        first || bytes <= READ_BYTES_MAX
+        first || bytes <= limit!(READ_BYTES_MAX)
     };
     changes.take(count).take_while(fits).cloned().collect()
 }

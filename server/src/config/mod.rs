@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use roster_api::registry::SelfPreservationSettings;
 use roster_compat::SentinelSettings;
+use roster_probes::limit;
 use roster_registry::duration::Span;
 use roster_registry::events::WatchCacheLimits;
 use roster_registry::names::NodeId;
@@ -339,12 +340,12 @@ impl Settings {
 
     fn watch(&mut self) -> Result<WatchLimits, ConfigError> {
         let cache = WatchCacheLimits {
-            changes_max: self.watch_cache_size()? as usize,
+            changes_max: limit!(self.watch_cache_size()?) as usize,
             bytes_max: self.watch_cache_mib()? << 20,
         };
         Ok(WatchLimits {
             watchers_max: self.max_watchers()? as usize,
-            queue_changes_max: WATCH_QUEUE_CHANGES_MAX,
+            queue_changes_max: limit!(WATCH_QUEUE_CHANGES_MAX),
             queue_bytes_max: WATCH_QUEUE_BYTES_MAX.min(cache.bytes_max / WATCH_QUEUES_PER_CACHE),
             cache,
         })

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use roster_api::registry::Unavailable;
+use roster_probes::{limit, may_stall, sometimes};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, Sleep, sleep};
 
@@ -118,11 +119,11 @@ impl<Q: Send + 'static, A: Send + 'static> Batcher<Q, A> {
                 if busy {
                     sleep(limits.pause).await;
                 }
-                fill(&mut batch, &mut waiting, limits.bytes);
+                fill(&mut batch, &mut waiting, limit!(limits.bytes));
                 if !limits.gather.is_zero() {
                     gathering.as_mut().reset(Instant::now() + limits.gather);
                 }
-                busy = batch.len() >= LARGE_BATCH && !limits.pause.is_zero();
+                busy = batch.len() >= limit!(LARGE_BATCH) && !limits.pause.is_zero();
                 let run = run.clone();
                 tokio::spawn(async move {
                     answer(batch, &*run).await;
@@ -130,7 +131,7 @@ impl<Q: Send + 'static, A: Send + 'static> Batcher<Q, A> {
                 });
             }
         });
-        let slots = limits.waiting_max.min(Semaphore::MAX_PERMITS);
+        let slots = limit!(limits.waiting_max).min(Semaphore::MAX_PERMITS);
         Self {
             queue,
             room: Arc::new(Semaphore::new(WAITING_BYTES_MAX)),
@@ -145,6 +146,7 @@ impl<Q: Send + 'static, A: Send + 'static> Batcher<Q, A> {
         let bytes = bytes + REQUEST_BYTES;
         let weight = u32::try_from(bytes).map_err(|_| BatchError::Full)?;
         let full = |_| BatchError::Full;
+        sometimes!(self.slots.available_permits() == 0, "the queue for the leader was full");
         let slot = self.slots.clone().try_acquire_owned().map_err(full)?;
         let room = self.room.clone().try_acquire_many_owned(weight).map_err(full)?;
         let room = (slot, room);
@@ -162,7 +164,7 @@ async fn gather<Q, A>(
     waiting: &mut mpsc::UnboundedReceiver<QueuedRequest<Q, A>>,
     mut end: Pin<&mut Sleep>,
 ) {
-    while batch.len() < GATHERED_ENOUGH && Instant::now() < end.deadline() {
+    while batch.len() < limit!(GATHERED_ENOUGH) && Instant::now() < end.deadline() {
         tokio::select! {
             biased;
             Some(next) = waiting.recv() => batch.push(next),
@@ -197,6 +199,7 @@ async fn answer<Q, A, R>(
     let (mut requests, mut callers) = (Vec::new(), Vec::new());
     for one in batch {
         if one.deadline <= now {
+            sometimes!("a request was too late for its batch");
             // Sending fails if the caller has given up. That is ignored, here and below.
             drop(one.caller.send(Err(BatchError::Late)));
         } else if !one.caller.is_closed() {
@@ -214,6 +217,7 @@ async fn answer<Q, A, R>(
              panic message above"
         );
     };
+    may_stall!("the answers of a batch stood still");
     for (answer, (caller, room)) in answers.into_iter().zip(callers) {
         drop(caller.send(Ok(answer)));
         drop(room);

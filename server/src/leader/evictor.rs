@@ -14,6 +14,7 @@ use fastrand::Rng;
 use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::ClientWriteError;
+use roster_probes::{limit, sometimes};
 use roster_registry::catalog::Catalog;
 use roster_registry::command::{
     Command, Evict, SelfPreservationChange, SelfPreservationEnd, SetSelfPreservation, Suspect,
@@ -114,9 +115,10 @@ impl Evictor {
         }
         for (count, session) in version.catalog.suspects().enumerate() {
             if let Some(suspect) = describe_suspect(table, &version.catalog, session, now) {
+                sometimes!("a new leader found suspects");
                 self_preservation.add_inherited_suspect(suspect, now);
             }
-            if count % LEASES_PER_BATCH == LEASES_PER_BATCH - 1 {
+            if count % limit!(LEASES_PER_BATCH) == limit!(LEASES_PER_BATCH) - 1 {
                 yield_now().await;
             }
         }
@@ -181,6 +183,9 @@ impl Evictor {
                         .for_each(|session| self.self_preservation.on_ended(session));
                 }
                 ProposalOutcome::NotAppended(marked) => {
+                    sometimes!(
+                        "an eviction was not appended, and its session could be renewed again"
+                    );
                     for marked in &marked {
                         self.self_preservation.on_not_proposed(marked.session);
                     }
@@ -237,7 +242,7 @@ impl Evictor {
         } else if self.counted_at.elapsed() < COUNT_EVERY {
             return;
         }
-        if self.table.count_late(&mut self.counting, now, COUNTED_PER_TURN) {
+        if self.table.count_late(&mut self.counting, now, limit!(COUNTED_PER_TURN)) {
             self.late = std::mem::take(&mut self.counting);
             self.counted_at = Instant::now();
         } else {
@@ -260,10 +265,13 @@ impl Evictor {
         let pending: Vec<_> = self
             .self_preservation
             .pending_after(self.renewals_checked_to)
-            .take(RENEWAL_CHECKS_PER_TURN)
+            .take(limit!(RENEWAL_CHECKS_PER_TURN))
             .collect();
-        self.renewals_checked_to =
-            if pending.len() == RENEWAL_CHECKS_PER_TURN { pending.last().copied() } else { None };
+        self.renewals_checked_to = if pending.len() == limit!(RENEWAL_CHECKS_PER_TURN) {
+            pending.last().copied()
+        } else {
+            None
+        };
         for session in pending {
             let was_heard = if self.self_preservation.is_overdue(session) {
                 match self.table.recheck(session, now) {
@@ -323,10 +331,10 @@ impl Evictor {
         let policy = &mut self.self_preservation;
         if policy.are_suspects_checked() {
             let suspects = catalog.suspects_after(self.suspects_checked_to);
-            let suspects: Vec<_> = suspects.take(COMPARED_PER_TURN).collect();
+            let suspects: Vec<_> = suspects.take(limit!(COMPARED_PER_TURN)).collect();
             self.suspects_checked_to = next_piece_start(&suspects);
             let pending = policy.pending_after(self.pending_checked_to);
-            let pending: Vec<_> = pending.take(COMPARED_PER_TURN).collect();
+            let pending: Vec<_> = pending.take(limit!(COMPARED_PER_TURN)).collect();
             self.pending_checked_to = next_piece_start(&pending);
             policy.recheck_suspects(suspects.into_iter().chain(pending));
         }
@@ -393,6 +401,7 @@ impl Evictor {
         // Evict nothing until all expired sessions are collected, or a mass expiry could look too
         // small to trigger self-preservation. Also wait while full disks block writes.
         if !self.collector.is_complete(now) || !self.leader.may_propose() {
+            sometimes!("evictions waited until all expired sessions were known");
             self.self_preservation.skip_refill(now);
             return;
         }
@@ -459,13 +468,14 @@ impl Evictor {
         let known = |session| version.catalog.session(session);
         let suspect_state = |session| known(session).map(|known| (known.touched, known.suspect));
         let mut sessions =
-            self.self_preservation.suspect_changes(SUSPECT_CHANGES_MAX, suspect_state);
+            self.self_preservation.suspect_changes(limit!(SUSPECT_CHANGES_MAX), suspect_state);
         let attachments = sessions.iter().scan(0, |attachments, change| {
             *attachments += known(change.session).map_or(0, |known| known.attachments as usize);
             Some(*attachments)
         });
-        let fitting =
-            attachments.take_while(|attachments| *attachments <= EVICTION_INSTANCES_MAX).count();
+        let fitting = attachments
+            .take_while(|attachments| *attachments <= limit!(EVICTION_INSTANCES_MAX))
+            .count();
         let others = sessions.split_off(fitting.max(1).min(sessions.len()));
         self.self_preservation.recheck_suspects(others.iter().map(|change| change.session));
         if sessions.is_empty() {
@@ -514,6 +524,7 @@ async fn await_eviction(
     match answered {
         Ok(Err(ClientWriteError::ForwardToLeader(_))) => ProposalOutcome::NotAppended(marked),
         Ok(Err(e)) => {
+            sometimes!("the outcome of an eviction was unknown");
             tracing::warn!(error = %e, "it is unknown whether a proposed eviction was applied");
             ProposalOutcome::Ended(marked.iter().map(|marked| marked.session).collect())
         }
@@ -526,7 +537,7 @@ async fn await_eviction(
 /// Returns the cursor for the next call of [`Evictor::reconcile_suspects`]: the last session of
 /// `piece`, or `None` to start over if `piece` reached the end of its list.
 fn next_piece_start(piece: &[SessionId]) -> Option<SessionId> {
-    piece.last().copied().filter(|_| piece.len() == COMPARED_PER_TURN)
+    piece.last().copied().filter(|_| piece.len() == limit!(COMPARED_PER_TURN))
 }
 
 /// Returns false if `scope` is an app that was deleted. The replicated state accepts no
@@ -559,9 +570,10 @@ fn mark_for_eviction(
         match table.mark_for_eviction(session, now) {
             MarkOutcome::Marked(marked) => {
                 let more = attachments_of(session);
-                let is_full = entry.len() == EVICTION_SESSIONS_MAX
-                    || attachments + more > EVICTION_INSTANCES_MAX;
+                let is_full = entry.len() == limit!(EVICTION_SESSIONS_MAX)
+                    || attachments + more > limit!(EVICTION_INSTANCES_MAX);
                 if is_full && !entry.is_empty() {
+                    sometimes!("evictions were split into several entries");
                     results.entries.push(std::mem::take(&mut entry));
                     attachments = 0;
                 }

@@ -2,6 +2,7 @@
 //! evicted. The table's timer wheel reports each expiry only once. So a session that the policy
 //! cannot accept yet is put back into the wheel, or it would never be evicted.
 
+use roster_probes::limit;
 use roster_registry::catalog::Catalog;
 use roster_registry::names::{AppName, SessionId};
 
@@ -43,9 +44,9 @@ impl ExpiryCollector {
         describe: impl Fn(ExpiredLease) -> Option<ExpiredSession>,
     ) {
         let mut now = 0;
-        for _ in 0..BATCHES_PER_TURN {
+        for _ in 0..limit!(BATCHES_PER_TURN) {
             now = tick();
-            let Some(batch) = table.take_due(now, LEASES_PER_BATCH) else {
+            let Some(batch) = table.take_due(now, limit!(LEASES_PER_BATCH)) else {
                 self.behind_since = None;
                 return;
             };

@@ -6,12 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use roster_api::registry::SelfPreservationSettings;
+use roster_probes::{may_stall, observe, sometimes};
 use roster_registry::command::Command;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
 use super::Leader;
 use super::evictor::Evictor;
 use crate::leases::{LeaseTable, SLOT_MS};
+use crate::observed::Observed;
 
 /// Maximum number of milliseconds that the loop sleeps while nothing is due.
 const PAUSE_MAX_MS: u64 = 200;
@@ -31,7 +33,9 @@ pub async fn run(leader: Arc<Leader>, settings: SelfPreservationSettings) {
 }
 
 async fn lead(leader: &Arc<Leader>, term: u64, settings: SelfPreservationSettings) {
+    sometimes!("a node won an election");
     if first_read_index_applied(leader, term).await {
+        may_stall!("a new leader stood still before it opened its leases");
         maintain_leases(leader, term, settings).await;
         leader.leases.close();
     }
@@ -44,6 +48,7 @@ async fn maintain_leases(leader: &Arc<Leader>, term: u64, settings: SelfPreserva
     let mut clock = leases.clock.ticks();
     let lease_ms = leader.lease.as_millis() as u64;
     let still_leads = || leader.term() == Some(term);
+    observe!(Observed::OpensLeases { term });
     let Some(table) = leases.open(term, &leader.published, lease_ms, still_leads).await else {
         return;
     };
@@ -69,12 +74,18 @@ async fn maintain_leases(leader: &Arc<Leader>, term: u64, settings: SelfPreserva
             Err(_) => continue,
         }
         let confirmed_in = asked.elapsed();
+        sometimes!(!leader.may_propose(), "TTLs paused for full disks");
+        sometimes!(
+            leader.timing.is_any_node_stalled(),
+            "TTLs paused for a node that did not serve heartbeats"
+        );
         // While full disks block writes, pause the session TTLs by not ticking `clock`. Nodes with
         // a full disk report that they are not ready, so clients may find no node for their
         // heartbeats. The same goes for heartbeats that wait at a node with stalled client threads.
         if !leader.may_propose() || leader.timing.is_any_node_stalled() {
             continue;
         }
+        may_stall!("the expiry loop stood still after the leadership was confirmed");
         evictor.turn(&mut clock).await;
         propose_tick(leader, term).await;
         let pause_ms = pause_ms(leader, &table, clock.tick()).filter(|_| evictor.is_idle());

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use roster_api::registry::{Heartbeat, LastHeartbeat, Unavailable};
+use roster_probes::sometimes;
 use roster_registry::command::{EncodedCommand, Outcome};
 use roster_registry::names::{NodeId, Revision, SessionId};
 use serde::Serialize;
@@ -131,6 +132,7 @@ impl Forward {
             if let Some(result) = self.writes.ask(write, command.len(), deadline).await? {
                 return result;
             }
+            sometimes!("a write became stale in the queue for the leader");
             // This whole process may have stood still. During the pause, the HTTP server looks at
             // its connections, and drops this future if the client has gone.
             sleep(RETRY).await;
@@ -286,11 +288,12 @@ impl LeaderRouter {
             sleep(grace).await;
         };
         let answer = tokio::select! {
-            answer = call(link.clone()) => answer,
-            () = no_longer_leads => {
-                Err(CallError::Unanswered(format!("{link}, which is no longer the leader")))
-            }
-        };
+                    answer = call(link.clone()) => answer,
+                    () = no_longer_leads => {
+        sometimes!("a call was given up because the leader had changed");
+                        Err(CallError::Unanswered(format!("{link}, which is no longer the leader")))
+                    }
+                };
         if answer.is_err() {
             counts.failed.fetch_add(1, Ordering::Relaxed);
         }
@@ -306,6 +309,10 @@ impl LeaderRouter {
             && let Some((leader, left)) = attempts.next().await
         {
             let now = Instant::now();
+            sometimes!(
+                open.iter().any(|&at| writes[at].caller.strong_count() == 0),
+                "a write was dropped because its client had gone"
+            );
             open.retain(|&at| writes[at].caller.strong_count() > 0 && now < writes[at].stale_at);
             if open.is_empty() {
                 break;
@@ -317,6 +324,9 @@ impl LeaderRouter {
                         match classify(leader, proposed) {
                             Ok(answer) => answers[at] = Some(answer),
                             Err(why) => {
+                                sometimes!(
+                                    "a write was refused by a former leader, and sent again"
+                                );
                                 open.push(at);
                                 attempts.failed(why);
                             }

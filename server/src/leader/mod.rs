@@ -30,6 +30,7 @@ use openraft::raft::{ReadPolicy, VoteRequest};
 use parking_lot::Mutex;
 use renew::Renewer;
 use roster_api::registry::{Heartbeat, LastHeartbeat};
+use roster_probes::{limit, may_stall, sometimes};
 use roster_registry::command::{Command, EncodedCommand, Proposal, Stamp};
 use roster_registry::names::{NodeId, Revision, SessionId};
 use roster_registry::version::Version;
@@ -262,8 +263,10 @@ impl Leader {
             return none(NotAppended::NotLeader(self.raft.current_leader().await));
         };
         if let Err(full) = self.disk.committable() {
+            sometimes!("the leader refused a write for lack of disk space");
             return none(NotAppended::ReadOnly(full.why));
         }
+        may_stall!("a write stood still before it was appended");
         let proposals = commands.into_iter().map(|command| Proposal { stamp, command });
         let mut results = match self.raft.client_write_many(proposals).await {
             Ok(results) => results,
@@ -273,15 +276,16 @@ impl Leader {
         let mut majority_is_full = pin!(self.disk.majority_is_full());
         loop {
             let result = tokio::select! {
-                biased;
-                result = results.next() => result,
-                // A majority of the nodes has no disk space, so the remaining entries have no
-                // outcome yet. They stay in the log and may be committed once there is space.
-                why = &mut majority_is_full => {
-                    proposed.resize(count, Proposed::Unknown(why));
-                    return proposed;
-                }
-            };
+                            biased;
+                            result = results.next() => result,
+                            // A majority of the nodes has no disk space, so the remaining entries have no
+                            // outcome yet. They stay in the log and may be committed once there is space.
+                            why = &mut majority_is_full => {
+            sometimes!("the disks of a majority became full during a write");
+                                proposed.resize(count, Proposed::Unknown(why));
+                                return proposed;
+                            }
+                        };
             let Some(result) = result else { break };
             proposed.push(match result {
                 Ok(Ok(written)) => Proposed::Decided(written.response),
@@ -313,6 +317,8 @@ impl Leader {
                 );
             })
             .ok()?;
+        may_stall!("a decision of the leader stood still before it was appended");
+        sometimes!(self.term() != Some(term), "a decision of the leader outlived its term");
         let (responder, answer) = ProgressResponder::complete_only();
         let leader = alias::CommittedLeaderIdOf::<TypeConfig>::new(term);
         let submitted = self
@@ -410,7 +416,9 @@ impl Leader {
         via: NodeId,
     ) -> Result<Renewals, NotLeader> {
         let confirmed = self.confirm_for_heartbeats().await?;
+        may_stall!("heartbeats stood still after the leadership was confirmed");
         let table = self.leases.table().filter(|table| table.term() == confirmed.term);
+        sometimes!(table.is_none(), "a heartbeat came before a new leader was ready");
         let table = table.ok_or(NotLeader::NotReady)?;
         let version = self.published.load();
         // Heartbeats are checked against `version`, which may be newer than the confirmed revision.
@@ -419,7 +427,7 @@ impl Leader {
         let now = self.leases.clock.now();
         let renewer = Renewer { leases: &self.leases, table, version, via, now };
         let mut results = Vec::with_capacity(heartbeats.len());
-        for some in heartbeats.chunks(HEARTBEATS_AT_ONCE) {
+        for some in heartbeats.chunks(limit!(HEARTBEATS_AT_ONCE)) {
             if !results.is_empty() {
                 yield_now().await;
             }
@@ -441,6 +449,7 @@ impl Leader {
             return Ok(Confirmed { term, revision: self.reported_commit.highest() });
         }
         let confirmed = self.confirm().await?;
+        sometimes!("a heartbeat was confirmed without the leader lease");
         // The client gets this revision, so no later answer may have a lower one.
         self.reported_commit.record(confirmed.revision);
         Ok(confirmed)
@@ -464,6 +473,7 @@ impl Leader {
     /// term if it still leads after `limit`, and stands for election again.
     pub async fn transfer_to(&self, target: NodeId, limit: Duration) {
         let Some(term) = self.term() else { return };
+        sometimes!("the leadership was handed over");
         self.transfers.fetch_add(1, Ordering::AcqRel);
         // A task of its own, since the caller may be dropped.
         tokio::spawn(end_term_after(limit, self.raft.clone(), term, target));
@@ -501,6 +511,7 @@ async fn end_term_after(limit: Duration, raft: Raft, term: u64, target: NodeId) 
     if vote.leader_id.term != term {
         return;
     }
+    sometimes!("a transfer of the leadership failed");
     tracing::warn!(term, "node {target} has not taken over the leadership, so an election follows");
     let mut request = VoteRequest::new(Vote::new(term + 1, target), last);
     request.leadership_transfer = true;
@@ -539,6 +550,10 @@ fn raft_stopped(fatal: &Fatal<TypeConfig>) -> Proposed {
 
 /// Translates the error of a write on this node, whose id is `own`.
 fn not_written(own: NodeId, error: ClientWriteError<TypeConfig>) -> Proposed {
+    sometimes!(
+        matches!(error, ClientWriteError::LogEntryDiscarded(_)),
+        "a write was in the log of a leader that lost its term"
+    );
     match error {
         ClientWriteError::ForwardToLeader(to) => {
             let leader = match to.reason {

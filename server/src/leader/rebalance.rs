@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use roster_probes::sometimes;
 use roster_registry::command::{Command, Rebalance};
 use roster_registry::names::ShardSetName;
 use roster_registry::shards::RebalanceReason;
@@ -55,6 +56,7 @@ async fn lead(leader: &Leader, term: u64) {
             .filter_map(|(name, set)| Some((name, set.table.rebalance_due()?)));
         let sets = waiting.due(Instant::now(), rebalance_due);
         if !sets.is_empty() {
+            sometimes!("shards were rebalanced");
             leader.submit_and_wait(term, &Command::Rebalance(Rebalance { sets })).await;
             // Check again in any case. If the command failed, the state has not changed, so nothing
             // else would wake this loop to retry.

@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use roster_api::registry::{Heartbeat, HeartbeatError, HeartbeatTarget, Renewed};
+use roster_probes::sometimes;
 use roster_registry::names::{Incarnation, InstanceKey, NodeId, SessionId};
 use roster_registry::version::Version;
 use roster_world::wall_ms;
@@ -60,6 +61,10 @@ impl Renewer<'_> {
         let app = self.version.catalog.app(&key.app);
         let app = app.ok_or_else(|| HeartbeatError::UnknownApp(key.app.to_string()))?;
         let live = app.instances.get(&key.id).ok_or(HeartbeatError::UnknownInstance)?;
+        sometimes!(
+            incarnation.is_some_and(|it| it != live.incarnation),
+            "a heartbeat named an ended incarnation"
+        );
         match incarnation {
             Some(wanted) if wanted == live.incarnation => Ok(live.session),
             // The record comes from a backup, and the process may have another address by now. Only
@@ -94,10 +99,15 @@ impl Renewer<'_> {
             if known.is_persistent() {
                 return Ok(known.ttl_ms());
             }
+            sometimes!("a heartbeat came before its session had a lease");
             if table.fill(session, known.ttl_ms(), known.touched) {
                 renewed = renew();
             }
         }
+        sometimes!(
+            renewed == Err(NotRenewed::Ending),
+            "a heartbeat came after its eviction was proposed"
+        );
         renewed.map_err(|(NotRenewed::Ending | NotRenewed::Unknown)| HeartbeatError::Ending)
     }
 

@@ -18,6 +18,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use roster_probes::sometimes;
 use tokio::time::Instant;
 
 use super::table::SLOT_MS;
@@ -106,6 +107,7 @@ impl<'a> Ticks<'a> {
     fn tick_at(&mut self, running_ms: u64) -> u64 {
         let late = running_ms.saturating_sub(self.last_ms).saturating_sub(self.step_ms);
         if late > LATE_MS {
+            sometimes!("the leader's own delay did not count towards TTLs");
             self.clock.paused_ms.fetch_add(late, Ordering::AcqRel);
             tracing::debug!(
                 late_ms = late,

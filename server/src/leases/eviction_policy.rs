@@ -63,6 +63,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use fastrand::Rng;
 pub use roster_api::registry::SelfPreservationSettings;
+use roster_probes::limit;
 use roster_registry::command::{SelfPreservationEnd, SuspectChange};
 use roster_registry::eviction::{EvictionMode, Scope};
 use roster_registry::names::{AppName, NodeId, Revision, SessionId};
@@ -691,9 +692,12 @@ impl EvictionPolicy {
     pub fn choose_evictions(&mut self, rng: &mut Rng, now: u64) -> Vec<SessionId> {
         self.fill(now);
         let may_evict = |group: &Group| self.may_evict(group);
-        let mut groups = self.waiting.random_groups(rng, GROUPS_PER_TURN, may_evict);
+        let mut groups = self.waiting.random_groups(rng, limit!(GROUPS_PER_TURN), may_evict);
         let (mut chosen, mut turn) = (Vec::new(), 0);
-        while !groups.is_empty() && chosen.len() < SESSIONS_PER_TURN && self.ordinary.holds(1) {
+        while !groups.is_empty()
+            && chosen.len() < limit!(SESSIONS_PER_TURN)
+            && self.ordinary.holds(1)
+        {
             turn %= groups.len();
             match self.waiting.random_session(&groups[turn], rng) {
                 Some(session) if self.try_evict(session, now) => {
@@ -838,7 +842,7 @@ impl EvictionPolicy {
         known: impl Fn(SessionId) -> Option<(Revision, bool)>,
     ) -> Vec<SuspectChange> {
         let mut changes = BTreeMap::new();
-        for _ in 0..self.suspects_to_check.len().min(EXAMINED_PER_TURN) {
+        for _ in 0..self.suspects_to_check.len().min(limit!(EXAMINED_PER_TURN)) {
             if changes.len() >= limit {
                 break;
             }

@@ -26,6 +26,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use arc_swap::ArcSwapOption;
 use parking_lot::Mutex;
+use roster_probes::{limit, may_stall};
 use roster_registry::catalog::Session;
 use roster_registry::events::{Change, Event};
 use roster_registry::histogram::Histogram;
@@ -120,12 +121,13 @@ impl Leases {
         let (table, version) = self.begin_table(term, published, lease_ms);
         let mut sessions = version.catalog.sessions();
         while still_leads() {
-            let some = sessions.by_ref().take(SESSIONS_PER_FILL);
-            if fill(&table, some) < SESSIONS_PER_FILL {
+            let some = sessions.by_ref().take(limit!(SESSIONS_PER_FILL));
+            if fill(&table, some) < limit!(SESSIONS_PER_FILL) {
                 table.finish_filling();
                 return Some(table);
             }
             yield_now().await;
+            may_stall!("a new leader stood still with a part of its leases");
         }
         None
     }

@@ -19,6 +19,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::OnceLock;
 
 use parking_lot::{Mutex, RwLock};
+use roster_probes::sometimes;
 use roster_registry::names::{NodeId, Revision, SessionId};
 
 pub use super::lease::MarkedSession;
@@ -275,6 +276,7 @@ impl LeaseTable {
             return true;
         }
         if part.ended.as_ref().is_none_or(|ended| ended.contains(&session)) {
+            sometimes!("a session ended while a new leader filled its leases");
             return false;
         }
         self.insert(&mut part, session, ttl_ms, touched, self.heard_at_least);
@@ -430,6 +432,7 @@ impl LeaseTable {
         match lease.check_deadline(now) {
             DeadlineCheck::Alive { deadline } => {
                 self.schedule(session, lease, deadline, now);
+                sometimes!("an expired session was renewed");
                 LeaseState::Alive
             }
             DeadlineCheck::Expired { touched, heard, via } => {
@@ -448,6 +451,7 @@ impl LeaseTable {
             LeaseMarkOutcome::Marked(marked) => MarkOutcome::Marked(marked),
             LeaseMarkOutcome::Alive { deadline } => {
                 self.schedule(session, lease, deadline, now);
+                sometimes!("a session was renewed between its choice and its eviction");
                 MarkOutcome::Alive
             }
             LeaseMarkOutcome::AlreadyMarked => MarkOutcome::Gone,

@@ -24,6 +24,7 @@ use parking_lot::Mutex;
 use roster_api::log_limiter::LogLimiter;
 use roster_api::{ClientConnection, ConnectionKind, InUse};
 use roster_compat::ApiService;
+use roster_probes::sometimes;
 use roster_world::{Listener, Socket, wall_ms};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::runtime::Handle;
@@ -340,6 +341,7 @@ async fn detect(stream: &dyn Socket) -> std::io::Result<Protocol> {
         match poll_fn(|cx| stream.poll_peek(cx, &mut ReadBuf::new(&mut begin))).await? {
             0 => return Err(std::io::ErrorKind::UnexpectedEof.into()),
             _ if begin != *GET && stream.is_closed_by_peer() => {
+                sometimes!("a write was not read because its client had gone");
                 return Err(std::io::ErrorKind::ConnectionAborted.into());
             }
             _ if begin[0] == tls::FIRST_BYTE => return Ok(Protocol::Tls),

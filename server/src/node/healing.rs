@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use openraft::raft::VoteRequest;
+use roster_probes::sometimes;
 use roster_registry::names::NodeId;
 use roster_storage::disk::LogStore;
 use roster_storage::raft_types::{PeerNode, Vote};
@@ -80,6 +81,7 @@ pub async fn heal(node: &LocalNode, loaded: Members, problem: String) -> Result<
             let list = leader.members.iter().map(|(id, member)| (*id, member.peer.clone()));
             let id = node.identity().cluster_id().to_owned();
             let former = FormerCluster { id, members: ClusterList(list.collect()) };
+            sometimes!("a node set its damaged disk aside");
             node.record_unfit(&problem)?;
             let folder = node.data.set_aside(&node.identity(), former)?;
             tracing::warn!(
@@ -93,6 +95,7 @@ pub async fn heal(node: &LocalNode, loaded: Members, problem: String) -> Result<
         members.extend(answers.all.into_values().flat_map(|answer| answer.members));
         sleep(PROBE_EVERY).await;
     }
+    sometimes!("a node with a damaged disk found no leader");
     Err(StartError::Unfit(problem))
 }
 
@@ -137,6 +140,7 @@ pub async fn resolve_doubt(
         let answers = probe_all(node, &members).await;
         let leader = answers.leader(node.timing.started());
         if let Some(end) = leader.and_then(|leader| leader.log_end) {
+            sometimes!("a leader ended the doubt about a log");
             break end;
         }
         // The lost part of the log may have had new voters.
@@ -150,6 +154,7 @@ pub async fn resolve_doubt(
             // A vote for itself in a new term stands in for any vote that this node has forgotten.
             let term = ends().map(|end| end.vote.leader_id.term).max().unwrap_or(0) + 1;
             let last = ends().filter_map(|end| end.last).max();
+            sometimes!("the logs of all voters ended the doubt about a log");
             break LogEnd { vote: Vote::new(term, own), last };
         }
         node.report_refused(format!(
@@ -194,6 +199,7 @@ pub async fn watch_disk(
             // Other nodes learn of their removal when a member refuses their calls. One without
             // the state knows no member to call.
             if !has_state && is_removed(&node, &answers) {
+                sometimes!("a node was removed before it had the state");
                 let why = format!("node {} was removed from the cluster", node.config.node_id);
                 node.removal.report(Dismissal::Removed(why));
             }

@@ -18,6 +18,7 @@ use http_body_util::{BodyExt, Limited};
 use openraft::async_runtime::WatchReceiver;
 use openraft::storage::Snapshot;
 use roster_api::registry::Heartbeat;
+use roster_probes::{observe, sometimes};
 use roster_registry::names::NodeId;
 use roster_storage::disk::{Incoming, SNAPSHOTS_DIR};
 use roster_storage::raft_types::{LogId, Vote};
@@ -29,6 +30,7 @@ use tokio::time::timeout;
 use super::Node;
 use crate::config::Config;
 use crate::disk::space::VOTES_BYTES;
+use crate::observed::Observed;
 use crate::raft::Raft;
 use crate::raft::local_node::LocalNode;
 use crate::raft::removal::Dismissal;
@@ -115,6 +117,7 @@ impl Peer {
         if self.node.local.timing.is_in_time(headers, body.len()) {
             return Ok(());
         }
+        sometimes!("a write took too long between the nodes");
         Err(not_serving("the call took too long to arrive, so nothing was done"))
     }
 }
@@ -129,6 +132,7 @@ async fn notice_former_cluster(State(peer): State<Peer>, request: Request, next:
         && caller.to_disk != peer.node.local.identity().disk_id
         && let Ok(node) = caller.node()
     {
+        sometimes!("a node was called as its earlier disk");
         peer.node.local.record_called_by(CalledBy { node, cluster_id: caller.cluster.into() });
     }
     next.run(request).await
@@ -161,6 +165,7 @@ async fn members_only(State(peer): State<Peer>, request: Request, next: Next) ->
         match checked {
             CallerStatus::Member => Ok(()),
             CallerStatus::Removed => {
+                sometimes!("a removed node called a member");
                 let why = format!("node {} was removed from the cluster", caller.from);
                 Err(Refused(StatusCode::GONE, why))
             }
@@ -229,12 +234,14 @@ impl<'a> Caller<'a> {
     fn check(&self, running: &RaftNode) -> Result<CallerStatus, String> {
         let own = running.identity.cluster_id();
         if self.cluster != own {
+            sometimes!("a node of another cluster called");
             return Err(format!(
                 "this node belongs to cluster {own:?}, the caller to cluster {:?}",
                 self.cluster
             ));
         }
         if self.to_disk != running.identity.disk_id {
+            sometimes!("a node refused a call for its earlier disk");
             return Err(format!(
                 "this node has disk {}, the caller expects disk {}: the disk was replaced or \
                  emptied",
@@ -288,6 +295,7 @@ async fn append(State(peer): State<Peer>, body: Bytes) -> Answer {
     let running = peer.running()?;
     let Append { request: rpc, acknowledged } = parse(&body)?;
     if let Some(problem) = lost_entries(&running.replica.raft, rpc.vote, acknowledged).await? {
+        sometimes!("a node learned that it had lost acknowledged entries");
         peer.node.local.removal.report(Dismissal::Outdated(problem.clone()));
         return Err(not_serving(problem));
     }
@@ -298,7 +306,12 @@ async fn append(State(peer): State<Peer>, body: Bytes) -> Answer {
             .writable()
             .map_err(|full| Refused(StatusCode::INSUFFICIENT_STORAGE, full.why))?;
     }
-    render(&running.replica.raft.append_entries(rpc).await.map_err(fatal)?)
+    let (vote, upto) = (rpc.vote, rpc.entries.last().map(|it| it.log_id).or(rpc.prev_log_id));
+    let answer = running.replica.raft.append_entries(rpc).await.map_err(fatal)?;
+    if answer.is_success() {
+        observe!(Observed::Acknowledges { vote, upto });
+    }
+    render(&answer)
 }
 
 /// Returns a description if this node's log ends before an entry that it has acknowledged to the
@@ -328,7 +341,11 @@ async fn lost_entries(
 async fn vote(State(peer): State<Peer>, body: Bytes) -> Answer {
     let (running, request) = (peer.running()?, parse(&body)?);
     running.candidacy.may_vote(&request).map_err(not_serving)?;
-    render(&running.replica.raft.vote(request).await.map_err(fatal)?)
+    let answer = running.replica.raft.vote(request).await.map_err(fatal)?;
+    if answer.vote_granted {
+        observe!(Observed::Grants(answer.vote));
+    }
+    render(&answer)
 }
 
 async fn pre_vote(State(peer): State<Peer>, body: Bytes) -> Answer {
@@ -354,6 +371,7 @@ async fn snapshot(State(peer): State<Peer>, request: Request) -> Answer {
         .writable()
         .map_err(|full| Refused(StatusCode::INSUFFICIENT_STORAGE, full.why))?;
     let Ok(_one_at_a_time) = peer.receiving.try_acquire() else {
+        sometimes!("a snapshot came during another one");
         return Err(not_serving("another snapshot is being received"));
     };
     let free_bytes = running.replica.disk.free_bytes().unwrap_or(u64::MAX);
@@ -371,6 +389,7 @@ async fn snapshot(State(peer): State<Peer>, request: Request) -> Answer {
         own_revision = applied,
         "snapshot received"
     );
+    sometimes!(applied > 0, "a snapshot replaced a node's state");
     let snapshot = Snapshot { meta: head.meta, snapshot };
     render(&running.replica.raft.install_full_snapshot(head.vote, snapshot).await.map_err(fatal)?)
 }

@@ -15,6 +15,7 @@ use roster_api::registry::{
     SubscribeError, Unavailable,
 };
 use roster_api::subscribers::{Question, Report};
+use roster_probes::{limit, may_stall, sometimes};
 use roster_registry::access::{Access, Author};
 use roster_registry::command::{Command, EncodedCommand, Outcome};
 use roster_registry::events::{EventFilter, Kinds};
@@ -96,6 +97,7 @@ impl Node {
             Some(author) => EncodedCommand::by(command, &author),
             None => EncodedCommand::new(command),
         };
+        may_stall!("a write stood still before it was forwarded");
         running.forward.propose(encoded?).await
     }
 
@@ -175,14 +177,17 @@ impl Store for Node {
             Consistency::Linearizable => Revision(running.forward.read_index().await?),
             Consistency::Stale => min_revision.unwrap_or_default(),
         };
+        may_stall!("a read stood still after it had its read index");
         let version = running.replica.published.load();
         // A new node's memory is empty, but the registry is not (invariant S8).
         if consistency == Consistency::Stale && version.revision() == Revision(0) {
+            sometimes!("a node without the state refused a stale read");
             return Err(Behind::NoState.into());
         }
         if version.revision() >= wanted {
             return Ok(version);
         }
+        sometimes!("a read waited for entries");
         let limit = self.local.config.request_timeout;
         match consistency {
             Consistency::Linearizable => running.replica.wait_applied(wanted.0, limit).await?,
@@ -343,7 +348,7 @@ impl Monitoring for Node {
         let running = self.serving()?;
         let mut heard = Vec::with_capacity(sessions.len());
         // Asks in several calls, so that the leader can do other work between them.
-        for some in sessions.chunks(LAST_HEARD_AT_ONCE) {
+        for some in sessions.chunks(limit!(LAST_HEARD_AT_ONCE)) {
             heard.extend(running.forward.last_heard(some.to_vec()).await?);
         }
         Ok(heard)

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use openraft::async_runtime::{Instant as _, WatchReceiver};
 use openraft::raft::VoteRequest;
+use roster_probes::sometimes;
 use roster_registry::names::NodeId;
 use roster_storage::raft_types::{LogId, StoredMembership, TypeConfig};
 use tokio::time::{Instant, sleep};
@@ -80,9 +81,11 @@ impl Candidacy {
     /// a leader lease from before its start (invariant S2), and lost log entries (invariant S18).
     pub fn may_vote(&self, request: &VoteRequest<TypeConfig>) -> Result<(), Abstention> {
         if Instant::now() < self.abstains_until && !request.leadership_transfer {
+            sometimes!("a restarted node did not vote within the leader lease");
             return Err(Abstention::OwesLease);
         }
         if self.required_log.get().is_some_and(|required| request.last_log_id < *required) {
+            sometimes!("a node that had lost entries refused its vote");
             return Err(Abstention::LostEntries);
         }
         Ok(())
@@ -181,6 +184,7 @@ impl Candidacy {
                 let members = &metrics.membership_config;
                 if *members.log_id() != logged {
                     logged = *members.log_id();
+                    sometimes!("the members changed");
                     log_members(members);
                 }
             }

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
+use roster_probes::sometimes;
 use tokio::time::{Instant, sleep};
 
 use super::candidacy::Candidacy;
@@ -138,6 +139,7 @@ async fn elect_if_down(raft: &Raft, link: &Link, candidacy: &Candidacy, round_tr
             if !vote.committed {
                 (since, retry_after) = (Instant::now(), retry_after * 2);
             }
+            sometimes!("an election began because the leader's port was closed");
             if raft.trigger().elect(true).await.is_err() {
                 return;
             }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::{Config as RaftConfig, SnapshotPolicy};
+use roster_probes::limit;
 
 use super::candidacy::SILENT_TIMEOUTS;
 use crate::config::{Config, ConfigError};
@@ -43,6 +44,7 @@ pub fn raft_config(config: &Config, members: usize) -> Result<Arc<RaftConfig>, C
         // openraft purges the log only once this many entries can be removed. The cap at
         // `snapshot_every` lets it purge after each snapshot, even if snapshots are frequent.
         purge_batch_size: config.snapshot_every.min(1_024),
+        max_payload_entries: limit!(RaftConfig::default().max_payload_entries),
         enable_pre_vote: Some(true),
         // `Candidacy` enables openraft's election timer once this node may stand for election.
         enable_elect: false,

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use roster_probes::sometimes;
 use roster_registry::names::NodeId;
 
 /// Number of missing log entries at which a member no longer counts as caught up, so that it cannot
@@ -103,6 +104,7 @@ impl Members {
                 && let Some(lost) = lost.filter(|id| silent_for(id) >= limits.replace_after)
                 && let Some(standby) = standbys.first()
             {
+                sometimes!("a standby replaced a lost voter");
                 next.remove(lost);
                 next.insert(*standby);
             }

@@ -13,12 +13,14 @@ use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 use parking_lot::RwLock;
 use roster_api::registry::{Alarm, Role, Unavailable};
+use roster_probes::observe;
 use roster_registry::names::{NodeId, Revision};
 use roster_world::wall_ms;
 use tokio::time::Instant;
 
 use super::Behind;
 use crate::leader::Leader;
+use crate::observed::Observed;
 use crate::raft::bootstrap::RESTORE_ADVICE;
 use crate::raft::recent_elections::RecentElections;
 use crate::raft::{Raft, known_leader};
@@ -224,6 +226,7 @@ impl LeaderStatus {
                 let applied = self.own.applied();
                 match now {
                     Some((leader, term)) => {
+                        observe!(Observed::KnowsLeader { leader, term });
                         self.changes.fetch_add(1, Ordering::Relaxed);
                         // The first leader that answers this node may have been elected long ago.
                         if term > last_term && self.catch_up.read().is_some() {

@@ -14,6 +14,7 @@ use openraft::{ChangeMembers, Instant as _};
 use roster_api::AUDIT;
 use roster_api::log_limiter::LogLimiter;
 use roster_api::registry::{NodeChange, NodeRefusal, Unavailable};
+use roster_probes::sometimes;
 use roster_registry::names::NodeId;
 use roster_storage::raft_types::{LogId, PeerNode};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -200,6 +201,7 @@ impl MemberChanges {
         // Raft would complete the earlier change along with this one, and without `retain` remove
         // the voters that were to become standbys.
         if !retain && self.see_members().is_joint {
+            sometimes!("a change of the members met an incomplete one");
             return Err(Unchanged::Overtaken);
         }
         let raft = self.replica.raft.clone();
@@ -357,6 +359,7 @@ impl MemberChanges {
             });
         }
         if seen.is_changing() {
+            sometimes!("an operator's request waited for a change of the members");
             return Err(Unchanged::Changing);
         }
         let not_ready = |why: NoSuccessor| NodeRefusal::NotReady(why.to_string());

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
 use roster_api::registry::Unavailable;
+use roster_probes::sometimes;
 use roster_registry::names::{NodeId, Revision};
 use roster_storage::raft_types::{PeerNode, StoredMembership};
 use roster_storage::version::Published;
@@ -178,6 +179,7 @@ impl Replica {
         let last = self.raft.data_metrics().borrow_watched().last_log.map_or(0, |id| id.index);
         let own = own.filter(|_| last < index);
         let Some(full) = own.or(majority.filter(|_| self.commit() < index)) else { return Ok(()) };
+        sometimes!("a full disk kept a node behind");
         Err(Behind::Stuck { applied: self.applied(), index, full })
     }
 

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use roster_api::registry::{IfBusy, Unavailable};
+use roster_probes::limit;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::timeout;
@@ -64,11 +65,11 @@ impl BackgroundPool {
         Self {
             runtime,
             slots: Semaphore::new(count * TASKS_PER_THREAD),
-            response_slots: Semaphore::new(count * RESPONSE_PARTS_PER_THREAD),
-            waiting: Semaphore::new(WAITING_MAX),
+            response_slots: Semaphore::new(count * limit!(RESPONSE_PARTS_PER_THREAD)),
+            waiting: Semaphore::new(limit!(WAITING_MAX)),
             wait_max,
             refused: AtomicU64::new(0),
-            slots_max: count * (TASKS_PER_THREAD + RESPONSE_PARTS_PER_THREAD),
+            slots_max: count * (TASKS_PER_THREAD + limit!(RESPONSE_PARTS_PER_THREAD)),
         }
     }
 
@@ -77,7 +78,7 @@ impl BackgroundPool {
         BackgroundLoad {
             running: self.slots_max.saturating_sub(free),
             running_max: self.slots_max,
-            waiting: WAITING_MAX.saturating_sub(self.waiting.available_permits()),
+            waiting: limit!(WAITING_MAX).saturating_sub(self.waiting.available_permits()),
             refused: self.refused.load(Ordering::Relaxed),
         }
     }

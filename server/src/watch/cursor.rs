@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use roster_probes::{limit, sometimes};
 use roster_registry::events::{Change, EventFilter, Kind};
 use roster_registry::names::Revision;
 use roster_storage::history::{Gap, GapReason, History};
@@ -41,11 +42,12 @@ pub enum Step {
 impl Cursor {
     /// Reads changes after the position, oldest first.
     pub async fn forwards(&mut self, trail: &Trail) -> Step {
-        let cached = trail.cache().lock().after(self.position, STEP);
+        let cached = trail.cache().lock().after(self.position, limit!(STEP));
         let floor = match cached {
             Ok((changes, upto)) => return self.pass(changes, upto),
             Err(compacted) => compacted.floor,
         };
+        sometimes!("a watcher read from the history on disk");
         let read = self.read_history(trail, |history, cursor| {
             history.after(cursor.position, &cursor.interest, cursor.count)
         });
@@ -61,7 +63,7 @@ impl Cursor {
     pub async fn backwards(&mut self, trail: &Trail) -> Step {
         let cached = {
             let cache = trail.cache().lock();
-            (self.position > cache.floor()).then(|| cache.before(next(self.position), STEP))
+            (self.position > cache.floor()).then(|| cache.before(next(self.position), limit!(STEP)))
         };
         if let Some((changes, downto)) = cached {
             return self.pass(changes, downto);
@@ -116,6 +118,7 @@ impl Cursor {
 }
 
 async fn not_yet() -> Step {
+    sometimes!("a reader waited for the history on disk");
     sleep(HISTORY_PAUSE).await;
     Step::NotYet
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use roster_api::registry::{HistoryPage, HistoryQuery};
+use roster_probes::limit;
 use roster_registry::names::Revision;
 use roster_storage::history::{History, Since};
 use tokio::time::sleep;
@@ -75,7 +76,7 @@ impl Trail {
             // Lock the cache only briefly each time, because applying log entries needs it too.
             let (changes, upto) = {
                 let cache = self.cache().lock();
-                cache.after(after.max(cache.floor()), STEP).unwrap_or_default()
+                cache.after(after.max(cache.floor()), limit!(STEP)).unwrap_or_default()
             };
             if changes.is_empty() {
                 break;
@@ -95,7 +96,7 @@ impl Trail {
             // Lock the cache only briefly each time, because applying log entries needs it too.
             let (floor, (changes, downto)) = {
                 let cache = self.cache().lock();
-                (cache.floor(), cache.before(before, STEP))
+                (cache.floor(), cache.before(before, limit!(STEP)))
             };
             let found = changes.iter().find(|change| change.at.stamp.wall_ms < wall_ms);
             if let Some(found) = found {

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use parking_lot::Mutex;
+use roster_probes::{limit, may_stall, sometimes};
 use roster_registry::events::{Compacted, WatchCache};
 use roster_registry::names::Revision;
 use roster_storage::history::{GapReason, History, HistoryError, HistoryLimits, Sizes};
@@ -274,6 +275,7 @@ impl Writer {
                 let state = self.shared.state.borrow();
                 (state.stopping, state.wanted > state.durable_upto, state.durable_upto)
             };
+            may_stall!("the writer of the history stood still");
             self.take(history).await?;
             let more = history.appended().is_some_and(|appended| appended > durable_upto);
             let due = (more && (stopping || asked)) || self.is_due();
@@ -306,7 +308,7 @@ impl Writer {
         loop {
             let more = self.take_some(history);
             self.began = true;
-            if history.pending_bytes() >= SYNC_BYTES {
+            if history.pending_bytes() >= limit!(SYNC_BYTES) {
                 self.sync(history)?;
             }
             if !more {
@@ -326,7 +328,7 @@ impl Writer {
                 return false;
             }
             let from = appended.unwrap_or(cache.floor());
-            (from, cache.newest(), cache.after(from, TAKE_MAX))
+            (from, cache.newest(), cache.after(from, limit!(TAKE_MAX)))
         };
         match read {
             Ok((changes, upto)) => {
@@ -337,6 +339,7 @@ impl Writer {
                 upto < newest
             }
             Err(Compacted { floor }) => {
+                sometimes!("the history got a gap");
                 history.note_gap(floor, self.reason(floor));
                 // Readers wait for the revisions before the gap, and no change may follow it soon.
                 self.unwritten_since.get_or_insert_with(Instant::now);

@@ -27,6 +27,7 @@ use async_trait::async_trait;
 use futures::future::{BoxFuture, FutureExt, join_all};
 use parking_lot::{Mutex, RwLock};
 use roster_api::registry::{Feed, FeedItem, SubscribeError, Unavailable};
+use roster_probes::{limit, may_stall, sometimes};
 use roster_registry::access::Access;
 use roster_registry::events::{
     Change, Event, EventFilter, Kind, Kinds, WatchCache, WatchCacheLimits,
@@ -168,9 +169,10 @@ impl Pauses {
     /// Passes watchers of a topic on to `woken`, or keeps them until its pause ends.
     fn add(&mut self, topic: Topic, watchers: Vec<Arc<Watcher>>, woken: &mut Vec<Arc<Watcher>>) {
         if let Some((_, waiting)) = self.0.get_mut(&topic) {
+            sometimes!("a crowd of watchers was woken later");
             return waiting.extend(watchers);
         }
-        if watchers.len() >= PAUSE_AFTER_WATCHERS {
+        if watchers.len() >= limit!(PAUSE_AFTER_WATCHERS) {
             let pause = PAUSE_MAX.min(PAUSE_PER_WATCHER * watchers.len() as u32);
             self.0.insert(topic, (Instant::now() + pause, Vec::new()));
         }
@@ -379,8 +381,9 @@ impl Watches {
         }
         let newest = self.cache().lock().newest();
         let dispatched = Revision(self.dispatched.load(Ordering::Acquire));
-        let step = self.cache().lock().after(dispatched, STEP);
+        let step = self.cache().lock().after(dispatched, limit!(STEP));
         let Ok((changes, upto)) = step else {
+            sometimes!("changes left the watch cache before they were dispatched");
             wake(&self.skip_dropped_changes()).await;
             return true;
         };
@@ -390,7 +393,7 @@ impl Watches {
             checked += self.dispatch_change(change, pauses, &mut woken);
             self.dispatched.fetch_max(change.at.revision.0, Ordering::AcqRel);
             wake(&woken).await;
-            if checked >= CHECKED_AT_ONCE {
+            if checked >= limit!(CHECKED_AT_ONCE) {
                 checked = 0;
                 yield_now().await;
             }
@@ -468,6 +471,7 @@ impl Watches {
         let max = self.limits.watchers_max;
         let slot = WatcherSlot(self.clone());
         if self.count.fetch_add(1, Ordering::Relaxed) >= max {
+            sometimes!("a node had too many watchers");
             return Err(Unavailable::Overloaded(format!(
                 "{max} watches and long polls are open on this node, which is its limit \
                  (--max-watchers); try another node, or try again later"
@@ -479,7 +483,7 @@ impl Watches {
 
 /// Wakes watchers in small groups and lets other tasks run in between.
 async fn wake(watchers: &[Arc<Watcher>]) {
-    for (n, some) in watchers.chunks(WOKEN_AT_ONCE).enumerate() {
+    for (n, some) in watchers.chunks(limit!(WOKEN_AT_ONCE)).enumerate() {
         if n > 0 {
             yield_now().await;
         }
@@ -496,6 +500,7 @@ pub async fn dispatch(watches: Arc<Watches>) {
             () = watches.grown.notified() => {}
             () = pauses.next_end() => {}
         }
+        may_stall!("the dispatcher of changes stood still");
         while watches.dispatch_some(&mut pauses).await {}
     }
 }
@@ -624,6 +629,7 @@ impl Queue {
         let full = self.changes.len() >= limits.queue_changes_max
             || (self.bytes > 0 && self.bytes + change.bytes() > limits.queue_bytes_max);
         if full {
+            sometimes!("the queue of a watcher overflowed");
             return self.overflow();
         }
         if self.changes.is_empty() {
@@ -665,7 +671,7 @@ impl WatcherSlot {
             slot: self,
             number,
             watcher,
-            cursor: Cursor { position: after, interest, count: STEP },
+            cursor: Cursor { position: after, interest, count: limit!(STEP) },
             behind: true,
             sent_at: None,
             idle: Duration::ZERO,
@@ -675,6 +681,7 @@ impl WatcherSlot {
         // Checks for compacted changes before the response begins, so that the client gets an
         // ordinary HTTP error instead of an error in the stream.
         if !subscription.cursor.has_all_ahead(&subscription.watches().all).await {
+            sometimes!("a watch could not resume");
             return Err(SubscribeError::Compacted { restart_from: subscription.newest() });
         }
         Ok(Box::new(subscription))
@@ -731,6 +738,7 @@ impl Subscription {
         // arrives just after `newest` would otherwise be lost.
         self.watcher.queue.lock().overflowed = false;
         let newest = self.newest();
+        may_stall!("a watcher stood still while it caught up");
         match self.cursor.forwards(&self.slot.0.all).await {
             Step::Changes(mut changes) => {
                 self.limit_to_queue_size(&mut changes);
@@ -747,6 +755,7 @@ impl Subscription {
     }
 
     fn compacted(&self) -> FeedItem {
+        sometimes!("an open watch lost its next changes");
         FeedItem::Compacted { restart_from: self.newest() }
     }
 
@@ -788,6 +797,7 @@ impl Subscription {
         self.watches().counts.overflows.fetch_add(1, Ordering::Relaxed);
         self.behind = true;
         self.cursor.position = self.cursor.position.max(passed);
+        sometimes!(self.idle > STALLED, "a watcher was closed as lagging");
         (self.idle > STALLED).then_some(FeedItem::Lagging(self.cursor.position))
     }
 
@@ -796,9 +806,11 @@ impl Subscription {
         loop {
             let watches = self.watches();
             if watches.stopping.is_cancelled() || watches.behind.load(Ordering::Relaxed) {
+                sometimes!("a watcher was sent to another node");
                 return FeedItem::Stopping(self.cursor.position);
             }
             if self.watcher.tokens_changed.swap(false, Ordering::Acquire) {
+                sometimes!("a watcher's token was checked again");
                 return FeedItem::TokensChanged;
             }
             if self.behind {

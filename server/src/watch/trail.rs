@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
+use roster_probes::limit;
 use roster_registry::events::{Change, Kind, WatchCache, WatchCacheLimits};
 use roster_registry::names::Revision;
 use roster_storage::history::{History, HistoryLimits};
@@ -36,7 +37,7 @@ impl Trail {
         Self {
             cache: Arc::new(Mutex::new(WatchCache::starting_after(Revision(0), limits))),
             history: OnceLock::new(),
-            readers: Semaphore::new(HISTORY_READERS_MAX),
+            readers: Semaphore::new(limit!(HISTORY_READERS_MAX)),
             background,
             stopping,
         }

@@ -15,6 +15,7 @@ use openraft::storage::{
     ApplyResponder, EntryResponder, RaftSnapshotBuilder, RaftStateMachine, Snapshot,
 };
 use parking_lot::Mutex;
+use roster_probes::{limit, may_stall, observe, sometimes};
 use roster_world as world;
 use tokio::task::yield_now;
 
@@ -48,6 +49,15 @@ const APPLY_BATCH_MAX: usize = 512;
 const APPLY_BYTES_MAX: u64 = 32 << 20;
 
 type RaftSnapshot = alias::SnapshotOf<TypeConfig, SnapshotFile>;
+
+/// An entry that this node has just applied, for the checks of a simulation.
+#[derive(Debug)]
+pub struct Applied {
+    pub entry: Entry,
+    pub outcome: Outcome,
+    /// The state after the entry.
+    pub state: AppliedState,
+}
 
 /// A shared handle to this node's newest snapshot.
 #[derive(Clone)]
@@ -203,10 +213,11 @@ impl StateMachine {
             answers.extend(responder.map(|responder| (responder, outcome)));
             entries += 1;
             bytes += changes.get(known).map_or(0, |change| change.bytes());
-            if bytes >= APPLY_BYTES_MAX {
+            if bytes >= limit!(APPLY_BYTES_MAX) {
                 break;
             }
         }
+        sometimes!(entries > 1, "several entries were applied at once");
         let version = state.version.clone();
         self.published.store(state);
         self.observer.applied(&version, &changes);
@@ -238,16 +249,17 @@ fn apply_entry(
     let id = entry.log_id;
     // Readers share the published version, so the first entry of a batch copies it.
     let version = Arc::make_mut(&mut state.version);
-    let outcome = match entry.payload {
+    let outcome = match &entry.payload {
         EntryPayload::Blank => empty_outcome(id),
-        EntryPayload::Normal(proposal) => apply_command(version, id, &proposal, decoder, changes)?,
+        EntryPayload::Normal(proposal) => apply_command(version, id, proposal, decoder, changes)?,
         EntryPayload::Membership(membership) => {
-            state.membership = StoredMembership::new(Some(id), membership);
+            state.membership = StoredMembership::new(Some(id), membership.clone());
             empty_outcome(id)
         }
     };
     state.applied = Some(id);
     version.mark_applied(Revision(id.index));
+    observe!(Applied { entry, outcome: outcome.clone(), state: state.clone() });
     Ok(outcome)
 }
 
@@ -300,8 +312,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         S: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + Send,
     {
         self.wait_until_loaded().await?;
-        let mut batches = entries.ready_chunks(APPLY_BATCH_MAX);
+        let mut batches = entries.ready_chunks(limit!(APPLY_BATCH_MAX));
         while let Some(batch) = batches.next().await {
+            may_stall!("the state machine stood still");
             let decoder = Decoder::of(commands(&batch));
             let mut rest = batch.into_iter();
             self.apply_batch(&mut rest, &decoder)?;
@@ -340,6 +353,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let installed = world::blocking(move || snapshots.install(snapshot)).await??;
         let (published, observer) = (self.published(), self.observer.clone());
         self.loading = Some(world::thread("snapshot", INSTALLING_NICE, async move {
+            may_stall!("the loading of a received snapshot stood still");
             let state = installed.read()?;
             let version = state.version.clone();
             let before = published.swap(state);
@@ -377,6 +391,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
         let (snapshots, observer) = (self.snapshots.clone(), self.observer.clone());
         let writing = world::thread("snapshot", WRITING_NICE, async move {
             observer.before_snapshot(state.version.revision()).await;
+            may_stall!("the writing of a snapshot stood still");
             snapshots.write(&state)
         })?;
         Ok(snapshot(writing.await??))

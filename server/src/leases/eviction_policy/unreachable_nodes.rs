@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use roster_probes::limit;
 use roster_registry::eviction::Scope;
 use roster_registry::names::NodeId;
 
@@ -85,7 +86,7 @@ impl EvictionPolicy {
             let Some(back) = self.faults.get(&node).and_then(|fault| fault.back) else { continue };
             let from = after.map_or(Unbounded, Excluded);
             let mut piece =
-                self.pending.range((from, Unbounded)).take(EXAMINED_PER_TURN).peekable();
+                self.pending.range((from, Unbounded)).take(limit!(EXAMINED_PER_TURN)).peekable();
             while let Some((session, pending)) = piece.next() {
                 if pending.fault_of == Some(node) {
                     self.fault_ends.insert((back + pending.expired.ttl_ms, *session));
@@ -98,7 +99,7 @@ impl EvictionPolicy {
     }
 
     fn end_faults(&mut self, now: u64) {
-        for _ in 0..EXAMINED_PER_TURN {
+        for _ in 0..limit!(EXAMINED_PER_TURN) {
             let Some((when, session)) = self.fault_ends.first().copied() else { return };
             if when > now {
                 return;

@@ -1,0 +1,18 @@
+//! What a node shows to the checks of a simulation, with `observe!`. Applied entries are shown by
+//! [`roster_storage::disk::Applied`].
+
+use roster_registry::names::NodeId;
+use roster_storage::raft_types::{LogId, Vote};
+
+/// A step of this node on which other nodes or clients rely.
+#[derive(Clone, Copy, Debug)]
+pub enum Observed {
+    /// It tells the leader with this vote that it has stored the log up to an entry.
+    Acknowledges { vote: Vote, upto: Option<LogId> },
+    /// It tells a candidate that it has its vote.
+    Grants(Vote),
+    /// It takes a node for the leader of a term.
+    KnowsLeader { leader: NodeId, term: u64 },
+    /// It leads, and begins to count the TTLs of all sessions.
+    OpensLeases { term: u64 },
+}
