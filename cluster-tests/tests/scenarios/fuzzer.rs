@@ -1,33 +1,19 @@
-//! Fixed seeds of the fuzzer. `.ci/run` adds more. A change to the fuzzer gives a seed another course,
-//! so a bug that it has found is best kept as a scenario.
+//! The fuzzer itself; `.ci/run` runs more of its seeds. Any change gives a seed another course, so a
+//! bug that it has found is kept as a scenario.
 
-use cluster_tests::fuzzer::{report, run};
+use cluster_tests::fuzzer::{Case, run};
 use simulator::Trace;
 
-fn passes(seed: u64) -> Trace {
-    let run = run(seed);
-    if let Some(report) = report(seed, &run) {
+fn passes(case: &Case) -> Trace {
+    let outcome = run(case);
+    if let Some(report) = outcome.report(case) {
         panic!("{report}");
     }
-    run.trace
+    outcome.run.trace
 }
 
 #[test]
 fn a_seed_gives_the_same_trace_each_time() {
-    assert_eq!(passes(3).difference(&passes(3)), None);
-}
-
-#[test]
-fn a_node_that_fails_to_store_its_vote_names_no_second_leader_for_its_term() {
-    passes(16);
-}
-
-#[test]
-fn a_node_that_a_late_request_removes_while_it_joins_ends() {
-    passes(1258);
-}
-
-#[test]
-fn a_leader_whose_disk_fails_just_as_a_heartbeat_is_due_stops() {
-    passes(3047);
+    let case = Case { seed: 3, without: ["round4", "round5", "round6"].map(String::from).into() };
+    assert_eq!(passes(&case).difference(&passes(&case)), None);
 }

@@ -11,6 +11,7 @@ mod distance;
 mod documents;
 mod drains;
 mod evictions;
+mod failing_disks;
 mod first_start;
 mod full_disks;
 mod fuzzer;
