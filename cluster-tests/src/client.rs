@@ -139,6 +139,8 @@ pub struct Client {
     /// In a simulation, `http` only builds the requests, and these connections carry them.
     simulated: Option<Connections>,
     credentials: Option<Credentials>,
+    /// A token that is sent without TLS.
+    token: Option<String>,
     endpoints: Arc<BTreeMap<u64, SocketAddr>>,
     timeout: Duration,
 }
@@ -190,7 +192,14 @@ impl Client {
             .build()
             .expect("a client");
         let simulated = simulator::is_running().then(Connections::default);
-        Self { http, simulated, credentials, endpoints: Arc::new(endpoints), timeout: TIMEOUT }
+        Self {
+            http,
+            simulated,
+            credentials,
+            token: None,
+            endpoints: Arc::new(endpoints),
+            timeout: TIMEOUT,
+        }
     }
 
     /// Returns a copy without open connections.
@@ -203,6 +212,12 @@ impl Client {
     #[must_use]
     pub fn with_timeout(&self, timeout: Duration) -> Self {
         Self { timeout, ..self.clone() }
+    }
+
+    /// Returns a copy that sends this token, also without TLS.
+    #[must_use]
+    pub fn with_token(&self, token: Option<String>) -> Self {
+        Self { token, ..self.clone() }
     }
 
     pub fn ids(&self) -> Vec<u64> {
@@ -225,7 +240,8 @@ pub struct NodeClient<'a> {
 impl NodeClient<'_> {
     pub fn request(&self, method: Method, path: &str) -> RequestBuilder {
         let url = format!("{}{path}", self.base);
-        self.client.http.request(method, url).timeout(self.client.timeout)
+        let request = self.client.http.request(method, url).timeout(self.client.timeout);
+        self.client.token.iter().fold(request, RequestBuilder::bearer_auth)
     }
 
     pub async fn send(&self, request: RequestBuilder) -> CallResult {

@@ -1,8 +1,9 @@
 //! The fuzzer. One seed decides a simulated cluster, its clients, and what happens to them.
 //!
 //! The **safety phase** is a series of rounds. In each, a few `faults` begin, the `operator` may
-//! change the cluster, and then the faults end. Meanwhile the `clients` work through the Rust client
-//! library, and tell the `checker` all that they see. The **liveness phase** follows without faults.
+//! change the cluster, and then the faults end. Meanwhile the `clients` work. The `checker` compares
+//! all that they see, and all that the nodes show to the `probe`, with the invariants and with a
+//! `model`. The **liveness phase** follows without faults.
 //!
 //! A failure's message begins with the name of the invariant in ARCHITECTURE.md.
 
@@ -10,15 +11,19 @@ mod checker;
 mod clients;
 mod faults;
 mod liveness;
+mod model;
 mod operator;
+mod probe;
 mod setup;
+mod shrink;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Display;
+use std::fmt::{self, Display};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use futures::future::join_all;
+use roster_probes::simulation::Mark;
 use roster_wire::cluster::{ClusterView, Role};
 use serde_json::json;
 use simulator::{Run, log, now};
@@ -26,17 +31,19 @@ use tokio::time::sleep;
 
 use crate::client::{CallResult, Client};
 use crate::cluster::Cluster;
-use crate::history::History;
 use checker::Checker;
 use clients::Clients;
-use faults::Faults;
-use setup::Setup;
+use faults::{DrawFault, Faults};
+use operator::Action;
+use probe::Probe;
+use setup::{Setup, Shape};
+pub use shrink::shrink;
 
-/// The last round of faults begins before this time.
-const SAFETY_PHASE: Duration = Duration::from_secs(30);
+/// The number of rounds in the safety phase; a crowd has half as many.
+const ROUNDS: usize = 6;
 
 /// Time limit for all that has to happen when there are no faults.
-const RECOVERS_WITHIN: Duration = Duration::from_secs(60);
+const RECOVERS_WITHIN: Duration = Duration::from_secs(90);
 
 /// Interval at which ended nodes are noticed, and conditions are probed.
 const TICK: Duration = Duration::from_millis(100);
@@ -44,96 +51,151 @@ const TICK: Duration = Duration::from_millis(100);
 /// Time limit of the fuzzer's own requests, which no fault of the network affects.
 const ASKS_FOR: Duration = Duration::from_secs(1);
 
-/// Runs one seed.
-pub fn run(seed: u64) -> Run {
-    simulator::run(seed, || async { Fuzzer::start().await.run().await })
+/// A seed, and the parts of its run that are left out.
+#[derive(Clone, Debug, Default)]
+pub struct Case {
+    pub seed: u64,
+    pub without: BTreeSet<String>,
 }
 
-/// Describes the failure of a run, if it has failed.
-pub fn report(seed: u64, run: &Run) -> Option<String> {
-    run.report(&format!("cargo xtask fuzz {seed}"))
+/// Shows the arguments of `cargo xtask fuzz` that run it.
+impl Display for Case {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let without = Vec::from_iter(self.without.iter().map(String::as_str)).join(",");
+        write!(f, "{}{}{without}", self.seed, if without.is_empty() { "" } else { " --without " })
+    }
+}
+
+pub struct Outcome {
+    pub run: Run,
+    /// The rounds, faults, operations, jobs and small limits that the run has had, by name.
+    pub parts: Vec<String>,
+    pub reached: BTreeSet<Mark>,
+}
+
+impl Outcome {
+    /// Describes the failure, if there is one.
+    pub fn report(&self, case: &Case) -> Option<String> {
+        self.run.report(&format!("cargo xtask fuzz {case}"))
+    }
+}
+
+pub fn run(case: &Case) -> Outcome {
+    let probe = Probe::new(case.clone());
+    let own = probe.clone();
+    let run = simulator::run(case.seed, || async { Fuzzer::start(own).await.run().await });
+    Outcome { run, parts: probe.parts(), reached: probe.reached() }
 }
 
 struct Fuzzer {
     setup: Setup,
+    /// What this run draws its faults and operations from.
+    kinds_of_faults: Vec<DrawFault>,
+    actions: Vec<Action>,
     cluster: Cluster,
     /// The nodes that should run, with the further arguments for their next start.
     members: BTreeMap<u64, Vec<String>>,
     /// The nodes whose removal was asked for.
     leaving: BTreeSet<u64>,
+    /// The nodes that stay broken to the end, and what keeps them so. They are no `members`.
+    broken: BTreeMap<u64, Faults>,
     /// The node that was last seen leading.
     leader: u64,
     /// `None` while there are no faults.
     faults: Option<Faults>,
     clients: Clients,
     checker: Checker,
-    states: History,
+    probe: Probe,
 }
 
 impl Fuzzer {
-    async fn start() -> Self {
-        let (setup, checker) = (Setup::draw(), Checker::default());
+    async fn start(probe: Probe) -> Self {
+        let setup = Setup::draw();
         log(format!("{setup:?}"));
+        let checker = Checker::new(setup.election_timeout);
+        probe.install(&checker, setup.shrunk_percent);
         let mut fuzzer = Self {
+            kinds_of_faults: swarm(faults::KINDS),
+            actions: swarm(Action::ALL),
             cluster: setup.plan(setup.first_nodes).prepare(),
             members: (1..=setup.first_nodes).map(|id| (id, Vec::new())).collect(),
             leaving: BTreeSet::new(),
+            broken: BTreeMap::new(),
             leader: 1,
             faults: None,
-            clients: Clients::new(&setup, &checker),
+            clients: Clients::new(&setup, &checker, &probe),
             checker,
-            states: History::new(),
+            probe,
             setup,
         };
+        fuzzer.create_tokens().await;
         fuzzer.grow().await;
         fuzzer.put("/v1/apps/brief", json!({"self_preservation": false})).await;
-        for app in ["pay", "workers", "ring"] {
+        for app in ["pay", "workers", "ring", setup::STEADY] {
             fuzzer.put(&format!("/v1/apps/{app}"), json!({})).await;
         }
         fuzzer.put("/v1/apps/ring/ring", json!({})).await;
-        fuzzer.put("/v1/shard-sets/poll", json!({"workers": "workers", "apps": ["pay"]})).await;
+        fuzzer
+            .put("/v1/shard-sets/poll", json!({"workers": "workers", "apps": ["pay", "a"]}))
+            .await;
+        fuzzer.put("/v1/shard-sets/steady", json!({"workers": setup::STEADY, "shards": 3})).await;
+        // Random writes put the instances of `b` into every state, so they make wayward workers.
+        fuzzer.put("/v1/apps/b", json!({"self_preservation": true})).await;
+        fuzzer.put("/v1/apps/b/ring", json!({})).await;
+        fuzzer.put("/v1/shard-sets/b", json!({"workers": "b", "shards": 4})).await;
         fuzzer.install_token().await;
-        fuzzer.clients.start_missing(fuzzer.members.keys());
+        if fuzzer.setup.shape == Shape::BrokenMinority {
+            fuzzer.break_minority().await;
+        }
+        fuzzer.supervise();
+        fuzzer.clients.start_missing();
         fuzzer.clients.start_auditor();
         fuzzer
     }
 
     async fn run(mut self) {
-        let safety_ends = now() + SAFETY_PHASE;
-        while now() < safety_ends {
-            self.pass(any_ms(0..=1_500)).await;
-            self.round().await;
+        let is_crowd = self.setup.shape == Shape::Crowd;
+        for round in 1..=if is_crowd { ROUNDS / 2 } else { ROUNDS } {
+            if self.probe.has(&format!("round{round}")) {
+                self.round(round, if is_crowd { 1 } else { 4 }).await;
+            }
         }
         self.check_liveness().await;
-        self.checker.check_logs(&self.cluster, self.setup.election_timeout);
-        self.checker.check_history();
+        self.checker.check_initial_states();
     }
 
-    async fn round(&mut self) {
-        let operation = self.prepare_operation().await;
+    async fn round(&mut self, round: usize, faults_max: usize) {
+        let pauses = Vec::from_iter((0..fastrand::usize(1..=faults_max)).map(|_| any_short_time()));
+        let (before, after, elects) = (any_ms(0..=1_500), any_ms(0..=4_000), fastrand::bool());
+        let (operates_at, head_start) =
+            (fastrand::usize(..pauses.len()), any_ms(0..=any([0, 10, 100])));
+        self.pass(before).await;
+        let has_operation = self.probe.has(&format!("operation{round}"));
+        let operation = if has_operation { self.prepare_operation().await } else { None };
         self.faults = Some(Faults::default());
-        let count = fastrand::usize(1..=4);
-        let operates_at = fastrand::usize(..count);
         let mut operated = None;
-        for fault in 0..count {
+        for (fault, pause) in pauses.into_iter().enumerate() {
             if let Some(operation) = operation.as_ref().filter(|_| fault == operates_at) {
                 operated = self.begin_operation(operation);
-                self.pass(any_ms(0..=any([0, 10, 100]))).await;
+                self.pass(head_start).await;
             }
-            self.begin_fault(operated).await;
-            self.pass(any_short_time()).await;
+            self.survey().await;
+            if self.probe.has(&format!("fault{round}.{}", fault + 1)) {
+                self.begin_fault(operated).await;
+            }
+            self.pass(pause).await;
         }
-        self.pass(any_ms(0..=4_000)).await;
+        self.pass(after).await;
         self.end_faults().await;
         match operation {
             Some(operation) if operation.needs_all_nodes() => self.end_operation(operation).await,
-            _ if fastrand::bool() => self.check_election().await,
+            _ if elects && self.broken.is_empty() => self.check_election().await,
             _ => {}
         }
     }
 
     fn client(&self) -> Client {
-        self.cluster.client().with_timeout(ASKS_FOR)
+        self.cluster.client().with_token(self.setup.operator_token()).with_timeout(ASKS_FOR)
     }
 
     fn any_member(&self) -> u64 {
@@ -184,15 +246,16 @@ impl Fuzzer {
     fn supervise(&mut self) {
         for id in self.cluster.ids() {
             let Some(status) = self.cluster.ended(id) else { continue };
-            let output = self.cluster.last_log(id);
-            let why = output.lines().last().unwrap_or_default();
             match status.code() {
                 Some(0) => {}
                 Some(1) if self.cluster.disk(id).has_failed() => {}
                 // A node with a damaged log needs a leader to heal itself.
-                Some(1) if why.contains("takes no part with this disk") => {}
+                Some(1) if self.checker.is_unfit(id) => {}
                 Some(2) if self.leaving.contains(&id) => drop(self.members.remove(&id)),
-                _ => panic!("L5: node {id} has stopped with {status}: {why}"),
+                _ => {
+                    let output = self.cluster.last_log(id);
+                    panic!("L5: node {id} has stopped with {status}: {:?}", output.lines().last());
+                }
             }
         }
         for (id, arguments) in self.members.iter().filter(|_| self.faults.is_none()) {
@@ -200,27 +263,18 @@ impl Fuzzer {
                 self.cluster.start(*id, &Vec::from_iter(arguments.iter().map(String::as_str)));
             }
         }
+        self.clients.set_nodes(self.members.keys().chain(self.broken.keys()));
     }
 
-    /// Asks the nodes that answer at once for their role, their state hash and a stale list.
+    /// Asks the nodes that answer at once which of them leads.
     async fn survey(&mut self) {
         let client = self.client().with_timeout(Duration::from_millis(10));
-        let ask = async |id: &u64| {
-            let at = client.at(*id);
-            (*id, tokio::join!(at.node(), at.get("/v1/apps/pay/instances?consistency=stale")))
-        };
-        let mut term = 0;
-        for (id, (status, list)) in join_all(self.members.keys().map(ask)).await {
-            if let Ok(list) = list {
-                assert_eq!(list.consistency.as_deref(), Some("stale"), "S3: node {id}: {list:?}");
-                self.checker.listed(id, &list.json());
-            }
-            let Some(status) = status.ok().filter(|status| status.applied > 0) else { continue };
-            self.states.saw_state(&status);
-            if status.role == Role::Leader && status.term > term {
-                (self.leader, term) = (id, status.term);
-            }
-        }
+        let ask = async |id: &u64| Some((client.at(*id).node().await.ok()?, *id));
+        let answers = join_all(self.members.keys().map(ask)).await.into_iter().flatten();
+        let leaders = answers.filter(|(status, _)| status.role == Role::Leader);
+        self.leader =
+            leaders.max_by_key(|(status, _)| status.term).map_or(self.leader, |(_, id)| id);
+        self.supervise();
     }
 
     /// Waits until all members answer linearizable reads, and as many of them vote as should.
@@ -238,6 +292,7 @@ impl Fuzzer {
                     Vec::from_iter(view.nodes.iter().filter(|it| it.votes).map(|it| &it.id));
                 // The leader adds no voter that would make their number even.
                 let enough = view.voters.min((view.nodes.len() - 1) | 1)..=view.voters;
+                let ids = ids.filter(|id| !it.broken.contains_key(id));
                 if !ids.clone().eq(it.members.keys().copied()) || !enough.contains(&voters.len()) {
                     let ids = Vec::from_iter(ids);
                     return Err(format!("node {id} says that {voters:?} of {ids:?} vote"));
@@ -248,6 +303,14 @@ impl Fuzzer {
         .await;
         self.members.values_mut().for_each(Vec::clear);
     }
+}
+
+/// Swarm testing: leaves out a random half of the kinds, and makes a few of the rest frequent. What
+/// one kind prevents, or needs to happen often, then gets its turn.
+fn swarm<T: Clone>(kinds: &[T]) -> Vec<T> {
+    let copies = |kind: &T| vec![kind.clone(); any([0, 0, 0, 0, 1, 1, 1, 4])];
+    let drawn = Vec::from_iter(kinds.iter().flat_map(copies));
+    if drawn.is_empty() { swarm(kinds) } else { drawn }
 }
 
 fn any_ms(range: RangeInclusive<u64>) -> Duration {

@@ -14,8 +14,10 @@ use std::time::Duration;
 
 use clap::Parser;
 use parking_lot::Mutex;
+use roster_probes::observe;
 use roster_server::config::Settings;
 use roster_server::node::start::{self, Ended};
+use roster_server::node::start_error::StartError;
 use roster_server::runtime::{RuntimeHandles, ThreadCounts};
 use simulator::Exit;
 use simulator::network::{self, Impaired, Impairment};
@@ -34,6 +36,11 @@ use crate::cluster::LOG_FILTER;
 
 /// Stands for the test's own clients where the id of a node is expected.
 pub const CLIENTS: u64 = simulator::MAIN_HOST;
+
+const TLS_PORT: u16 = 7443;
+
+/// Shown to the fuzzer by a node that ends because it cannot heal its disk.
+pub(crate) struct Unfit;
 
 /// Logs as `--log-format json` does, but with the true time, whatever a node's clock shows.
 fn start_logging() {
@@ -87,12 +94,21 @@ pub(crate) async fn serve(arguments: Vec<String>, disk: Disk, stop: Cancellation
     config.connections_max = 50_000;
     // A Unix socket cannot be simulated. The node goes without one if it cannot create it.
     config.admin_socket = config.data_dir.join("identity.json/admin.sock");
+    // The tests' clients have no TLS here. A node that requires it serves them at its usual port.
+    if serve.settings.certs.is_some() && serve.settings.allow_unauthenticated != Some(true) {
+        config.listen_plain = Some(config.listen);
+        config.listen.set_port(TLS_PORT);
+    }
+    observe!(disk.clone());
     let runtimes = RuntimeHandles { clients: Handle::current(), background: Handle::current() };
     match start::run(config, Arc::new(disk), runtimes, stop).await {
         Ok(Ended::Stopped) => Exit::Code(0),
         Ok(Ended::ToReturnAsNewDisk) => Exit::Restart,
         Err(e) => {
             simulator::log(format!("error: {e}"));
+            if matches!(e, StartError::Unfit(_)) {
+                observe!(Unfit);
+            }
             Exit::Code(if e.outlasts_restart() { 2 } else { 1 })
         }
     }

@@ -46,6 +46,8 @@ pub enum Line {
         restart_from: u64,
     },
     Bye(u64),
+    /// The watch's token was revoked.
+    Forbidden,
 }
 
 /// A `put` or `delete` event. `object` is the event's JSON without its field `more`.
@@ -76,6 +78,7 @@ impl Line {
             Some("bookmark") => Self::Bookmark(number("revision")),
             Some("lagging") => Self::Lagging(number("revision")),
             Some("bye") => Self::Bye(number("revision")),
+            Some("forbidden") => Self::Forbidden,
             Some("compacted") => Self::Compacted { restart_from: number("restart_from") },
             Some("put" | "delete") => {
                 let revision = number("revision");
@@ -181,7 +184,8 @@ impl Stream {
             | Line::Bookmark(_)
             | Line::Lagging(_)
             | Line::Compacted { .. }
-            | Line::Bye(_) => {}
+            | Line::Bye(_)
+            | Line::Forbidden => {}
         }
         Ok(line)
     }
@@ -229,7 +233,10 @@ impl Stream {
             Line::InitialStateEnd(at) | Line::Bookmark(at) | Line::Lagging(at) | Line::Bye(at) => {
                 Some(*at)
             }
-            Line::Event(_) | Line::InitialStateBegin(_) | Line::Compacted { .. } => None,
+            Line::Event(_)
+            | Line::InitialStateBegin(_)
+            | Line::Compacted { .. }
+            | Line::Forbidden => None,
         }
     }
 

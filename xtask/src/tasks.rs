@@ -67,7 +67,7 @@ pub const LINT: Task = task(
 const DOCS: Task = task(
     "docs",
     "Check the comments with rustdoc, and the code without the features that tests switch on",
-    "RUSTDOCFLAGS=-Dwarnings nice -n 19 cargo doc --locked --workspace --no-deps --document-private-items",
+    "nice -n 19 cargo check --locked && RUSTDOCFLAGS=-Dwarnings nice -n 19 cargo doc --locked --workspace --no-deps --document-private-items",
 );
 /// Tests with real nodes often wait, so more of them run than there are cores.
 const TESTS: Task = task(
@@ -80,8 +80,11 @@ const QUICK_TESTS: Task = task(
     "Run the Rust tests that start no cluster",
     "cargo test --locked --workspace --profile dev --no-fail-fast --lib --bins --test api --test client --test registry",
 );
-const FUZZER: Task =
-    task("fuzzer", "Run 16 seeds of the fuzzer", r#"nice -n 19 "$(dirname "$roster")/fuzz" 0..16"#);
+const FUZZER: Task = task(
+    "fuzzer",
+    "Run 16 seeds of the fuzzer",
+    r#"nice -n 19 "$(dirname "$roster")/fuzz" 0..16 --require-marks"#,
+);
 const PYTHON: Task =
     task("python", "Test the Python client", r#"clients/python/run-tests "$roster""#);
 const OPENSTACK: Task =

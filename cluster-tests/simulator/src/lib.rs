@@ -44,6 +44,7 @@ pub type Host = u64;
 
 /// The host of the function that [`run`] is given.
 pub const MAIN_HOST: Host = 0;
+const MAIN_NAME: &str = "test";
 
 /// The resolution of simulated time, which is that of tokio's timers.
 const STEP: Duration = Duration::from_millis(1);
@@ -95,6 +96,11 @@ pub fn now() -> Duration {
     with(|simulation| simulation.now)
 }
 
+/// Returns the host of the calling process.
+pub fn host() -> Host {
+    with(|simulation| simulation.processes[simulation.current.index()].host)
+}
+
 /// Returns a real folder that is removed after the run. The trace does not show its name.
 pub fn folder() -> PathBuf {
     with(|simulation| simulation.folder.path().to_owned())
@@ -142,7 +148,7 @@ fn drive<F: Future<Output = ()> + 'static>(seed: u64, main: impl FnOnce() -> F) 
         folder,
     }));
     let mut main = Some(main().map(|()| Exit::Code(0)));
-    spawn(MAIN_HOST, "test", move || main.take().expect("it does not restart"));
+    spawn(MAIN_HOST, MAIN_NAME, move || main.take().expect("it does not restart"));
 
     let mut executors: Vec<Option<Executor>> = Vec::new();
     let failure = loop {

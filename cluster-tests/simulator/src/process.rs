@@ -40,7 +40,7 @@ pub struct Process(usize);
 type Main = Box<dyn FnMut() -> LocalBoxFuture<'static, Exit>>;
 
 pub(crate) struct ProcessState {
-    host: Host,
+    pub host: Host,
     pub name: String,
     pub output: String,
     main: Option<Main>,

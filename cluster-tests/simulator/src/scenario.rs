@@ -5,9 +5,6 @@ use crate::{Run, run};
 /// The seed of all tests, unless `ROSTER_TEST_SEED` names another.
 const SEED: u64 = 1;
 
-/// Number of lines of the trace that a failure shows.
-const LINES_SHOWN: usize = 60;
-
 /// Makes an `async fn` a test that runs in a simulation: `#[apply(simulated)]`.
 #[macro_export]
 macro_rules! simulated {
@@ -38,7 +35,8 @@ pub fn run_scenario<F: Future<Output = ()> + 'static>(name: &str, test: impl FnO
 impl Run {
     /// Describes the failure of the run, if it has failed. `replay` is the command that repeats it.
     pub fn report(&self, replay: &str) -> Option<String> {
-        let (failure, events) = (self.failure.as_ref()?, self.trace.tail(LINES_SHOWN));
+        let failure = self.failure.as_ref()?;
+        let events = self.trace.about(failure);
         Some(format!("{events}\n\nFailed after {:?}: {failure}\nReplay: {replay}", self.lasted))
     }
 }

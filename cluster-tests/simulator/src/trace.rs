@@ -1,9 +1,14 @@
 //! The record of a run.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use crate::with;
+
+/// A failure shows this many lines of each kind, and so much of each line.
+const LINES_SHOWN: usize = 30;
+const LINE_CHARS_MAX: usize = 400;
 
 /// All lines that the processes have logged, and a digest of the time and order of all packets.
 #[derive(Clone, Debug, Default)]
@@ -29,9 +34,33 @@ impl Trace {
         }
     }
 
-    /// Returns the last `count` lines as one text.
-    pub fn tail(&self, count: usize) -> String {
-        self.lines[self.lines.len().saturating_sub(count)..].join("\n")
+    /// Returns the lines that may explain a failure: the last ones, and before them those that have
+    /// a name or a long number of its `message`, and those of the main process.
+    pub fn about(&self, message: &str) -> String {
+        let words = message.split(|c: char| !c.is_alphanumeric() && !"/-_.:".contains(c));
+        let is_subject = |word: &&str| {
+            (word.len() > 2 && word.contains('/'))
+                || (word.len() > 9 && word.parse::<u64>().is_ok())
+        };
+        let subjects =
+            Vec::from_iter(words.map(|word| word.trim_end_matches(['.', ':'])).filter(is_subject));
+        // The API has an instance `a/1` in its paths as `a/instances/1`.
+        let paths = Vec::from_iter(subjects.iter().map(|it| it.replacen('/', "/instances/", 1)));
+        let is_about = |line: &str| {
+            subjects
+                .iter()
+                .copied()
+                .chain(paths.iter().map(String::as_str))
+                .any(|it| line.contains(it))
+        };
+        let is_main = |line: &str| line.split_whitespace().nth(1) == Some(crate::MAIN_NAME);
+        let last = |wanted: &dyn Fn(&str) -> bool| {
+            let lines = self.lines.iter().enumerate().rev().filter(|(_, line)| wanted(line));
+            Vec::from_iter(lines.take(LINES_SHOWN))
+        };
+        let shown =
+            BTreeMap::from_iter([last(&|_| true), last(&is_about), last(&is_main)].concat());
+        Vec::from_iter(shown.values().map(|line| format!("{line:.LINE_CHARS_MAX$}"))).join("\n")
     }
 }
 

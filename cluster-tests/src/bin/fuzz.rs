@@ -1,5 +1,6 @@
 //! Runs seeds of the fuzzer, on all cores.
 
+use std::collections::BTreeMap;
 use std::num::NonZero;
 use std::ops::Range;
 use std::process::ExitCode;
@@ -9,8 +10,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use clap::Parser;
-use cluster_tests::fuzzer;
+use cluster_tests::fuzzer::{self, Case};
 use parking_lot::Mutex;
+use roster_probes::simulation::{Mark, marks};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -18,12 +20,24 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// A seed takes seconds. One that takes this long has probably met a loop that never yields.
 const STUCK_AFTER: Duration = Duration::from_secs(300);
 
+/// Lists the marks that a few seeds need not reach.
+const MANUAL: &str = include_str!("../../../docs/simulation.md");
+
 /// Simulates whole clusters with clients and faults, and checks the invariants of ARCHITECTURE.md
 #[derive(Parser)]
 struct Arguments {
     /// One seed, or a range such as 0..100 [default: random ones, until one fails]
     #[arg(value_parser = seeds)]
     seeds: Option<Range<u64>>,
+    /// Leave out these parts of the run, as the report of a failure names them
+    #[arg(long, value_delimiter = ',', value_name = "PART,…")]
+    without: Vec<String>,
+    /// Fail if the seeds miss a mark that docs/simulation.md does not list as rare
+    #[arg(long)]
+    require_marks: bool,
+    /// Print for each mark how many seeds have reached it
+    #[arg(long)]
+    marks: bool,
     /// Go on after a failure, and print only one line for each
     #[arg(long)]
     keep_going: bool,
@@ -50,6 +64,8 @@ struct Totals {
     passed: u64,
     failed: u64,
     simulated: Duration,
+    /// The number of seeds that have reached each mark.
+    reached: BTreeMap<Mark, u64>,
 }
 
 fn main() -> ExitCode {
@@ -73,14 +89,73 @@ fn main() -> ExitCode {
                 .spawn(|| std::iter::from_fn(take).for_each(|seed| run(seed, &arguments, &totals)));
         }
     });
-    let Totals { passed, failed, simulated } = totals.into_inner();
+    let Totals { passed, failed, simulated, reached } = totals.into_inner();
+    let has_marks =
+        (passed + failed == 1 && !arguments.marks) || report_marks(&reached, &arguments);
     let (simulated, took) = (simulated.as_secs(), began.elapsed().as_secs_f64());
     println!("{passed} seeds passed, {failed} failed; {simulated} s simulated in {took:.1} s");
-    if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if failed == 0 && has_marks { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+/// Prints the marks that no seed has reached. Returns false if one of them is required.
+fn report_marks(reached: &BTreeMap<Mark, u64>, arguments: &Arguments) -> bool {
+    let mut all = Vec::from_iter(marks());
+    all.sort_by_key(|mark| (mark.file, mark.text));
+    let mut is_complete = true;
+    for mark @ Mark { text, file } in all {
+        match reached.get(&mark) {
+            Some(count) if arguments.marks => println!("{count:5} seeds: {text} ({file})"),
+            Some(_) => {}
+            None if MANUAL.contains(text) => println!("not reached, and known as rare: {text}"),
+            None => {
+                println!("NOT REACHED: {text} ({file})");
+                is_complete = false;
+            }
+        }
+    }
+    is_complete || !arguments.require_marks
 }
 
 fn run(seed: u64, arguments: &Arguments, totals: &Mutex<Totals>) {
-    let (_running, ended) = mpsc::channel::<()>();
+    let case = Case { seed, without: arguments.without.iter().cloned().collect() };
+    let running = watch_for_hang(seed);
+    let mut outcome = fuzzer::run(&case);
+    if arguments.twice && outcome.run.failure.is_none() {
+        outcome.run.failure = outcome.run.trace.difference(&fuzzer::run(&case).run.trace);
+    }
+    drop(running);
+    if arguments.trace {
+        println!("{}", outcome.run.trace.lines.join("\n"));
+    }
+    let is_first_failure = {
+        let mut totals = totals.lock();
+        totals.simulated += outcome.run.lasted;
+        outcome.reached.iter().for_each(|mark| *totals.reached.entry(*mark).or_default() += 1);
+        if outcome.run.failure.is_some() {
+            totals.failed += 1;
+        } else {
+            totals.passed += 1;
+        }
+        totals.failed == 1
+    };
+    let (Some(failure), Some(report)) = (&outcome.run.failure, outcome.report(&case)) else {
+        return;
+    };
+    if arguments.keep_going || !is_first_failure {
+        return println!("seed {seed}: {:.300}", failure.replace('\n', " "));
+    }
+    println!("{report}");
+    if !arguments.trace && !arguments.twice {
+        println!("\nLooking for a smaller run that fails in the same way; Ctrl-C stops that.");
+        let (smallest, outcome) = fuzzer::shrink(case, outcome, |case| println!("  {case}"));
+        let report = outcome.report(&smallest).expect("it has failed");
+        println!("\n{report}\nThe smallest run has: {}", outcome.parts.join(", "));
+    }
+}
+
+/// Prints a hint unless the result is dropped in time.
+fn watch_for_hang(seed: u64) -> mpsc::Sender<()> {
+    let (running, ended) = mpsc::channel();
     thread::spawn(move || {
         if ended.recv_timeout(STUCK_AFTER) == Err(RecvTimeoutError::Timeout) {
             eprintln!(
@@ -90,20 +165,5 @@ fn run(seed: u64, arguments: &Arguments, totals: &Mutex<Totals>) {
             );
         }
     });
-    let mut run = fuzzer::run(seed);
-    if arguments.twice && run.failure.is_none() {
-        run.failure = run.trace.difference(&fuzzer::run(seed).trace);
-    }
-    if arguments.trace {
-        println!("{}", run.trace.lines.join("\n"));
-    }
-    match &run.failure {
-        Some(failure) if arguments.keep_going => {
-            println!("seed {seed}: {:.300}", failure.replace('\n', " "));
-        }
-        _ => fuzzer::report(seed, &run).iter().for_each(|report| println!("{report}")),
-    }
-    let mut totals = totals.lock();
-    totals.simulated += run.lasted;
-    if run.failure.is_some() { totals.failed += 1 } else { totals.passed += 1 }
+    running
 }

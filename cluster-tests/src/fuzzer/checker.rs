@@ -1,51 +1,110 @@
-//! Collects what the clients see, and checks the S invariants with it.
+//! Checks the S invariants with all that the `nodes` do, and all that the clients and their
+//! `watches` see. Each check is made as soon as it can be, so a run ends at its violation.
+
+mod nodes;
+mod translate;
+mod watches;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
-use roster_client::{Item, Registered};
-use serde::Deserialize;
+use roster_registry::catalog::Catalog;
+use roster_storage::raft_types::LogId;
+use roster_wire::error::Code;
 use serde_json::Value;
 use simulator::clocks::true_time;
-use simulator::now;
+use simulator::{Host, now};
 
+use super::model::{
+    Answer, Author, Entry, Model, Patch, Record, Records, Reply, Write, difference,
+};
 use super::setup::DRIFT_PPM_MAX;
-use crate::cluster::Cluster;
-use crate::history::{Incarnation, check_leaders, check_once, logged_removals};
-use crate::watch::{Listener, WatchHistory, Write};
+use crate::simulation::Disk;
 
 /// Shared by all processes of a run. Cheap to clone.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub struct Checker(Arc<Mutex<Seen>>);
 
 #[derive(Default)]
 struct Seen {
+    leader_lease: Duration,
+    /// The agreed order, by revision. That of a restored cluster follows.
+    log: BTreeMap<u64, Step>,
+    disks: BTreeMap<Host, Disk>,
+    /// The last revision that each node has applied since its start.
+    applied: BTreeMap<Host, u64>,
+    /// The nodes that have stopped because they cannot heal their disk.
+    unfit: BTreeSet<Host>,
+    /// By term: its leader, and the time at which that began to count TTLs.
+    leaders: BTreeMap<u64, Host>,
+    leases_opened: BTreeMap<u64, Duration>,
     /// The highest revision of any answer.
     newest: u64,
     /// The times of the restores, in microseconds. Revisions of later clusters are above them.
     restores: Vec<u64>,
-    leases: BTreeMap<Incarnation, Lease>,
+    /// The revision of the backup that was last restored.
+    backup: Option<u64>,
+    /// By session.
+    leases: BTreeMap<u64, Lease>,
     /// For each lock, shard and key: the highest fencing token that was used, and by whom.
     holders: BTreeMap<String, (u64, String)>,
     /// All watches, also those of killed clients.
-    listeners: Vec<Listener>,
-    history: WatchHistory,
-    /// The marks of the writes that watches have shown.
-    applied: BTreeSet<String>,
+    watches: Vec<watches::Watch>,
+    /// The highest revision that each subscriber has acknowledged.
+    acknowledged: BTreeMap<String, u64>,
+    /// The events of each revision, as the first watch of everything has got them.
+    events: BTreeMap<u64, Vec<Value>>,
+    /// The marks of the writes that have taken effect, each with its revision.
+    marks: BTreeMap<String, u64>,
     /// The marks of the writes that must have no effect, each with the reason.
-    not_applied: Vec<(String, &'static str)>,
+    not_applied: BTreeMap<String, &'static str>,
     /// The last time at which each job of each client has succeeded.
     progress: BTreeMap<String, Duration>,
 }
 
-/// The last renewal of an instance that its client relies on.
-#[derive(Debug)]
+/// An entry of the agreed order, and the state after it.
+#[derive(Clone)]
+struct Step {
+    /// As the first node has applied it; `None` for the state with which a cluster begins.
+    applied: Option<(LogId, Catalog)>,
+    time: Duration,
+    write: Write,
+    answer: Answer,
+    model: Model,
+    /// Shared with the step before if they are the same.
+    records: Arc<Records>,
+}
+
+/// What clients were promised about a session.
+#[derive(Debug, Default)]
 struct Lease {
-    renewed: SystemTime,
-    ends: SystemTime,
-    ttl: Duration,
+    /// The time at which the last acknowledged heartbeat was sent.
+    renewed: Option<Duration>,
+    /// The time until which a client relies on it.
+    relied_on: Duration,
+    /// True if its client sends heartbeats to a majority of the nodes, all the time.
+    is_steady: bool,
+    /// The time of its eviction, and its TTL then.
+    evicted: Option<(Duration, Duration)>,
+}
+
+impl Lease {
+    fn check(&self, session: u64) {
+        let Some((evicted, ttl)) = self.evicted else { return };
+        let ends =
+            self.renewed.map_or(self.relied_on, |sent| self.relied_on.max(sent + shortest(ttl)));
+        assert!(
+            self.renewed < Some(evicted),
+            "S5: session {session} is renewed after its eviction: {self:?}"
+        );
+        assert!(ends <= evicted, "S4: session {session} is evicted within its lease: {self:?}");
+        assert!(
+            !self.is_steady,
+            "L1: session {session} is evicted, although its client reaches a majority"
+        );
+    }
 }
 
 /// Returns the true time in which the fastest clock advances by `span`.
@@ -60,9 +119,23 @@ impl Seen {
 }
 
 impl Checker {
+    pub fn new(leader_lease: Duration) -> Self {
+        Self(Arc::new(Mutex::new(Seen { leader_lease, ..Seen::default() })))
+    }
+
     /// Returns the highest revision that any client has been told.
     pub fn newest(&self) -> u64 {
         self.0.lock().newest
+    }
+
+    /// Returns the newest state, from which clients take the names and numbers for their requests.
+    pub fn model(&self) -> Model {
+        self.0.lock().log.values().next_back().map(|step| step.model.clone()).unwrap_or_default()
+    }
+
+    /// Returns whether a node has stopped because no leader lets it heal its disk.
+    pub fn is_unfit(&self, node: Host) -> bool {
+        self.0.lock().unfit.contains(&node)
     }
 
     /// Returns the number of restores that came before the cluster with this revision.
@@ -70,9 +143,13 @@ impl Checker {
         self.0.lock().generation(revision)
     }
 
-    pub fn restored(&self) {
+    /// Records that all nodes are lost, and that new ones begin with the backup of this revision.
+    pub fn restored(&self, backup: u64) {
         let since_1970 = true_time().duration_since(SystemTime::UNIX_EPOCH).expect("it is later");
-        self.0.lock().restores.push(since_1970.as_micros() as u64);
+        let mut seen = self.0.lock();
+        seen.restores.push(since_1970.as_micros() as u64);
+        seen.backup = Some(backup);
+        seen.leaders.clear();
     }
 
     /// Checks the revision of an answer. `known` is [`Self::newest`] from before its request.
@@ -83,12 +160,110 @@ impl Checker {
         seen.newest = seen.newest.max(revision);
     }
 
-    /// Records that an instance lives for `span` after the time `from`.
-    pub fn lives(&self, registered: &Registered, from: SystemTime, span: Duration) {
-        let (app, id) = (registered.app.clone(), registered.id.clone());
-        let incarnation = Incarnation { app, id, incarnation: registered.incarnation.0 };
-        let (ends, ttl) = (from + shortest(span), registered.ttl.duration());
-        self.0.lock().leases.insert(incarnation, Lease { renewed: from, ends, ttl });
+    /// Checks that an answer is that of this write at this revision. A node may also answer from the
+    /// state of that revision, if the write would be refused or change nothing.
+    pub fn wrote(&self, write: &Write, token: Option<&str>, revision: u64, answer: &Answer) {
+        let seen = self.0.lock();
+        let step = seen.log.get(&revision);
+        let step = step
+            .unwrap_or_else(|| panic!("S1: {write:?} got revision {revision}, which no node has"));
+        if step.write == *write && step.answer == *answer {
+            return;
+        }
+        let model = &step.model;
+        let is_right = match (write, answer) {
+            (Write::Acquire { lock, by, waits: true, .. }, Ok(Reply::Holds(token))) => {
+                model.request(lock, by).is_some_and(|request| request.token == Some(*token))
+            }
+            // Whoever shares the owner can end a wait at any moment, and begin another.
+            (Write::Acquire { waits: true, .. }, Err(_)) => true,
+            // A waiter that gives up is told of the holder at a later revision.
+            (Write::Acquire { .. }, Err(Code::LockHeld)) => {
+                seen.log.range(..revision).any(|(_, it)| it.write == *write && it.answer == *answer)
+            }
+            (
+                Write::Patch(Patch { key, health: Some(health), .. }),
+                Ok(Reply::Changed { incarnation }),
+            ) => model
+                .instances
+                .get(key)
+                .is_some_and(|it| (it.health, it.incarnation) == (*health, *incarnation)),
+            (Write::ClearOverride(key), Err(Code::UnknownOverride)) => {
+                !model.overrides.contains_key(key)
+            }
+            (_, Ok(_)) => false,
+            (_, Err(_)) => {
+                let author = token.map(|name| Author { name: name.into(), known_at: revision });
+                let (revision, write) = (revision + 1, write.clone());
+                let entry = Entry {
+                    revision,
+                    term: 0,
+                    time_ms: 0,
+                    author,
+                    repeatable: None,
+                    call: 0,
+                    write,
+                };
+                model.clone().apply(&entry).1 == *answer
+            }
+        };
+        assert!(
+            is_right,
+            "S1: {write:?} got {answer:?} at revision {revision}, which has {:?} for {:?}",
+            step.answer, step.write
+        );
+    }
+
+    /// Checks that a read has returned the `wanted` records as of its revision.
+    pub fn read(
+        &self,
+        request: &str,
+        revision: u64,
+        wanted: impl Fn(&Record) -> bool,
+        found: &Records,
+    ) {
+        // The first state of a cluster is known once it has an entry.
+        let Some(records) = self.records(revision) else { return };
+        if let Some(wrong) = difference(&records, wanted, found) {
+            panic!("S1: for {request} at revision {revision}, {wrong}");
+        }
+    }
+
+    pub fn records(&self, revision: u64) -> Option<Arc<Records>> {
+        Some(self.0.lock().log.get(&revision)?.records.clone())
+    }
+
+    /// Checks that a token that was served at this revision was not revoked then.
+    pub fn served(&self, request: &str, token: &str, revision: u64) {
+        let seen = self.0.lock();
+        let mut since = seen.log.range(revision..).map(|(_, it)| &it.model.tokens).peekable();
+        let is_valid = since.peek().is_none() || since.any(|tokens| tokens.contains_key(token));
+        assert!(
+            is_valid,
+            "L6: {request} was served at revision {revision}, with the revoked token {token}"
+        );
+    }
+
+    fn promise(&self, session: u64, change: impl FnOnce(&mut Lease)) {
+        let mut seen = self.0.lock();
+        let lease = seen.leases.entry(session).or_default();
+        change(lease);
+        lease.check(session);
+    }
+
+    /// Records that a heartbeat which was sent at this time is acknowledged.
+    pub fn renewed(&self, session: u64, sent: Duration) {
+        self.promise(session, |lease| lease.renewed = lease.renewed.max(Some(sent)));
+    }
+
+    /// Records that a client library takes a session for alive, for `span` from now.
+    pub fn relies_on(&self, session: u64, span: Duration) {
+        self.promise(session, |lease| lease.relied_on = now() + shortest(span));
+    }
+
+    /// Records that a session gets heartbeats through a majority of the nodes from now on.
+    pub fn is_steady(&self, session: u64) {
+        self.promise(session, |lease| lease.is_steady = true);
     }
 
     /// Acts as a store that checks fencing tokens. A client calls this only while it is sure to be
@@ -108,35 +283,13 @@ impl Checker {
         );
     }
 
-    pub fn acknowledged(&self, write: Write) {
-        self.0.lock().history.acknowledged(write);
-    }
-
-    /// Records a list of the app `pay`. Node 0 stands for an unknown one.
-    pub fn listed(&self, node: u64, list: &Value) {
-        self.0.lock().history.listed(node, "pay", list);
-    }
-
-    /// Records that the registration whose metadata `write` is `mark` must have no effect.
+    /// Records that the write whose metadata `write` is `mark` must have no effect.
     pub fn must_not_be_applied(&self, mark: String, why: &'static str) {
-        self.0.lock().not_applied.push((mark, why));
-    }
-
-    /// Returns the number for [`Self::watched`].
-    pub fn add_watch(&self, listener: Listener) -> usize {
         let mut seen = self.0.lock();
-        seen.listeners.push(listener);
-        seen.listeners.len() - 1
-    }
-
-    pub fn watched(&self, watch: usize, item: &Item) {
-        let mut seen = self.0.lock();
-        seen.listeners[watch].take_item(item);
-        if let Item::Changed(event) = item
-            && let Some((_, rest)) = event.line.split_once(r#""write":""#)
-        {
-            seen.applied.extend(rest.split('"').next().map(String::from));
+        if let Some(revision) = seen.marks.get(&mark) {
+            panic!("{why}, but the write {mark:?} took effect at revision {revision}");
         }
+        seen.not_applied.insert(mark, why);
     }
 
     /// Records that a job has succeeded.
@@ -152,72 +305,5 @@ impl Checker {
     /// Returns a job that has not succeeded since `time`.
     pub fn idle_since(&self, time: Duration) -> Option<String> {
         self.0.lock().progress.iter().find(|(_, last)| **last < time).map(|(job, _)| job.clone())
-    }
-
-    /// Checks what the nodes of a cluster have logged: S4, S5, S6, S7 and S14.
-    pub fn check_logs(&self, cluster: &Cluster, leader_lease: Duration) {
-        check_leaders(cluster);
-        let logs: Vec<_> = cluster.ids().into_iter().map(|id| (id, lines(cluster, id))).collect();
-        logs.iter().for_each(|(id, lines)| check_terms(*id, lines));
-        let all_lines = logs.iter().flat_map(|(_, lines)| lines);
-        let leaderships: BTreeMap<_, _> = all_lines
-            .filter(|line| line.message.starts_with("this node is now the leader"))
-            .filter_map(|line| {
-                Some((line.revision?, humantime::parse_rfc3339(&line.timestamp).ok()?))
-            })
-            .collect();
-        let removals = logged_removals(cluster);
-        check_once(&removals);
-        let seen = self.0.lock();
-        for removal in removals.iter().filter(|removal| removal.reason == "expired") {
-            let Some(lease) = seen.leases.get(&removal.incarnation) else { continue };
-            assert!(lease.renewed <= removal.at, "S5: {lease:?} was renewed after {removal:?}");
-            assert!(lease.ends <= removal.at, "S4: {lease:?} had not ended at {removal:?}");
-            // A new leader gives the instances that it finds a whole TTL and one leader lease.
-            let leadership = leaderships.range(removal.incarnation.incarnation..removal.revision);
-            if let Some((_, began)) = leadership.last() {
-                let earliest = *began + shortest(lease.ttl + leader_lease);
-                assert!(earliest <= removal.at, "S4: a new leader has hurried {removal:?}");
-            }
-        }
-    }
-
-    /// Checks that all watches, lists and writes fit one history: S1, S6, S8, S10 and S19.
-    pub fn check_history(&self) {
-        let seen = self.0.lock();
-        seen.listeners.iter().for_each(|listener| seen.history.record(listener.clone()));
-        seen.history.check();
-        for (mark, why) in &seen.not_applied {
-            assert!(!seen.applied.contains(mark), "{why}, but the write {mark:?} took effect");
-        }
-    }
-}
-
-/// A line of a node's log.
-#[derive(Deserialize)]
-struct Line {
-    timestamp: String,
-    message: String,
-    disk_id: Option<String>,
-    term: Option<u64>,
-    revision: Option<u64>,
-}
-
-fn lines(cluster: &Cluster, node: u64) -> Vec<Line> {
-    cluster.logs(node).concat().lines().filter_map(|line| serde_json::from_str(line).ok()).collect()
-}
-
-/// Checks that no process of a node begins with an older vote than its disk had before (S7).
-fn check_terms(node: u64, lines: &[Line]) {
-    let (mut disk, mut stored) = (&None, None);
-    for line in lines {
-        match line.message.as_str() {
-            "starting node" if line.disk_id != *disk => (disk, stored) = (&line.disk_id, None),
-            "leader elected" => stored = stored.max(line.term),
-            "state loaded, Raft started" => {
-                assert!(line.term >= stored, "S7: node {node} forgot its vote of term {stored:?}");
-            }
-            _ => {}
-        }
     }
 }

@@ -1,9 +1,17 @@
-//! The clients: a few processes on hosts of their own, each of which does all the jobs of a run
-//! through the Rust client library.
+//! The clients: a few processes on hosts of their own, each of which does the jobs of a run again and
+//! again. The jobs in this file use the Rust client library, the others speak `plain` HTTP.
+
+mod drains;
+mod plain;
+mod protocols;
+mod reads;
+mod steady;
+mod writes;
 
 use std::collections::BTreeMap;
 use std::future::pending;
 use std::path::PathBuf;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,24 +19,36 @@ use async_trait::async_trait;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use roster_client::{
-    AcquiredLock, Answer, Call, Client, Code, Error, HeldLock, Item, LockSettings, OpenedSession,
-    Options, Outcome, Registered, Registration, Revision, SessionSettings, ShardToken, ShardWork,
+    AcquiredLock, Answer, Call, Client, Code, Error, Item, LockSettings, OpenedSession, Options,
+    Outcome, Registered, Registration, Revision, SessionSettings, ShardToken, ShardWork,
     ShardWorkerSettings, Status, Token, WatchRequest, new_idempotency_key,
 };
 use serde_json::{Value, json};
-use simulator::clocks::true_time;
-use simulator::{Exit, Host, MAIN_HOST, Process, log, now};
+use simulator::{Exit, Host, Process, log, now};
 use tokio::task::{AbortHandle, spawn_local};
 use tokio::time::{sleep, timeout};
 
 use super::checker::Checker;
-use super::setup::Setup;
-use super::{any, any_ms, one_in};
-use crate::client::instance;
+use super::probe::Probe;
+use super::setup::{self, Setup, Shape, token_text};
+use super::{any, any_ms, one_in, swarm};
+use crate::client::{self, instance};
 use crate::simulation::addresses;
-use crate::watch::{Interest, Listener, Write};
+use crate::watch::{Interest, Listener};
+use steady::Held;
 
+/// The hosts that faults hit, and that of the steady client.
 pub const HOSTS: [Host; 3] = [101, 102, 103];
+const STEADY_HOST: Host = 104;
+
+/// No run has more nodes, counting those that were removed.
+const NODES_MAX: u64 = 16;
+
+/// The number of clients on each host of a crowd.
+const CROWD_PER_HOST: u64 = 33;
+
+/// Pauses grow with the number of jobs, so that all together begin about 60 times per second.
+const PAUSE_MS_PER_JOB: u64 = 50;
 
 /// The TTL of workers and of the holders of locks.
 const TTL: Duration = Duration::from_secs(2);
@@ -42,7 +62,7 @@ const STOPS_WITHIN_MS: u64 = 300;
 /// The time after which a call to a single node is given up.
 const PATIENCE: Duration = Duration::from_millis(700);
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Job {
     KeepAlive,
     FallSilent,
@@ -51,54 +71,154 @@ enum Job {
     Lock,
     Lead,
     /// One of two sessions that compete for a lock, and give up on slow nodes.
-    LockImpatiently(#[expect(dead_code, reason = "it tells the two apart by name")] u8),
+    LockImpatiently(u8),
     WorkOnShards,
     JoinRing,
+    Agent,
+    WriteInstances,
+    WriteLocks,
+    Renew,
+    Release,
+    Read,
+    WatchPlainly,
+    Dawdle,
+    Drain,
+    Subscribe,
+    Revoke,
+    Consul,
+    Eureka,
+    Sentinel,
+    Stay(Held),
+}
+
+/// The jobs that make sense only together. A group is named after its first job.
+const GROUPS: &[&[Job]] = &[
+    &[Job::KeepAlive],
+    &[Job::FallSilent],
+    &[Job::Write],
+    &[Job::Watch],
+    &[Job::Lock, Job::Lead],
+    &[Job::LockImpatiently(0), Job::LockImpatiently(1)],
+    &[Job::WorkOnShards, Job::KeepAlive],
+    &[Job::JoinRing],
+    &[Job::Agent],
+    &[Job::WriteInstances, Job::Renew, Job::Release],
+    &[Job::WriteInstances, Job::Read],
+    &[Job::WriteLocks, Job::Renew],
+    &[Job::Read],
+    &[Job::WatchPlainly],
+    &[Job::Dawdle],
+    &[Job::Drain, Job::Subscribe],
+    &[Job::Consul],
+    &[Job::Eureka],
+    &[Job::Sentinel],
+];
+
+impl Job {
+    /// Returns whether one client may do this job several times at once.
+    fn may_be_frequent(self) -> bool {
+        use Job::{Read, Renew, WatchPlainly, WriteInstances, WriteLocks};
+        matches!(self, WriteInstances | WriteLocks | Renew | Read | WatchPlainly)
+    }
+}
+
+/// What all clients of a run have in common.
+struct Shared {
+    token_file: Option<PathBuf>,
+    /// The present members.
+    nodes: Mutex<Vec<u64>>,
+    /// The node that the steady client does not reach.
+    unreached: Option<u64>,
+    has_broken_nodes: bool,
+    /// The longest pause between two runs of a job.
+    pause_ms_max: u64,
+    checker: Checker,
 }
 
 pub struct Clients {
-    /// Each run leaves some jobs out, so that the others also meet a quiet cluster.
-    jobs: Vec<Job>,
-    token_file: Option<PathBuf>,
-    checker: Checker,
+    shared: Rc<Shared>,
+    /// The jobs of each client, by host.
+    jobs: BTreeMap<Host, Vec<Vec<Job>>>,
     processes: BTreeMap<Host, Process>,
     starts: usize,
     auditor: Option<AbortHandle>,
 }
 
 impl Clients {
-    pub fn new(setup: &Setup, checker: &Checker) -> Self {
-        let groups: [&[Job]; 7] = [
-            &[Job::FallSilent],
-            &[Job::Write],
-            &[Job::Watch],
-            &[Job::Lock, Job::Lead],
-            &[Job::LockImpatiently(0), Job::LockImpatiently(1)],
-            &[Job::WorkOnShards],
-            &[Job::JoinRing],
-        ];
-        let drawn = groups.into_iter().filter(|_| !one_in(4)).flatten().copied();
-        let jobs = drawn.chain([Job::KeepAlive]).collect();
-        log(format!("{jobs:?}"));
+    pub fn new(setup: &Setup, checker: &Checker, probe: &Probe) -> Self {
+        let has_broken_nodes = setup.shape == Shape::BrokenMinority;
+        let unreached = (!has_broken_nodes).then(|| fastrand::u64(1..=setup.voters));
+        let groups = swarm(GROUPS);
+        let mut jobs = BTreeMap::from(HOSTS.map(|host| match setup.shape {
+            Shape::Crowd => {
+                let light = Vec::from_iter(groups.iter().filter(|group| group[0] != Job::Dawdle));
+                let draw = |_| fastrand::choice(&light).map(|group| group.to_vec());
+                (host, (0..CROWD_PER_HOST).filter_map(draw).collect())
+            }
+            Shape::Usual | Shape::BrokenMinority => {
+                let mut all = Vec::new();
+                for job in groups.concat() {
+                    let is_allowed = job.may_be_frequent() || !all.contains(&job);
+                    all.extend(
+                        Some(job)
+                            .filter(|job| is_allowed && (*job != Job::Dawdle || host == HOSTS[0])),
+                    );
+                }
+                (host, vec![all])
+            }
+        }));
+        let revoke = (setup.has_tokens() && !one_in(3)).then_some(Job::Revoke);
+        let steady = [Job::Stay(Held::Lock), Job::Stay(Held::Shards)];
+        jobs.insert(STEADY_HOST, vec![steady.into_iter().chain(revoke).collect()]);
+        let is_kept = |job: &Job| probe.has(format!("{job:?}").split('(').next().expect("a name"));
+        jobs.values_mut().flatten().for_each(|jobs| jobs.retain(is_kept));
+        log(format!("{:?}", jobs[&HOSTS[0]]));
+        let pause_ms_max =
+            PAUSE_MS_PER_JOB * jobs.values().flatten().flatten().count().max(1) as u64;
         let (token_file, checker) = (setup.token_file(), checker.clone());
-        Self { jobs, token_file, checker, processes: BTreeMap::new(), starts: 0, auditor: None }
+        let shared = Rc::new(Shared {
+            token_file,
+            nodes: Mutex::default(),
+            unreached,
+            has_broken_nodes,
+            pause_ms_max,
+            checker,
+        });
+        Self { shared, jobs, processes: BTreeMap::new(), starts: 0, auditor: None }
     }
 
-    /// Resumes the paused processes, and starts the missing ones with the addresses of these nodes.
-    pub fn start_missing<'a>(&mut self, nodes: impl Iterator<Item = &'a u64>) {
-        let nodes = Vec::from_iter(nodes.copied());
-        for host in HOSTS {
+    /// Tells the clients which nodes there are. The Rust client keeps those that it began with.
+    pub fn set_nodes<'a>(&self, nodes: impl Iterator<Item = &'a u64>) {
+        *self.shared.nodes.lock() = nodes.copied().collect();
+    }
+
+    /// Resumes the paused processes, and starts the missing ones.
+    pub fn start_missing(&mut self) {
+        for (&host, clients) in &self.jobs {
             if let Some(process) = self.processes.get(&host) {
                 process.resume();
                 continue;
             }
             self.starts += 1;
-            let (who, nodes, jobs) =
-                (format!("{host}.{}", self.starts), nodes.clone(), self.jobs.clone());
-            let (token_file, checker) = (self.token_file.clone(), self.checker.clone());
+            let (start, shared, clients) = (self.starts, self.shared.clone(), clients.clone());
             let main = move || {
-                let program = Program::new(host, &who, &nodes, token_file.clone(), checker.clone());
-                program.run(jobs.clone())
+                let (nodes, token) =
+                    (shared.nodes.lock().clone(), shared.token_file.clone().map(Token::File));
+                let run = |(number, jobs): (u64, &Vec<Job>)| {
+                    let program = Program::new(
+                        number,
+                        format!("{number}.{start}"),
+                        &nodes,
+                        token.clone(),
+                        &shared,
+                    );
+                    program.run(jobs.clone())
+                };
+                let running = join_all((host * 100..).zip(&clients).map(run));
+                async {
+                    running.await;
+                    pending::<Exit>().await
+                }
             };
             self.processes.insert(host, simulator::spawn(host, &format!("client {host}"), main));
         }
@@ -106,8 +226,10 @@ impl Clients {
 
     /// Starts a watch of everything, which no fault of the network affects.
     pub fn start_auditor(&mut self) {
-        let nodes = Vec::from_iter(1..=9);
-        let program = Program::new(MAIN_HOST, "auditor", &nodes, None, self.checker.clone());
+        let token =
+            self.shared.token_file.as_ref().map(|_| Token::Text(token_text(setup::OPERATOR)));
+        let program =
+            Program::new(0, "auditor".into(), &Vec::from_iter(1..=9), token, &self.shared);
         let auditor = spawn_local(async move {
             loop {
                 drop(program.follow(Interest::all(), None).await);
@@ -130,85 +252,107 @@ impl Clients {
     }
 }
 
-/// One process.
+/// One client.
 struct Program {
-    host: Host,
-    /// Tells this process from all others, also from earlier ones on its host.
+    /// The same after a restart.
+    number: u64,
+    /// Tells this client from all others, also from earlier ones with its number.
     who: String,
     /// Knows all nodes, and fails over.
     cluster: Client,
     /// Each knows one node, and makes one attempt.
     nodes: Vec<Client>,
+    plain: client::Client,
+    shared: Rc<Shared>,
     checker: Checker,
 }
 
 impl Program {
     fn new(
-        host: Host,
-        who: &str,
+        number: u64,
+        who: String,
         nodes: &[u64],
-        token_file: Option<PathBuf>,
-        checker: Checker,
+        token: Option<Token>,
+        shared: &Rc<Shared>,
     ) -> Self {
         let mut urls: Vec<_> =
             nodes.iter().map(|id| format!("http://{}", addresses(*id)[0])).collect();
         fastrand::shuffle(&mut urls);
         let options = Options {
-            token: token_file.map(Token::File),
+            token,
             idle_timeout: Duration::from_secs(12),
             backoff_max: Duration::from_secs(1),
             ..Options::default()
         };
         let once =
             Options { call_timeout: PATIENCE, retry_timeout: Duration::ZERO, ..options.clone() };
-        let nodes =
-            urls.iter().map(|url| Client::with(url, once.clone()).expect("a client")).collect();
-        let cluster = Client::with(&urls.join(","), options).expect("a client");
-        Self { host, who: who.into(), cluster, nodes, checker }
+        Self {
+            number,
+            who,
+            nodes: urls
+                .iter()
+                .map(|url| Client::with(url, once.clone()).expect("a client"))
+                .collect(),
+            cluster: Client::with(&urls.join(","), options).expect("a client"),
+            plain: client::Client::new((1..=NODES_MAX).map(|id| (id, addresses(id)[0])).collect()),
+            shared: shared.clone(),
+            checker: shared.checker.clone(),
+        }
     }
 
     /// Does each job again and again.
-    async fn run(self, jobs: Vec<Job>) -> Exit {
-        let program = Arc::new(self);
+    async fn run(self, jobs: Vec<Job>) {
+        let program = Rc::new(self);
         let repeat = |job: Job| {
             let program = program.clone();
             spawn_local(async move {
                 program.checker.expect_progress(&program.name(job));
                 loop {
-                    // Any call may fail during faults.
-                    drop(program.work(job).await);
-                    sleep(any_ms(20..=200)).await;
+                    sleep(any_ms(
+                        1..=any([20, program.shared.pause_ms_max, program.shared.pause_ms_max]),
+                    ))
+                    .await;
+                    if program.work(job).await.is_some() {
+                        program.progressed(job);
+                    }
                 }
             })
         };
         join_all(jobs.into_iter().map(repeat)).await;
-        Exit::Code(1)
     }
 
-    async fn work(&self, job: Job) -> Result<(), Error> {
-        let session = SessionSettings { name: self.who.clone(), ttl: Some(TTL) };
+    /// Returns `Some` for a success. Any call may fail during faults. A job that takes long tells
+    /// of its successes itself.
+    async fn work(self: &Rc<Self>, job: Job) -> Option<()> {
         match job {
-            Job::KeepAlive => self.keep_alive().await,
-            Job::FallSilent => self.fall_silent().await,
-            Job::Write => self.write().await,
-            Job::Watch => self.watch().await,
-            Job::Lock => {
-                let settings = LockSettings { session, wait: 5 * TTL, ..LockSettings::default() };
-                self.hold(job, self.cluster.lock("db", &settings).await?).await
-            }
-            Job::Lead => {
-                let elected =
-                    self.cluster.lead_unless("boss", &session, &self.who, pending::<Error>());
-                self.hold(job, elected.await?).await
-            }
-            Job::LockImpatiently(_) => self.lock_impatiently(job).await,
-            Job::WorkOnShards => self.work_on_shards().await,
-            Job::JoinRing => self.join_ring().await,
+            Job::Write => self.write().await.ok(),
+            Job::Agent => self.run_agent().await,
+            Job::WriteInstances => self.write_instances().await,
+            Job::WriteLocks => self.write_locks().await,
+            Job::Renew => self.renew_any().await,
+            Job::Release => self.release_any().await,
+            Job::Read => self.read_any().await,
+            Job::WatchPlainly => self.watch_plainly().await,
+            Job::Dawdle => self.dawdle().await,
+            Job::Drain => self.drain().await,
+            Job::Subscribe => self.subscribe().await,
+            Job::Revoke => self.revoke().await,
+            Job::Consul => self.use_consul().await,
+            Job::Eureka => self.use_eureka().await,
+            Job::Sentinel => self.use_sentinel().await,
+            Job::Stay(held) => self.stay(held).await,
+            Job::KeepAlive => self.keep_alive().await.ok().and(None),
+            Job::FallSilent => self.fall_silent().await.ok().and(None),
+            Job::Watch => self.watch().await.ok().and(None),
+            Job::Lock | Job::Lead => self.hold(job).await.ok().and(None),
+            Job::LockImpatiently(_) => self.lock_impatiently(job).await.ok().and(None),
+            Job::WorkOnShards => self.work_on_shards().await.ok().and(None),
+            Job::JoinRing => self.join_ring().await.ok().and(None),
         }
     }
 
     fn name(&self, job: Job) -> String {
-        format!("{job:?} of client {}", self.host)
+        format!("{job:?} of client {}", self.number)
     }
 
     fn progressed(&self, job: Job) {
@@ -224,21 +368,19 @@ impl Program {
         let known = self.checker.newest();
         let answer = client.send(call.clone()).await?;
         let revision = answer.revision.expect("every answer has a revision").0;
-        if revision < known {
-            log(format!("{call:?}"));
-        }
+        log(format!("{call:?}: at {revision}"));
         self.checker.answered(&self.who, known, revision);
         Ok(answer)
     }
 
     async fn keep_alive(&self) -> Result<(), Error> {
-        let id = format!("kept-{}", self.host);
+        let id = format!("kept-{}", self.number);
         let kept = self.cluster.keep_alive("pay", &id, registration(any_ms(1_000..=3_000))).await?;
         loop {
             let left = kept.lease().left();
             match kept.status() {
                 Status::Alive(registered) if !left.is_zero() => {
-                    self.checker.lives(&registered, true_time(), left);
+                    self.checker.relies_on(session_number(&registered.session), left);
                     self.progressed(Job::KeepAlive);
                 }
                 Status::Alive(_) | Status::Unacknowledged { .. } => {}
@@ -252,33 +394,28 @@ impl Program {
     /// acknowledged one is often the last that a leader has taken.
     async fn fall_silent(&self) -> Result<(), Error> {
         let (node, ttl) = (self.any_node(), Duration::from_secs(1));
-        let (id, sent) = (format!("{}-{}", self.who, now().as_millis()), true_time());
+        let (id, sent) = (format!("{}-{}", self.who, fastrand::u32(..)), now());
         let registered: Registered =
             self.send(node, registration(ttl).call("brief", &id)?).await?.json()?;
-        self.checker.lives(&registered, sent, ttl);
+        let session = session_number(&registered.session);
+        self.checker.renewed(session, sent);
         for _ in 0..fastrand::usize(..100) {
             sleep(any_ms(20..=100)).await;
-            let sent = true_time();
+            let sent = now();
             self.send(node, heartbeat(&registered)).await?;
-            self.checker.lives(&registered, sent, ttl);
+            self.checker.renewed(session, sent);
             self.progressed(Job::FallSilent);
         }
         Ok(())
     }
 
     async fn write(&self) -> Result<(), Error> {
-        match fastrand::u8(..8) {
+        match fastrand::u8(..6) {
             0..=2 => drop(self.register().await?),
             3 => self.deregister().await?,
             4 => self.write_document().await?,
-            5 => self.repeat_with_key().await?,
-            _ => {
-                let list = Call::get("/v1/apps/pay/instances".into());
-                let client = any([&self.cluster, self.any_node()]);
-                self.checker.listed(0, &self.send(client, list).await?.json()?);
-            }
+            _ => self.repeat_with_key().await?,
         }
-        self.progressed(Job::Write);
         Ok(())
     }
 
@@ -293,19 +430,14 @@ impl Program {
         if answer.as_ref().is_err_and(|e| e.outcome() == Outcome::Nothing) {
             self.checker.must_not_be_applied(mark, "S1: its error said that it had no effect");
         }
-        let registered: Registered = answer?.json()?;
-        let revision = registered.revision.0;
-        self.checker.acknowledged(Write { app: "pay".into(), id, revision, event: "put" });
-        Ok(registered)
+        answer?.json()
     }
 
     async fn deregister(&self) -> Result<(), Error> {
         let registered = self.register().await?;
         let call = Call::delete(instance("pay", &registered.id))
             .query("incarnation", registered.incarnation);
-        let revision = self.send(self.any_node(), call).await?.revision.unwrap_or_default().0;
-        let id = registered.id.clone();
-        self.checker.acknowledged(Write { app: "pay".into(), id, revision, event: "delete" });
+        self.send(self.any_node(), call).await?;
         let late = self.send(self.any_node(), heartbeat(&registered)).await;
         assert!(late.is_err(), "S12: a heartbeat of the ended {registered:?} was accepted");
         Ok(())
@@ -313,7 +445,7 @@ impl Program {
 
     /// Writes a document, and reads it back as soon as any node answers.
     async fn write_document(&self) -> Result<(), Error> {
-        let path = format!("/v1/apps/pay/documents/of-{}", self.host);
+        let path = format!("/v1/apps/pay/documents/of-{}", self.number);
         let put = Call::put(path.clone()).json(&json!(now().as_millis() as u64))?;
         let written = self.send(&self.cluster, put).await?.revision.unwrap_or_default().0;
         let read = self.send(&self.cluster, Call::get(path)).await?;
@@ -344,18 +476,25 @@ impl Program {
         let apps = interest.apps.iter().cloned().collect();
         let request =
             WatchRequest { apps, from: from.map(Revision), restart: true, ..Default::default() };
-        let number = self.checker.add_watch(Listener::new(&self.who, interest, from));
+        let number = self.checker.add_watch(Listener::new(&self.who, interest, from), None);
         let mut watch = self.cluster.watch(request);
         loop {
             let item = watch.next().await?;
-            self.checker.watched(number, &item);
+            self.checker.watched(number, |listener| listener.take_item(&item));
             if matches!(item, Item::Changed(_) | Item::InitialStateEnd { .. }) {
                 self.progressed(Job::Watch);
             }
         }
     }
 
-    async fn hold(&self, job: Job, mut held: HeldLock) -> Result<(), Error> {
+    async fn hold(&self, job: Job) -> Result<(), Error> {
+        let session = SessionSettings { name: self.who.clone(), ttl: Some(TTL) };
+        let mut held = if job == Job::Lock {
+            let settings = LockSettings { session, wait: 5 * TTL, ..LockSettings::default() };
+            self.cluster.lock("db", &settings).await?
+        } else {
+            self.cluster.lead_unless("boss", &session, &self.who, pending::<Error>()).await?
+        };
         let (end, object) = (now() + any_ms(0..=1_500), format!("{job:?}"));
         while now() < end && held.lease().is_safe() {
             self.checker.work("S16", &object, held.fencing_token().0, &self.who);
@@ -407,7 +546,7 @@ impl Program {
     }
 
     async fn work_on_shards(&self) -> Result<(), Error> {
-        let (work, id) = (Arc::new(Work::default()), self.host.to_string());
+        let (work, id) = (Arc::new(Work::default()), self.number.to_string());
         let settings = ShardWorkerSettings {
             set: "poll".into(),
             app: "workers".into(),
@@ -432,7 +571,7 @@ impl Program {
     /// Joins a ring and leaves it, so that the watches see its epochs change.
     async fn join_ring(&self) -> Result<(), Error> {
         let member =
-            self.cluster.keep_alive("ring", &self.host.to_string(), registration(TTL)).await?;
+            self.cluster.keep_alive("ring", &self.number.to_string(), registration(TTL)).await?;
         let leaves = now() + any_ms(1_000..=30_000);
         while now() < leaves && !matches!(member.status(), Status::Ended(_)) {
             if member.lease().is_safe() {
@@ -446,6 +585,11 @@ impl Program {
 
 fn registration(ttl: Duration) -> Registration {
     Registration { ip: "192.0.2.1".into(), port: 1, ttl: Some(ttl), ..Registration::default() }
+}
+
+/// Returns the number of a session, without the code that follows it.
+fn session_number(id: &str) -> u64 {
+    id.split('.').next().and_then(|number| number.parse().ok()).expect("a session")
 }
 
 fn heartbeat(registered: &Registered) -> Call {

@@ -20,7 +20,7 @@ pub struct Faults {
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Fault {
+pub enum Fault {
     /// Impairs the routes between a node and all other nodes. Its clients still reach it.
     Isolate(Impairment),
     /// Impairs the routes between a node and one other.
@@ -40,6 +40,13 @@ enum Fault {
     SlowDisk(Duration),
     FullDisk,
     FailingDisk,
+    RefusingLog,
+    RefusingHistory,
+    /// Lets some tasks of a node, or of all nodes, stand still at their next marked place.
+    Stall {
+        span: Duration,
+        is_everywhere: bool,
+    },
     ClockJump {
         ms: i64,
     },
@@ -47,44 +54,55 @@ enum Fault {
     PauseClient,
 }
 
-impl Fault {
-    fn draw() -> Self {
-        let impairment = any([
-            Impairment::Cut,
-            Impairment::Cut,
-            Impairment::Cut,
-            Impairment::Refusal,
-            Impairment::Refusal,
-            Impairment::Loss(any([0.01, 0.1, 0.4])),
-            Impairment::Delay(any_ms(5..=400)),
-            Impairment::Jitter(any_ms(5..=1_000)),
-        ]);
-        any([
-            Self::Isolate(impairment),
-            Self::Isolate(impairment),
-            Self::Isolate(impairment),
-            Self::Link(impairment),
-            Self::Link(impairment),
-            Self::Split(impairment),
-            Self::Split(impairment),
-            Self::Reset,
-            Self::HoldRequests,
-            Self::HoldRequests,
-            Self::Kill,
-            Self::Stop,
-            Self::Pause,
-            Self::Pause,
-            Self::PowerFailure,
-            Self::PowerFailureOfAll,
-            Self::PowerFailureDuringElection,
-            Self::SlowDisk(any_ms(5..=any([50, 1_000]))),
-            Self::FullDisk,
-            Self::FailingDisk,
-            Self::ClockJump { ms: any([-1, 1]) * any([3_000, 3_600_000, 86_400_000]) },
-            Self::KillClient,
-            Self::PauseClient,
-        ])
-    }
+/// The longest time for which a task stands still.
+pub const STALL_MS_MAX: u64 = 2_500;
+
+pub type DrawFault = fn() -> Fault;
+
+pub const KINDS: &[DrawFault] = &[
+    || Fault::Isolate(Impairment::Cut),
+    || Fault::Isolate(any_impairment()),
+    || Fault::Isolate(any_impairment()),
+    || Fault::Link(any_impairment()),
+    || Fault::Link(any_impairment()),
+    || Fault::Split(any_impairment()),
+    || Fault::Split(any_impairment()),
+    || Fault::Reset,
+    || Fault::HoldRequests,
+    || Fault::HoldRequests,
+    || Fault::Kill,
+    || Fault::Stop,
+    || Fault::Pause,
+    || Fault::Pause,
+    || Fault::PowerFailure,
+    || Fault::PowerFailureOfAll,
+    || Fault::PowerFailureDuringElection,
+    || Fault::SlowDisk(any_ms(5..=any([50, 1_000]))),
+    || Fault::FullDisk,
+    || Fault::FailingDisk,
+    || any([Fault::RefusingLog, Fault::RefusingHistory]),
+    any_stall,
+    any_stall,
+    any_stall,
+    || Fault::ClockJump { ms: any([-1, 1]) * any([3_000, 3_600_000, 86_400_000]) },
+    || Fault::KillClient,
+    || Fault::PauseClient,
+];
+
+fn any_impairment() -> Impairment {
+    any([
+        Impairment::Cut,
+        Impairment::Cut,
+        Impairment::Refusal,
+        Impairment::Refusal,
+        Impairment::Loss(any([0.01, 0.1, 0.4])),
+        Impairment::Delay(any_ms(5..=400)),
+        Impairment::Jitter(any_ms(5..=1_000)),
+    ])
+}
+
+fn any_stall() -> Fault {
+    Fault::Stall { span: any_ms(5..=any([100, STALL_MS_MAX])), is_everywhere: fastrand::bool() }
 }
 
 impl Fuzzer {
@@ -92,15 +110,43 @@ impl Fuzzer {
         self.faults.as_mut().expect("a round has begun")
     }
 
-    /// Begins a fault at any node. Often that is the leader, or the node that is `operated` on.
+    /// Begins a fault at any node. Often that is the leader, the node that is `operated` on, or one
+    /// that has just reached a rare state.
     pub(super) async fn begin_fault(&mut self, operated: Option<u64>) {
-        self.survey().await;
-        self.supervise();
-        let fault = Fault::draw();
-        let node = operated.filter(|_| fastrand::bool()).unwrap_or_else(|| self.favourite_member());
-        if operated == Some(node) {
-            self.wait_for_step(node).await;
+        let fault = fastrand::choice(&self.kinds_of_faults).expect("a kind")();
+        let operated = operated.filter(|_| fastrand::bool());
+        let mut node = operated.unwrap_or_else(|| self.favourite_member());
+        if operated.is_some() || one_in(3) {
+            node = self.wait_for_rare_state(operated).await.unwrap_or(node);
         }
+        self.inflict(fault, node).await;
+    }
+
+    /// Breaks as many nodes for good as the cluster tolerates.
+    pub(super) async fn break_minority(&mut self) {
+        for _ in 0..self.setup.voters / 2 {
+            self.survey().await;
+            let (cut, slow) =
+                (Fault::Isolate(Impairment::Cut), Fault::SlowDisk(any_ms(500..=5_000)));
+            let fault = any([
+                cut,
+                cut,
+                slow,
+                Fault::Kill,
+                Fault::Pause,
+                Fault::PowerFailure,
+                Fault::FullDisk,
+            ]);
+            let node = self.favourite_member();
+            self.faults = Some(Faults::default());
+            self.inflict(fault, node).await;
+            log(format!("node {node} stays broken"));
+            self.members.remove(&node);
+            self.broken.extend(self.faults.take().map(|faults| (node, faults)));
+        }
+    }
+
+    async fn inflict(&mut self, fault: Fault, node: u64) {
         log(format!("fault at node {node}: {fault:?}"));
         let nodes: BTreeSet<Host> = self.members.keys().copied().collect();
         let others = &nodes - &[node].into();
@@ -123,6 +169,11 @@ impl Fuzzer {
             Fault::SlowDisk(by) => self.cluster.disk(node).slow_down(by),
             Fault::FullDisk => self.cluster.disk(node).set_full(true),
             Fault::FailingDisk => self.cluster.disk(node).set_failing(true),
+            Fault::RefusingLog => self.cluster.disk(node).refuse_log(true),
+            Fault::RefusingHistory => self.cluster.disk(node).refuse_history(true),
+            Fault::Stall { span, is_everywhere } => {
+                self.probe.stall((!is_everywhere).then_some(node), span);
+            }
             Fault::ClockJump { ms } => clocks::set_offset(node, ms),
             Fault::KillClient => self.clients.kill_any(),
             Fault::PauseClient => self.clients.pause_any(),
@@ -139,14 +190,22 @@ impl Fuzzer {
         }
     }
 
-    /// Waits a moment for a node to log a step, so that a fault hits it before the next one.
-    async fn wait_for_step(&self, node: u64) {
-        let step = any(["members changed", "leader elected", "snapshot received", "Raft started"]);
-        let count = || self.cluster.last_log(node).matches(step).count();
-        let (before, end) = (count(), now() + Duration::from_millis(500));
-        while count() == before && now() < end {
+    /// Waits a moment for a member, or for this one, to reach a rare state. Returns that node, so
+    /// that a fault hits it before its next step.
+    async fn wait_for_rare_state(&self, only: Option<u64>) -> Option<u64> {
+        let is_wanted =
+            |node: &u64| self.members.contains_key(node) && only.is_none_or(|it| it == *node);
+        let (mut skipped, end) = (fastrand::usize(..3), now() + Duration::from_millis(500));
+        self.probe.take_rare();
+        while now() < end {
             sleep(Duration::from_millis(1)).await;
+            match self.probe.take_rare().into_iter().find(is_wanted) {
+                Some(node) if skipped == 0 => return Some(node),
+                Some(_) => skipped -= 1,
+                None => {}
+            }
         }
+        None
     }
 
     /// Impairs the routes between two groups of hosts, mostly in both directions.
@@ -207,18 +266,21 @@ impl Fuzzer {
 
     pub(super) async fn end_faults(&mut self) {
         log("all faults end");
-        for id in self.cluster.ids() {
+        self.probe.end_stalls();
+        for id in self.cluster.ids().into_iter().filter(|id| !self.broken.contains_key(id)) {
             let disk = self.cluster.disk(id);
             disk.slow_down(Duration::ZERO);
             disk.set_full(false);
             disk.set_failing(false);
+            disk.refuse_log(false);
+            disk.refuse_history(false);
             clocks::set_offset(id, 0);
             if self.cluster.runs(id) {
                 self.cluster.resume_node(id);
             }
         }
         self.faults = None;
-        self.clients.start_missing(self.members.keys());
+        self.clients.start_missing();
         self.until("S7: a node has to stop after a failed sync", async |it: &Self| {
             let has_failed = |id: &&u64| it.cluster.disk(**id).has_failed();
             it.members.keys().find(has_failed).map_or(Ok(()), |id| Err(format!("node {id} runs")))

@@ -4,16 +4,54 @@ use std::fs;
 use std::path::PathBuf;
 
 use reqwest::Method;
+use roster_storage::disk::Backup;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use simulator::log;
 
-use super::{Fuzzer, any, one_in};
+use super::setup::{self, Security};
+use super::{Fuzzer, any};
 
 /// Nodes join only while the cluster has fewer than these.
 const MEMBERS_MAX: usize = 6;
 
 const TOKEN_PATH: &str = "/v1/tokens/clients";
+
+/// The kinds of [`Operation`], and none.
+#[derive(Clone, Copy)]
+pub enum Action {
+    Join,
+    Remove,
+    Voters,
+    ReplaceDisk,
+    DamageLog,
+    Drain,
+    Resume,
+    Lead,
+    Restore,
+    RotateToken,
+    Nothing,
+}
+
+impl Action {
+    pub const ALL: &[Self] = &[
+        Self::Join,
+        Self::Remove,
+        Self::Voters,
+        Self::ReplaceDisk,
+        Self::ReplaceDisk,
+        Self::DamageLog,
+        Self::Drain,
+        Self::Drain,
+        Self::Resume,
+        Self::Lead,
+        Self::Lead,
+        Self::Restore,
+        Self::RotateToken,
+        Self::Nothing,
+        Self::Nothing,
+    ];
+}
 
 #[derive(Debug)]
 pub enum Operation {
@@ -27,7 +65,10 @@ pub enum Operation {
     Resume(u64),
     Lead(u64),
     /// Takes a backup before the faults, and replaces the cluster with it after them.
-    Restore(PathBuf),
+    Restore {
+        file: PathBuf,
+        revision: u64,
+    },
     RotateToken(String),
 }
 
@@ -39,6 +80,27 @@ impl Operation {
 }
 
 impl Fuzzer {
+    /// Creates the tokens that never change. Nodes that require tokens are open until then.
+    pub(super) async fn create_tokens(&mut self) {
+        if !self.setup.has_tokens() {
+            return;
+        }
+        let is_required = self.setup.security == Security::RequiredTokens;
+        if is_required {
+            self.members.values_mut().for_each(|it| it.push("--allow-unauthenticated".into()));
+        }
+        for name in [setup::PLAIN, setup::SMALL, setup::OPERATOR] {
+            let (path, body) = (format!("/v1/tokens/{name}"), setup::token_body(name));
+            let put =
+                async |it: &Self| it.cluster.client().at(it.any_member()).put(&path, &body).await;
+            self.until("L5: a token has to be created", put).await;
+        }
+        if is_required {
+            self.members.values_mut().for_each(Vec::clear);
+            self.cluster.kill_all();
+        }
+    }
+
     /// Starts the first nodes, and lets the others join.
     pub(super) async fn grow(&mut self) {
         self.settle().await;
@@ -53,18 +115,19 @@ impl Fuzzer {
     /// Chooses the operation of a round, if it has one.
     pub(super) async fn prepare_operation(&mut self) -> Option<Operation> {
         let node = self.favourite_member();
-        let operation = match fastrand::u8(..16) {
-            0 if self.members.len() < MEMBERS_MAX => Operation::Join,
-            1 => Operation::Remove(node),
-            2 => Operation::Voters(any([3, 5])),
-            3 | 4 => Operation::ReplaceDisk(node),
-            5 => Operation::DamageLog(node),
-            6..=8 => Operation::Drain(node),
-            9 => Operation::Resume(node),
-            10 | 11 => Operation::Lead(node),
-            12 if one_in(2) => Operation::Restore(self.back_up().await),
-            13 if self.setup.is_secured => Operation::RotateToken(new_token()),
-            _ => return None,
+        let operation = match fastrand::choice(&self.actions)? {
+            Action::Drain => Operation::Drain(node),
+            Action::Resume => Operation::Resume(node),
+            Action::Lead => Operation::Lead(node),
+            Action::RotateToken if self.setup.has_tokens() => Operation::RotateToken(new_token()),
+            _ if !self.broken.is_empty() => return None,
+            Action::Join if self.members.len() < MEMBERS_MAX => Operation::Join,
+            Action::Remove => Operation::Remove(node),
+            Action::Voters => Operation::Voters(any([3, 5])),
+            Action::ReplaceDisk => Operation::ReplaceDisk(node),
+            Action::DamageLog => Operation::DamageLog(node),
+            Action::Restore => self.back_up().await,
+            Action::Join | Action::RotateToken | Action::Nothing => return None,
         };
         // No cluster survives the loss of a second disk before the first is replaced.
         if operation.needs_all_nodes() {
@@ -107,7 +170,7 @@ impl Fuzzer {
             Operation::RotateToken(ref token) => {
                 self.ask(Method::PUT, TOKEN_PATH.into(), Some(token_body(token)));
             }
-            Operation::Restore(_) => {}
+            Operation::Restore { .. } => {}
         }
         match *operation {
             Operation::ReplaceDisk(id) | Operation::DamageLog(id) | Operation::Lead(id) => Some(id),
@@ -119,7 +182,8 @@ impl Fuzzer {
 
     /// Sends a request once, and does not wait for the answer. The cluster may refuse it.
     fn ask(&self, method: Method, path: String, body: Option<Value>) {
-        let (client, node) = (self.cluster.client(), self.any_member());
+        let (client, node) =
+            (self.cluster.client().with_token(self.setup.operator_token()), self.any_member());
         tokio::spawn(async move {
             let at = client.at(node);
             let request = body.iter().fold(at.request(method, &path), |it, body| it.json(body));
@@ -132,14 +196,14 @@ impl Fuzzer {
 
     pub(super) async fn end_operation(&mut self, operation: Operation) {
         match operation {
-            Operation::Restore(backup) => self.restore(backup).await,
+            Operation::Restore { file, revision } => self.restore(file, revision).await,
             Operation::RotateToken(token) => self.end_rotation(&token).await,
             _ => {}
         }
         self.settle().await;
     }
 
-    async fn back_up(&mut self) -> PathBuf {
+    async fn back_up(&mut self) -> Operation {
         let download = async |it: &Self| {
             let client = it.client();
             let at = client.at(it.any_member());
@@ -149,14 +213,14 @@ impl Fuzzer {
         let bytes = self.until("L5: a node has to send a backup", download).await;
         let file = simulator::folder().join("backup");
         fs::write(&file, bytes).expect("it is written");
-        file
+        let revision = Backup::open(&file).expect("S8: a backup is intact").summary.revision.0;
+        Operation::Restore { file, revision }
     }
 
-    async fn restore(&mut self, backup: PathBuf) {
+    async fn restore(&mut self, backup: PathBuf, revision: u64) {
         log("all nodes are lost, and the cluster is restored");
         self.cluster.kill_all();
-        self.checker.check_logs(&self.cluster, self.setup.election_timeout);
-        self.checker.restored();
+        self.checker.restored(revision);
         self.cluster = self.setup.plan(self.setup.voters).prepare();
         self.members = self.cluster.ids().into_iter().map(|id| (id, Vec::new())).collect();
         self.members.insert(1, vec!["--restore".into(), backup.display().to_string()]);
@@ -168,7 +232,7 @@ impl Fuzzer {
 
     /// Gives the clients' token a new secret, if they have one.
     pub(super) async fn install_token(&mut self) {
-        if self.setup.is_secured {
+        if self.setup.has_tokens() {
             self.end_rotation(&new_token()).await;
         }
     }

@@ -5,72 +5,142 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use humantime::format_duration;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, PKCS_ED25519};
+use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
 use simulator::clocks::set_drift;
 
-use super::{any, one_in};
+use super::any;
 use crate::cluster::Plan;
 
 /// The most that a monotonic clock may gain or lose, in parts per million (ARCHITECTURE.md).
 pub const DRIFT_PPM_MAX: i64 = 1_000;
 
+/// No lease of a holder is longer, but that of the steady client, which uses no store.
+pub const RESTORE_GRACE: Duration = Duration::from_secs(3);
+
+/// The tokens of the operator, and of the clients that speak plain HTTP. One has a small quota.
+pub const OPERATOR: &str = "operator";
+pub const PLAIN: &str = "plain";
+pub const SMALL: &str = "small";
+
+/// The name of the steady client's app, shard set and lock.
+pub const STEADY: &str = "steady";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Shape {
+    /// A few clients that do many jobs, and many faults.
+    Usual,
+    /// A hundred clients with one job each, and few faults.
+    Crowd,
+    /// Like `Usual`, but a minority of the nodes is broken from the start to the end.
+    BrokenMinority,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Security {
+    Open,
+    /// The nodes use TLS among themselves, and all callers but the operator have a token.
+    OptionalTokens,
+    RequiredTokens,
+}
+
 #[derive(Debug)]
 pub struct Setup {
+    pub shape: Shape,
     /// The number of nodes that create the cluster. The others join it.
     pub first_nodes: u64,
     pub voters: u64,
     pub standbys: u64,
-    /// True if the clients have a token, and the nodes use TLS among themselves.
-    pub is_secured: bool,
+    pub security: Security,
     pub election_timeout: Duration,
+    /// Of a hundred limits in the nodes, this many are 1, 2 or 3.
+    pub shrunk_percent: u64,
     settings: Vec<(&'static str, &'static str)>,
 }
 
 impl Setup {
     /// Also lets the clocks of all hosts but the fuzzer's drift.
     pub fn draw() -> Self {
+        use Security::{Open, OptionalTokens, RequiredTokens};
         for host in 1..=u8::MAX {
             set_drift(host.into(), any([-DRIFT_PPM_MAX, 0, DRIFT_PPM_MAX]));
         }
         let voters = any([3, 3, 5]);
         let setup = Self {
+            shape: match fastrand::u8(..10) {
+                0 => Shape::Crowd,
+                1 | 2 => Shape::BrokenMinority,
+                _ => Shape::Usual,
+            },
             first_nodes: any([1, voters]),
             voters,
             standbys: any([0, 0, 1]),
-            is_secured: one_in(5),
+            security: any([Open, Open, Open, OptionalTokens, RequiredTokens]),
             election_timeout: Duration::from_millis(any([150, 250, 250, 500])),
+            shrunk_percent: any([0, 10, 50]),
             settings: vec![
                 ("--lease-reads", any(["true", "true", "false"])),
                 ("--request-timeout", any(["2s", "5s"])),
                 ("--replace-voter-after", any(["2s", "10m"])),
                 ("--snapshot-every", any(["30", "200", "100000", "100000"])),
                 ("--watch-cache-size", any(["64", "65536"])),
+                ("--watch-cache-mib", any(["1", "64"])),
                 ("--history-mib", any(["0", "512", "512"])),
-                // No lease of a holder is longer.
-                ("--restore-grace", "3s"),
+                ("--self-preservation-min-instances", any(["1", "10"])),
+                ("--self-preservation-window", any(["3s", "1m"])),
+                ("--sentinel-ttl", "2s"),
+                ("--eureka", "true"),
             ],
         };
-        if setup.is_secured {
+        if setup.has_tokens() {
             write_certificates(&certificates());
         }
         setup
     }
 
+    pub fn has_tokens(&self) -> bool {
+        self.security != Security::Open
+    }
+
     pub fn plan(&self, nodes: u64) -> Plan {
-        let election_timeout = humantime::format_duration(self.election_timeout);
-        let mut plan = Plan::new("").nodes(nodes).set("--election-timeout", election_timeout);
-        if self.is_secured {
+        let mut plan = Plan::new("").nodes(nodes);
+        plan = plan.set("--election-timeout", format_duration(self.election_timeout));
+        plan = plan.set("--restore-grace", format_duration(RESTORE_GRACE));
+        if self.has_tokens() {
             plan = plan.set("--certs", certificates().display());
-            // The operator calls without a token.
+        }
+        if self.security == Security::OptionalTokens {
             plan = plan.set("--allow-unauthenticated", true);
         }
         self.settings.iter().fold(plan, |plan, (flag, value)| plan.set(flag, value))
     }
 
-    /// The file from which the clients read their token.
-    pub fn token_file(&self) -> Option<PathBuf> {
-        self.is_secured.then(|| simulator::folder().join("token"))
+    /// The token that the operator sends.
+    pub fn operator_token(&self) -> Option<String> {
+        (self.security == Security::RequiredTokens).then(|| token_text(OPERATOR))
     }
+
+    /// The file from which the Rust client reads its token, which is rotated.
+    pub fn token_file(&self) -> Option<PathBuf> {
+        self.has_tokens().then(|| simulator::folder().join("token"))
+    }
+}
+
+pub fn token_text(name: &str) -> String {
+    format!("rst_{name}_{}", "A".repeat(43))
+}
+
+/// Returns the request that creates the token with this name.
+pub fn token_body(name: &str) -> Value {
+    let grant = if name == OPERATOR { "admin *" } else { "operate *" };
+    let quotas = if name == SMALL {
+        json!({"objects": fastrand::u8(1..=3), "watches": 3})
+    } else {
+        json!({})
+    };
+    json!({"grants": [grant], "quotas": quotas, "sha256": format!("{:x}", Sha256::digest(token_text(name)))})
 }
 
 fn certificates() -> PathBuf {

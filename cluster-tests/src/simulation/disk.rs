@@ -3,10 +3,11 @@
 //! The real folder of a log or a history has only a file with its number on this disk. So the data
 //! goes along when the folder is moved or removed.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::{RangeBounds, RangeInclusive};
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use std::{fs, io};
 
@@ -37,11 +38,13 @@ pub struct Disk(Arc<Mutex<State>>);
 #[derive(Debug, Default)]
 struct State {
     logs: Vec<Arc<Mutex<LogState>>>,
-    stores: Vec<MemoryStore>,
+    stores: Vec<StoreContents>,
     slowness: Duration,
     is_full: bool,
     is_failing: bool,
-    /// True if a sync has failed since the log was opened.
+    refuses_log: bool,
+    refuses_history: Arc<AtomicBool>,
+    /// True if a write or a sync has failed since the log was opened.
     has_failed: bool,
     votes: u64,
 }
@@ -62,7 +65,41 @@ impl Disk {
         self.0.lock().is_failing = is_failing;
     }
 
-    /// Returns whether a sync has failed since the log was last opened.
+    /// Makes the writes to the log fail, as if somebody had taken the reserve, too.
+    pub fn refuse_log(&self, refuses: bool) {
+        self.0.lock().refuses_log = refuses;
+    }
+
+    /// Makes the writes to the history fail.
+    pub fn refuse_history(&self, refuses: bool) {
+        self.0.lock().refuses_history.store(refuses, Ordering::Relaxed);
+    }
+
+    /// Returns whether this vote, or a later one, would survive a power failure.
+    pub fn has_vote(&self, vote: Vote) -> bool {
+        let stored = self.with_log(|log| log.durable.vote);
+        stored.is_some_and(|it| {
+            it.leader_id == vote.leader_id
+                || it.leader_id.term >= vote.leader_id.term + u64::from(!it.committed)
+        })
+    }
+
+    /// Returns whether the log has this entry, and would lose it in a power failure.
+    pub fn has_unsynced(&self, id: LogId) -> bool {
+        let has = |log: &Contents| log.entries.get(&id.index).is_some_and(|it| it.log_id == id);
+        self.with_log(|log| has(&log.current) && !has(&log.durable))
+    }
+
+    /// Returns whether this entry was ever synced, even if it has been lost since.
+    pub fn has_ever_synced(&self, id: LogId) -> bool {
+        self.0.lock().logs.iter().any(|log| log.lock().ever_synced.contains(&id))
+    }
+
+    fn with_log<T>(&self, read: impl FnOnce(&LogState) -> T) -> T {
+        read(&self.0.lock().logs.last().expect("the node has a log").lock())
+    }
+
+    /// Returns whether a write or a sync has failed since the log was last opened.
     pub fn has_failed(&self) -> bool {
         self.0.lock().has_failed
     }
@@ -113,7 +150,8 @@ impl Volume for Disk {
     }
 
     fn open_store(&self, folder: &Path, _: usize) -> Result<Box<dyn Store>, StoreError> {
-        Ok(Box::new(item_of(folder, &mut self.0.lock().stores)))
+        let mut disk = self.0.lock();
+        Ok(Box::new(MemoryStore(item_of(folder, &mut disk.stores), disk.refuses_history.clone())))
     }
 
     fn free_bytes(&self, _: &Path) -> io::Result<u64> {
@@ -186,6 +224,7 @@ struct LogState {
     unsynced: VecDeque<Change>,
     /// The number of changes that have become durable.
     synced: usize,
+    ever_synced: BTreeSet<LogId>,
     is_in_doubt: bool,
 }
 
@@ -197,6 +236,9 @@ impl LogState {
     /// Makes the first `count` of all changes durable.
     fn sync(&mut self, count: usize) {
         for change in self.unsynced.drain(..count.saturating_sub(self.synced)) {
+            if let Change::Append(entry) = &change {
+                self.ever_synced.insert(entry.log_id);
+            }
             self.durable.apply(change);
             self.synced += 1;
         }
@@ -247,8 +289,13 @@ struct MemoryLog {
 
 impl MemoryLog {
     fn change(&self, change: Change) -> io::Result<()> {
-        if self.disk.has_failed() {
+        let mut disk = self.disk.0.lock();
+        if disk.has_failed {
             return Err(io::Error::other("an earlier sync failed"));
+        }
+        if disk.refuses_log {
+            disk.has_failed = true;
+            return Err(io::ErrorKind::StorageFull.into());
         }
         let mut state = self.state.lock();
         state.current.apply(change.clone());
@@ -328,9 +375,11 @@ impl Log for MemoryLog {
     }
 }
 
-/// A store whose batches are durable at once.
-#[derive(Clone, Debug, Default)]
-struct MemoryStore(Arc<Mutex<BTreeMap<Vec<u8>, Vec<u8>>>>);
+type StoreContents = Arc<Mutex<BTreeMap<Vec<u8>, Vec<u8>>>>;
+
+/// A store whose batches are durable at once, and a switch that makes it refuse them.
+#[derive(Debug)]
+struct MemoryStore(StoreContents, Arc<AtomicBool>);
 
 impl Store for MemoryStore {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
@@ -348,6 +397,9 @@ impl Store for MemoryStore {
     }
 
     fn write(&self, batch: Batch) -> Result<(), StoreError> {
+        if self.1.load(Ordering::Relaxed) {
+            return Err(StoreError::Io("no space is left on the disk".into()));
+        }
         let mut pairs = self.0.lock();
         for (key, value) in batch.0 {
             match value {

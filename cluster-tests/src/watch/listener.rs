@@ -201,6 +201,7 @@ impl Listener {
             Line::Bookmark(revision) => self.mark("bookmark", revision),
             Line::Lagging(revision) => self.end("lagging", revision),
             Line::Bye(revision) => self.end("bye", revision),
+            Line::Forbidden => self.over = true,
             Line::Compacted { restart_from } => {
                 self.assert_no_partial_revision("compacted");
                 self.compacted = true;

@@ -97,7 +97,7 @@ async fn next_revision_events(stream: &mut Stream) -> Vec<Event> {
                 }
             }
             Line::InitialStateBegin(_) | Line::InitialStateEnd(_) | Line::Bookmark(_) => {}
-            line @ (Line::Lagging(_) | Line::Compacted { .. } | Line::Bye(_)) => {
+            line @ (Line::Lagging(_) | Line::Compacted { .. } | Line::Bye(_) | Line::Forbidden) => {
                 panic!("{line:?}")
             }
         }

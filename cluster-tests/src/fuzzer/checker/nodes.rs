@@ -1,0 +1,261 @@
+//! The checks of what nodes do, at the moment in which they do it.
+
+use std::any::Any;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use roster_probes::limit;
+use roster_registry::catalog::{Catalog, State};
+use roster_registry::command::Command;
+use roster_registry::limits::{LOCK_REQUESTS_MAX, SESSION_ATTACHMENTS_MAX};
+use roster_registry::names::InstanceKey;
+use roster_server::observed::Observed;
+use roster_storage::disk::Applied;
+use roster_storage::raft_types::EntryPayload;
+use roster_wire::error::Code;
+use simulator::{Host, log, now};
+
+use super::{Checker, Seen, Step, shortest, translate};
+use crate::fuzzer::model::{Entry, Limits, Model, Reply, Write, difference};
+use crate::fuzzer::setup::RESTORE_GRACE;
+use crate::simulation::{Disk, Unfit};
+
+impl Checker {
+    /// Takes what the running process shows with `observe!`.
+    pub fn observe(&self, event: &dyn Any) {
+        let (node, mut seen) = (simulator::host(), self.0.lock());
+        if let Some(applied) = event.downcast_ref() {
+            seen.applied(node, applied);
+        } else if let Some(step) = event.downcast_ref() {
+            seen.observed(node, *step);
+        } else if let Some(disk) = event.downcast_ref::<Disk>() {
+            seen.disks.insert(node, disk.clone());
+            seen.unfit.remove(&node);
+            seen.applied.remove(&node);
+        } else if event.is::<Unfit>() {
+            seen.unfit.insert(node);
+        }
+    }
+}
+
+impl Seen {
+    fn observed(&mut self, node: Host, step: Observed) {
+        let disk = &self.disks[&node];
+        match step {
+            Observed::Acknowledges { vote, upto } => {
+                assert!(
+                    disk.has_vote(vote),
+                    "S7: node {node} follows {vote} without that vote on its disk"
+                );
+                let unsynced = upto.filter(|upto| disk.has_unsynced(*upto));
+                assert_eq!(
+                    unsynced, None,
+                    "S7: node {node} acknowledges an entry that it has not synced"
+                );
+            }
+            Observed::Grants(vote) => {
+                assert!(
+                    disk.has_vote(vote),
+                    "S7: node {node} grants {vote} without that vote on its disk"
+                );
+            }
+            Observed::KnowsLeader { leader, term } => {
+                let first = *self.leaders.entry(term).or_insert(leader);
+                assert_eq!(first, leader, "S14: node {node} knows a second leader of term {term}");
+            }
+            Observed::OpensLeases { term } => drop(self.leases_opened.insert(term, now())),
+        }
+    }
+
+    fn applied(&mut self, node: Host, applied: &Applied) {
+        let (id, catalog) = (applied.entry.log_id, &applied.state.version.catalog);
+        // A node that has the same state as another one, and applies the same entry, adds nothing.
+        let follows = self.applied.insert(node, id.index) == Some(id.index - 1);
+        let is_new = !follows || !self.log.contains_key(&id.index);
+        if is_new && let Err(why) = catalog.verify() {
+            panic!("S8: the state of node {node} is inconsistent at revision {}: {why}", id.index);
+        }
+        let Some((first_id, first)) = self.log.get(&id.index).and_then(|it| it.applied.as_ref())
+        else {
+            return self.committed(node, applied);
+        };
+        assert_eq!(*first_id, id, "S1: node {node} applies another entry than earlier nodes");
+        if first.state_hash() != catalog.state_hash() {
+            let records =
+                |it: &Catalog| BTreeSet::from_iter(it.records().map(|it| format!("{it:?}")));
+            let (own, others) = (records(catalog), records(first));
+            let (more, fewer) = (own.difference(&others).next(), others.difference(&own).next());
+            panic!(
+                "S9: at revision {}, node {node} has {more:?}, and another node {fewer:?}",
+                id.index
+            );
+        }
+    }
+
+    /// Checks an entry that no node has applied before.
+    fn committed(&mut self, node: Host, Applied { entry, outcome, state }: &Applied) {
+        let (id, revision, catalog) = (entry.log_id, entry.log_id.index, &state.version.catalog);
+        let voters = state.membership.membership().get_joint_config().iter();
+        let majority = voters.map(|voters| voters.len() / 2 + 1).min().unwrap_or_default();
+        let stored = self.disks.values().filter(|disk| disk.has_ever_synced(id)).count();
+        assert!(
+            stored >= majority,
+            "S7: node {node} applies revision {revision}, which only {stored} disks have"
+        );
+
+        let before = self.step_before(revision, catalog).clone();
+        let mut step = Step { applied: Some((id, catalog.clone())), time: now(), ..before.clone() };
+        (step.model.revision, step.write, step.answer) = (revision, Write::Other, Ok(Reply::Done));
+        let mut command = None;
+        if let EntryPayload::Normal(proposal) = &entry.payload {
+            let command = command.insert(proposal.command.decode().expect("it was applied"));
+            let mut entry = translate::entry(id, proposal, command);
+            let answer = translate::answer(&outcome.result);
+            match &entry.write {
+                Write::Other => log(format!("revision {revision}: {command:?}")),
+                write => {
+                    log(format!(
+                        "revision {revision}: {write:?} by {:?}: {answer:?}",
+                        entry.author
+                    ));
+                }
+            }
+            // A new secret may overtake a write, too. The model has no secrets.
+            let changed = entry
+                .author
+                .as_ref()
+                .and_then(|it| Some(before.model.tokens.get(&it.name)?.changed > it.known_at));
+            if changed == Some(true) && answer == Err(Code::Unauthenticated) {
+                (entry.write, entry.repeatable) = (Write::Other, None);
+            }
+            let expected = step.model.apply(&entry);
+            assert!(
+                entry.write == Write::Other || expected == (outcome.revision.0, answer.clone()),
+                "S1: revision {revision}, {:?}, has answered {answer:?} at {}, and should have {expected:?}",
+                entry.write,
+                outcome.revision
+            );
+            if answer.is_ok() {
+                self.took_effect(&entry, &before.model, &step.model);
+            }
+            (step.write, step.answer) = (entry.write, answer);
+        }
+        let records = step.model.records();
+        if let Some(wrong) = difference(&records, |_| true, &translate::records(catalog)) {
+            panic!("S1: after revision {revision}, {wrong}");
+        }
+        if records != *step.records {
+            step.records = Arc::new(records);
+        }
+        if let Some((_, earlier)) = &before.applied {
+            check_assignments(earlier, catalog, revision, command.as_ref());
+        }
+        self.log.insert(revision, step);
+    }
+
+    /// Returns the step on which an entry builds, which is the first state if it begins a cluster.
+    fn step_before(&mut self, revision: u64, catalog: &Catalog) -> &Step {
+        let began_after = catalog.clock().began_after.0;
+        if revision == began_after + 1 {
+            let (session_attachments, lock_requests) =
+                (limit!(SESSION_ATTACHMENTS_MAX), limit!(LOCK_REQUESTS_MAX));
+            let model = match self.backup {
+                Some(backup) => {
+                    self.log[&backup].model.restored(began_after, RESTORE_GRACE.as_millis() as u64)
+                }
+                None => Model::new(began_after, Limits { session_attachments, lock_requests }),
+            };
+            let (records, write, answer) = (model.records().into(), Write::Other, Ok(Reply::Done));
+            self.log.insert(
+                began_after,
+                Step { applied: None, time: now(), write, answer, model, records },
+            );
+        }
+        let before = self.log.get(&(revision - 1));
+        before.unwrap_or_else(|| {
+            panic!("S8: revision {revision} is applied before the one in front of it")
+        })
+    }
+
+    fn took_effect(&mut self, entry: &Entry, before: &Model, after: &Model) {
+        let revision = entry.revision;
+        if let Some(mark) = entry.write.mark() {
+            if let Some(why) = self.not_applied.get(mark) {
+                panic!("{why}, but the write {mark:?} takes effect at revision {revision}");
+            }
+            let first = *self.marks.entry(mark.clone()).or_insert(revision);
+            assert_eq!(first, revision, "S1: the write {mark:?} takes effect twice");
+        }
+        let Write::Evict { sessions, .. } = &entry.write else { return };
+        for (number, _) in
+            sessions.iter().filter(|(number, _)| !after.sessions.contains_key(number))
+        {
+            let Some(session) = before.sessions.get(number) else { continue };
+            let ttl = Duration::from_millis(session.ttl_ms);
+            let touched = self.log[&session.touched].time;
+            let opened = self.leases_opened[&entry.term];
+            let evicted = format!("session {number} is evicted at revision {revision}");
+            assert!(!ttl.is_zero(), "S4: the persistent {evicted}");
+            assert!(
+                now() >= touched + shortest(ttl),
+                "S4: {evicted}, within {ttl:?} of its touch at {touched:?}"
+            );
+            assert!(
+                now() >= opened + shortest(ttl + self.leader_lease),
+                "S4: {evicted}, by a leader since {opened:?}"
+            );
+            let lease = self.leases.entry(*number).or_default();
+            lease.evicted = Some((now(), ttl));
+            lease.check(*number);
+        }
+    }
+}
+
+/// Checks the rings and shard sets after an entry against those before it (S11, S17).
+fn check_assignments(before: &Catalog, after: &Catalog, revision: u64, command: Option<&Command>) {
+    for (name, app) in after.apps_after(None) {
+        if let (Some(old), Some(new)) = (before.ring(name), &app.ring) {
+            let has_epoch = old == new || new.epoch().0 == revision;
+            assert!(
+                has_epoch,
+                "S11: the ring of {name} changes at revision {revision}, but has epoch {}",
+                new.epoch()
+            );
+        }
+    }
+    for (name, set) in after.shard_sets() {
+        let Some(old_set) = before.shard_set(name) else { continue };
+        let worker = |id| InstanceKey::new(set.record.config.workers.clone(), Clone::clone(id));
+        for id in
+            BTreeSet::from_iter(old_set.table.shards().chain(set.table.shards()).map(|(id, _)| id))
+        {
+            let [old, new] = [&old_set.table, &set.table].map(|table| {
+                table.shard(id).and_then(|it| Some((worker(it.holder.as_ref()?), it.fencing_token)))
+            });
+            if old == new {
+                continue;
+            }
+            let passes =
+                format!("shard {id} passes from {old:?} to {new:?} at revision {revision}");
+            assert_eq!(set.record.epoch.0, revision, "S11: {passes} without a new epoch");
+            if let Some((holder, token)) = &old {
+                let incarnation = |it: &Catalog| it.instance(holder).map(|live| live.incarnation);
+                let is_released = matches!(command, Some(Command::Release(c)) if c.shards.contains(&(id.clone(), *token)));
+                assert!(
+                    is_released || incarnation(before) != incarnation(after),
+                    "S11: {passes} without a release"
+                );
+            }
+            if let Some((holder, token)) = &new {
+                let is_up =
+                    after.instance(holder).is_some() && after.state_of(holder) != State::Suspect;
+                assert!(
+                    is_up && token.0 == revision,
+                    "S11: {passes}, which is suspect, gone, or has an old token"
+                );
+                assert_eq!(after.grace_left_ms(), None, "S17: {passes}");
+            }
+        }
+    }
+}

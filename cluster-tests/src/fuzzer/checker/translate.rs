@@ -1,0 +1,226 @@
+//! Puts the commands, outcomes and records of `registry/` into the terms of the model.
+
+use roster_api::error::ApiError;
+use roster_registry::catalog::{Catalog, State};
+use roster_registry::command::{
+    self, Acquisition, BatchItem, Command, Proposal, QueueExit, Refusal,
+};
+use roster_registry::lock::{LockOwner, Mode};
+use roster_registry::names::{InstanceKey, LockKey, LockKind};
+use roster_registry::quota::Quota;
+use roster_storage::raft_types::LogId;
+use roster_wire::error::Code;
+
+use crate::fuzzer::model::{
+    Answer, Author, Condition, Entry, Key, Lock, Owner, Patch, Record, Records, Register,
+    Repeatable, Reply, Write, document_text, instance_text,
+};
+
+pub fn entry(id: LogId, proposal: &Proposal, command: &Command) -> Entry {
+    let author = proposal.command.author().expect("it was applied");
+    Entry {
+        revision: id.index,
+        term: id.committed_leader_id().term,
+        time_ms: proposal.stamp.cluster_ms,
+        author: author.map(|it| Author { name: it.name.to_string(), known_at: it.known_at.0 }),
+        repeatable: command
+            .request()
+            .map(|it| Repeatable { key: format!("{:?} {}", it.key, it.part), digest: it.digest }),
+        call: if let Command::AcquireLock(c) = command { c.request_id } else { 0 },
+        write: write(command),
+    }
+}
+
+fn write(command: &Command) -> Write {
+    match command {
+        Command::PutApp(c) => {
+            Write::PutApp { app: c.app.to_string(), condition: condition(c.condition) }
+        }
+        Command::DeleteApp(c) => Write::DeleteApp {
+            app: c.app.to_string(),
+            cascade: c.cascade,
+            condition: condition(c.condition),
+        },
+        Command::Register(c) => register(c),
+        Command::Patch(c) => {
+            let entries = c.metadata.entries.iter();
+            Write::Patch(Patch {
+                key: key(&c.key),
+                incarnation: c.incarnation.map(|it| it.0),
+                condition: condition(c.condition),
+                health: c.health.as_ref().map(|it| it.status.as_str()),
+                clears: c.metadata.clear,
+                metadata: entries
+                    .map(|(name, value)| (name.to_string(), value.as_deref().map(String::from)))
+                    .collect(),
+            })
+        }
+        Command::Deregister(c) => deregister(c),
+        Command::Batch(c) => Write::Batch(Vec::from_iter(c.items.iter().map(|item| match item {
+            BatchItem::Register(c) => register(c),
+            BatchItem::Deregister(c) => deregister(c),
+            BatchItem::Displace(c) => Write::Deregister {
+                key: key(&c.key),
+                incarnation: Some(c.incarnation.0),
+                condition: Condition::Any,
+            },
+        }))),
+        Command::PutOverride(c) => Write::PutOverride {
+            key: key(&c.key),
+            state: State::from(c.state).as_str(),
+            expires_in_ms: c.expires_in_ms,
+        },
+        Command::ClearOverride(c) => Write::ClearOverride(key(&c.key)),
+        Command::PutDocument(c) => Write::PutDocument {
+            key: Key::new(&c.app, &c.name),
+            value: c.value.to_string(),
+            creates_app: c.create_app,
+            condition: condition(c.condition),
+        },
+        Command::DeleteDocument(c) => Write::DeleteDocument {
+            key: Key::new(&c.app, &c.name),
+            condition: condition(c.condition),
+        },
+        Command::OpenSession(c) => {
+            Write::OpenSession { name: c.name.to_string(), ttl_ms: c.ttl_ms }
+        }
+        Command::CloseSession(c) => Write::CloseSession(c.session.0),
+        Command::AcquireLock(c) => Write::Acquire {
+            lock: lock(&c.lock),
+            by: owner(&c.by),
+            is_shared: c.mode == Mode::Shared,
+            waits: c.waits,
+        },
+        Command::LeaveQueue(c) => Write::Leave {
+            lock: lock(&c.lock),
+            by: owner(&c.by),
+            call: c.last_request,
+            releases: c.if_acquired,
+        },
+        Command::ReleaseLock(c) => Write::Release {
+            lock: lock(&c.lock),
+            token: c.fencing_token.0,
+            by: c.by.as_ref().map(owner),
+        },
+        Command::BreakLock(c) => {
+            Write::Break { lock: lock(&c.lock), token: c.fencing_token.map(|it| it.0) }
+        }
+        Command::Evict(c) => Write::Evict {
+            term: c.term,
+            sessions: c.sessions.iter().map(|it| (it.session.0, it.touched.0)).collect(),
+        },
+        Command::Suspect(c) => Write::Suspect {
+            term: c.term,
+            sessions: c
+                .sessions
+                .iter()
+                .map(|it| (it.session.0, it.touched.0, it.suspect))
+                .collect(),
+        },
+        Command::Tick => Write::Tick,
+        Command::PutToken(c) => Write::PutToken {
+            name: c.name.to_string(),
+            objects_max: c.quotas.get(&Quota::Objects).copied(),
+        },
+        Command::DeleteToken(c) => Write::DeleteToken(c.name.to_string()),
+        Command::PutShardSet(c) => Write::PutShardSet { workers: c.config.workers.to_string() },
+        _ => Write::Other,
+    }
+}
+
+fn register(c: &command::Register) -> Write {
+    Write::Register(Register {
+        key: key(&c.key),
+        session: c.session.map(|it| it.0),
+        ttl_ms: c.ttl_ms,
+        takeover: c.takeover,
+        creates_app: c.create_app.is_some(),
+        condition: condition(c.condition),
+        health: c.profile.health().status.as_str(),
+        metadata: c.profile.metadata().map(|(name, value)| (name.into(), value.into())).collect(),
+    })
+}
+
+fn deregister(c: &command::Deregister) -> Write {
+    Write::Deregister {
+        key: key(&c.key),
+        incarnation: c.incarnation.map(|it| it.0),
+        condition: condition(c.condition),
+    }
+}
+
+fn key(key: &InstanceKey) -> Key {
+    Key::new(&key.app, &key.id)
+}
+
+fn lock(key: &LockKey) -> Lock {
+    Lock {
+        kind: if key.kind == LockKind::Lock { "lock" } else { "election" },
+        name: key.name.to_string(),
+    }
+}
+
+fn owner(by: &LockOwner) -> Owner {
+    Owner { session: by.session.0, name: by.owner.to_string() }
+}
+
+fn condition(condition: command::Condition) -> Condition {
+    match condition {
+        command::Condition::Any => Condition::Any,
+        command::Condition::Absent => Condition::Absent,
+        command::Condition::Unchanged(revision) => Condition::At(revision.0),
+    }
+}
+
+pub fn answer(result: &Result<command::Reply, Refusal>) -> Answer {
+    use command::Reply as Own;
+    let code = |refusal: &Refusal| ApiError::from(refusal.clone()).code().clone();
+    Ok(match result.as_ref().map_err(code)? {
+        Own::PutApp(put) | Own::PutDocument(put) => Reply::Put { created: put.created },
+        Own::Register(it) => {
+            Reply::Registered { created: it.created, incarnation: it.incarnation.0 }
+        }
+        Own::Patch(it) | Own::Deregister(it) => Reply::Changed { incarnation: it.0 },
+        Own::Batch(each) => {
+            Reply::Each(each.iter().map(|it| it.as_ref().err().map(code)).collect())
+        }
+        Own::OpenSession(it) => Reply::Opened(it.session.0),
+        Own::AcquireLock(Acquisition::Holds { fencing_token })
+        | Own::LeaveQueue(QueueExit::Holds { fencing_token }) => Reply::Holds(fencing_token.0),
+        Own::AcquireLock(Acquisition::Waits) | Own::LeaveQueue(QueueExit::Kept) => Reply::Waits,
+        Own::AcquireLock(Acquisition::GivenUp) => return Err(Code::LockHeld),
+        Own::LeaveQueue(QueueExit::NotQueued) => return Err(Code::StaleToken),
+        _ => Reply::Done,
+    })
+}
+
+/// The counterpart of the model's records.
+pub fn records(catalog: &Catalog) -> Records {
+    let mut records = Records::new();
+    for (name, app) in catalog.apps_after(None) {
+        records.insert(Record::new("app", name, ""), String::new());
+        for (id, live) in &app.instances {
+            let state = catalog.state_of(&InstanceKey::new(name.clone(), id.clone())).as_str();
+            let text =
+                instance_text(live.incarnation.0, live.revision.0, state, live.profile.metadata());
+            records.insert(Record::new("instance", name, id), text);
+        }
+        for (id, it) in &app.documents {
+            records
+                .insert(Record::new("document", name, id), document_text(it.revision.0, &it.value));
+        }
+    }
+    for key in catalog.all_locks_after(None) {
+        for request in catalog.lock(key).into_iter().flat_map(|queue| queue.lock_requests()) {
+            let owner = format!("{} {}", request.by.session.0, request.by.owner);
+            let token = request.fencing_token.map(|it| it.0);
+            records.insert(Record::new(lock(key).kind, &key.name, owner), format!("{token:?}"));
+        }
+    }
+    for (id, it) in catalog.sessions() {
+        let payer = it.token.as_ref().map(|name| name.as_str());
+        let text = format!("{:?}", (it.ttl_ms(), it.touched.0, it.suspect, payer));
+        records.insert(Record::new("session", "", id.0), text);
+    }
+    records
+}

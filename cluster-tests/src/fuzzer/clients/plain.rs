@@ -1,0 +1,129 @@
+//! Calls over plain HTTP. Unlike the Rust client, they hide nothing that a node does: they are not
+//! repeated, and no answer is dropped.
+
+use std::time::Duration;
+
+use reqwest::Method;
+use serde_json::Value;
+use simulator::log;
+
+use super::{PATIENCE, Program};
+use crate::client::{Answer, CallError, CallResult, Client};
+use crate::fuzzer::any;
+use crate::fuzzer::setup::{self, token_text};
+
+/// Longer than any `--request-timeout`, so that a node's own errors arrive.
+pub const FULL_PATIENCE: Duration = Duration::from_secs(8);
+
+#[derive(Clone, Debug)]
+pub struct Request {
+    pub method: Method,
+    pub path: String,
+    pub headers: Vec<(&'static str, String)>,
+    pub body: Option<Value>,
+    pub token: Option<&'static str>,
+    pub patience: Duration,
+}
+
+impl Request {
+    #[must_use]
+    pub fn json(self, body: Value) -> Self {
+        Self { body: Some(body), ..self }
+    }
+
+    /// Adds a query parameter if it has a value.
+    #[must_use]
+    pub fn query(mut self, name: &str, value: Option<impl ToString>) -> Self {
+        let separator = if self.path.contains('?') { '&' } else { '?' };
+        self.path.extend(value.map(|value| format!("{separator}{name}={}", value.to_string())));
+        self
+    }
+
+    #[must_use]
+    pub fn header(mut self, name: &'static str, value: impl ToString) -> Self {
+        self.headers.push((name, value.to_string()));
+        self
+    }
+
+    #[must_use]
+    pub fn patient(self) -> Self {
+        Self { patience: FULL_PATIENCE, ..self }
+    }
+}
+
+/// Returns the revision of an answer that tells something about the state.
+pub fn revision_of(result: &CallResult) -> Option<u64> {
+    match result {
+        Ok(answer) => Some(answer.revision),
+        Err(CallError::NotApplied(problem)) if matches!(problem.status, Some(404 | 409 | 412)) => {
+            problem.body["revision"].as_u64()
+        }
+        Err(_) => None,
+    }
+}
+
+impl Program {
+    /// Returns a request with a token that is never revoked, if the cluster has tokens.
+    pub(super) fn request(&self, method: Method, path: impl ToString) -> Request {
+        let (token, patience) =
+            (self.token(setup::PLAIN), any([PATIENCE, PATIENCE, FULL_PATIENCE]));
+        Request { method, path: path.to_string(), headers: Vec::new(), body: None, token, patience }
+    }
+
+    pub(super) fn token(&self, name: &'static str) -> Option<&'static str> {
+        self.shared.token_file.as_ref().map(|_| name)
+    }
+
+    /// Returns either of the tokens that write: the other one has a quota, and is revoked at times.
+    pub(super) fn any_token(&self) -> Option<&'static str> {
+        self.token(any([setup::PLAIN, setup::PLAIN, setup::SMALL]))
+    }
+
+    pub(super) fn plain_client(&self, token: Option<&str>) -> Client {
+        self.plain.with_token(token.map(token_text))
+    }
+
+    pub(super) fn any_node_id(&self) -> u64 {
+        *fastrand::choice(&*self.shared.nodes.lock()).expect("a node")
+    }
+
+    /// Sends a request to any node, and puts it into the trace.
+    pub(super) async fn call(&self, request: &Request) -> CallResult {
+        self.call_at(self.any_node_id(), request).await
+    }
+
+    pub(super) async fn call_at(&self, node: u64, request: &Request) -> CallResult {
+        let Request { method, path, headers, body, token, patience } = request;
+        let client = self.plain_client(*token).with_timeout(*patience);
+        let at = client.at(node);
+        let built = headers
+            .iter()
+            .fold(at.request(method.clone(), path), |it, (name, value)| it.header(*name, value));
+        let sent = simulator::now();
+        let result = at.send(body.iter().fold(built, |it, body| it.json(body))).await;
+        let answer = match &result {
+            Ok(Answer { status, revision, .. }) => format!("{status} at {revision}"),
+            Err(error) => format!("{error} at {}", error.problem().body["revision"]),
+        };
+        let body = body.as_ref().map(Value::to_string).unwrap_or_default();
+        log(format!(
+            "{method} {path} {headers:?} {body:.200} to node {node} at {sent:?}: {answer}"
+        ));
+        let is_understood = result
+            .as_ref()
+            .err()
+            .is_none_or(|it| it.status() != Some(400) || it.code() == "invalid-owner");
+        assert!(is_understood, "the fuzzer's request {method} {path} {body} got {answer}");
+        result
+    }
+
+    /// Like [`Self::call`], for a request whose answer must be as new as all earlier ones (S2).
+    pub(super) async fn call_in_order(&self, request: &Request) -> CallResult {
+        let known = self.checker.newest();
+        let result = self.call(request).await;
+        if let Some(revision) = revision_of(&result) {
+            self.checker.answered(&format!("{} {}", request.method, request.path), known, revision);
+        }
+        result
+    }
+}

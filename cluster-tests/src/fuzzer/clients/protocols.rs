@@ -1,0 +1,136 @@
+//! Clients of Consul, Eureka and Sentinel, and an agent.
+
+use std::collections::BTreeSet;
+
+use reqwest::Method;
+use roster_agent::{Agent, Service, Settings};
+use roster_client::{Health, HealthStatus};
+use serde_json::{Value, json};
+use simulator::now;
+use tokio::time::sleep;
+
+use super::plain::Request;
+use super::writes::any_key;
+use super::{Job, Program, TTL};
+use crate::client::instance;
+use crate::fuzzer::{any, any_ms};
+
+impl Program {
+    /// Checks that a list has the ids of an app's instances. These protocols get stale answers while
+    /// there is no leader, and say so (S3).
+    async fn list_ids(
+        &self,
+        app: &str,
+        request: Request,
+        ids: impl Fn(&Value) -> Vec<String>,
+    ) -> Option<()> {
+        let known = self.checker.newest();
+        let answer = self.call(&request.header("accept", "application/json")).await.ok()?;
+        let is_stale = answer.consistency.as_deref() == Some("stale");
+        self.checker.answered(app, if is_stale { 0 } else { known }, answer.revision);
+        let records = self.checker.records(answer.revision)?;
+        let own = records.keys().filter(|it| it.kind == "instance" && it.scope == app);
+        let (expected, found) = (
+            BTreeSet::from_iter(own.map(|it| it.id.clone())),
+            BTreeSet::from_iter(ids(&answer.json())),
+        );
+        assert_eq!(
+            found, expected,
+            "S1: the list of {app} at revision {} (left) is not the model's",
+            answer.revision
+        );
+        Some(())
+    }
+
+    pub(super) async fn use_consul(&self) -> Option<()> {
+        let app = any([any_key().app, "pay".into()]);
+        let request = self.request(Method::GET, format!("/v1/health/service/{app}"));
+        self.list_ids(&app, request, |list| {
+            texts(list, |it| it["Service"]["ID"].as_str().map(String::from))
+        })
+        .await
+    }
+
+    pub(super) async fn use_eureka(&self) -> Option<()> {
+        let (id, apps) = (fastrand::u8(..4).to_string(), "/eureka/apps/EUREKA");
+        let request = match fastrand::u8(..8) {
+            0 | 1 => self.request(Method::POST, apps).json(json!({"instance": {
+                "instanceId": id, "app": "EUREKA", "hostName": "host", "ipAddr": "192.0.2.1",
+                "status": any(["UP", "UP", "STARTING"]), "port": {"$": 1, "@enabled": "true"},
+                "dataCenterInfo": {"name": "MyOwn"}, "leaseInfo": {"durationInSecs": 2},
+                "lastDirtyTimestamp": now().as_millis().to_string(),
+            }})),
+            2 | 3 => self.request(Method::PUT, format!("{apps}/{id}")),
+            4 => self.request(
+                Method::PUT,
+                format!("{apps}/{id}/status?value={}", any(["UP", "OUT_OF_SERVICE"])),
+            ),
+            5 => self.request(Method::DELETE, format!("{apps}/{id}")),
+            _ => {
+                let ids = |list: &Value| {
+                    texts(&list["application"]["instance"], |it| {
+                        it["instanceId"].as_str().map(String::from)
+                    })
+                };
+                return self.list_ids("EUREKA", self.request(Method::GET, apps), ids).await;
+            }
+        };
+        self.call(&request).await.ok().map(drop)
+    }
+
+    pub(super) async fn use_sentinel(&self) -> Option<()> {
+        if fastrand::bool() {
+            let ids = |list: &Value| {
+                texts(&list["data"], |it| Some(format!("{}:{}", it["ip"].as_str()?, it["port"])))
+            };
+            return self
+                .list_ids("machines", self.request(Method::GET, "/app/machines/machines.json"), ids)
+                .await;
+        }
+        // A machine may restart, or take the address of one of another app.
+        let (app, port, pid) = (
+            any(["machines", "machines", "other-machines"]),
+            fastrand::u8(1..=4),
+            any([1, 1, 1, 2]),
+        );
+        let path = format!(
+            "/registry/machine?app={app}&app_type=0&hostname=host&ip=192.0.2.2&port={port}&pid={pid}&v=1.8.9&version=1"
+        );
+        self.call(&self.request(Method::POST, path)).await.ok().map(drop)
+    }
+
+    /// Runs an agent for a while, whose services change. It progresses when the cluster has them.
+    pub(super) async fn run_agent(&self) -> Option<()> {
+        let name = format!("host-{}", self.number);
+        let settings =
+            Settings { name: name.clone(), ip: "192.0.2.3".into(), ttl: Some(TTL), data_dir: None };
+        let agent = Agent::start(self.cluster.clone(), settings).expect("valid settings");
+        for _ in 0..fastrand::u8(1..=10) {
+            let service = |id: u8| Service {
+                name: "hosted".into(),
+                id: Some(id.to_string()),
+                port: 1,
+                ..Service::default()
+            };
+            agent.set_services((0..fastrand::u8(1..=3)).map(service).collect());
+            let status = any([HealthStatus::Healthy, HealthStatus::Unhealthy]);
+            agent.force_health("0", Health::new(status, ""));
+            sleep(any_ms(200..=2_000)).await;
+            let path = instance("hosted", &roster_wire::instance::id_on_host("0", &name));
+            let published = self.call_in_order(&self.request(Method::GET, path)).await;
+            if published.is_ok_and(|it| it.json()["state"] == status.state(false).as_str()) {
+                self.progressed(Job::Agent);
+            }
+        }
+        agent.stop().await;
+        None
+    }
+}
+
+fn texts(list: &Value, text: impl Fn(&Value) -> Option<String>) -> Vec<String> {
+    list.as_array()
+        .into_iter()
+        .flatten()
+        .map(|it| text(it).unwrap_or_else(|| panic!("no id in {it}")))
+        .collect()
+}

@@ -1,0 +1,219 @@
+//! Reads of all kinds, and watches, over plain HTTP. Each must show the model's records.
+
+use std::time::Duration;
+
+use reqwest::Method;
+use serde_json::{Value, json};
+use simulator::log;
+use tokio::time::{sleep, timeout};
+
+use super::plain::{Request, revision_of};
+use super::writes::{any_key, any_lock};
+use super::{Job, Program};
+use crate::client::{Answer, instance};
+use crate::fuzzer::model::{Record, Records};
+use crate::fuzzer::{any, any_ms, one_in};
+use crate::watch::{Form, Interest, Line, Listener, Stream};
+
+/// The time after which a node closes a watch that reads nothing, with a margin.
+const LAGS_AFTER: Duration = Duration::from_secs(12);
+
+/// This many registrations with a large payload fill all buffers of a connection.
+const FLOOD: usize = 8;
+
+fn views<'a>(list: &'a Value, field: &str) -> impl Iterator<Item = &'a Value> + use<'a> {
+    list[field].as_array().unwrap_or_else(|| panic!("{list} lacks {field}")).iter()
+}
+
+fn instances(list: &Value) -> Records {
+    let text = |view: &Value, field: &str| view[field].as_str().expect("a text").to_owned();
+    views(list, "instances")
+        .filter_map(|it| Record::of_view("instance", &text(it, "app"), &text(it, "id"), it))
+        .collect()
+}
+
+impl Program {
+    pub(super) async fn read_any(&self) -> Option<()> {
+        let (key, lock) = (any_key(), any_lock().name);
+        let app = any([&*key.app, &*key.app, "pay"]);
+        let one = |kind| {
+            let key = &key;
+            (
+                move |it: &Record| *it == Record::new(kind, &key.app, &key.id),
+                move |view: &Value| {
+                    Record::of_view(kind, &key.app, &key.id, view).into_iter().collect()
+                },
+            )
+        };
+        match fastrand::u8(..8) {
+            0..=2 => {
+                let path = format!("/v1/apps/{app}/instances");
+                self.read(path, |it| it.kind == "instance" && it.scope == app, instances).await
+            }
+            3 => {
+                let (wanted, parse) = one("instance");
+                self.read(instance(&key.app, &key.id), wanted, parse).await
+            }
+            4 => {
+                let (wanted, parse) = one("document");
+                self.read(format!("/v1/apps/{}/documents/{}", key.app, key.id), wanted, parse).await
+            }
+            5 => {
+                // A lock's view has only its holders.
+                let holders = |view: &Value| {
+                    views(view, "holders")
+                        .filter_map(|it| Record::of_view("lock", &lock, "", it))
+                        .collect()
+                };
+                let (request, revision, found) =
+                    self.read_once(format!("/v1/locks/{lock}"), holders).await?;
+                let records = self.checker.records(revision)?;
+                let holds = |it: &Record| {
+                    it.kind == "lock"
+                        && it.scope == lock
+                        && records.get(it).is_some_and(|token| token != "None")
+                };
+                self.checker.read(&request, revision, holds, &found);
+                Some(())
+            }
+            _ => self.read_pages(app).await,
+        }
+    }
+
+    async fn read(
+        &self,
+        path: String,
+        wanted: impl Fn(&Record) -> bool,
+        parse: impl Fn(&Value) -> Records,
+    ) -> Option<()> {
+        let (request, revision, found) = self.read_once(path, parse).await?;
+        self.checker.read(&request, revision, wanted, &found);
+        Some(())
+    }
+
+    /// Reads in any consistency, and at times as a long poll. Returns the request's path, the
+    /// answer's revision, and its records.
+    async fn read_once(
+        &self,
+        path: String,
+        parse: impl Fn(&Value) -> Records,
+    ) -> Option<(String, u64, Records)> {
+        let (known, is_stale) = (self.checker.newest(), one_in(3));
+        let least = (is_stale && fastrand::bool()).then_some(known);
+        let index = (known > 0 && one_in(4)).then(|| known - fastrand::u64(..3));
+        let request = Request { token: self.any_token(), ..self.request(Method::GET, path) }
+            .query("consistency", is_stale.then_some("stale"))
+            .query("min_revision", least)
+            .query("index", index)
+            .query("wait", index.map(|_| "500ms"));
+        let result = self.call(&request).await;
+        let revision = revision_of(&result)?;
+        self.checker.answered(
+            &request.path,
+            if is_stale { least.unwrap_or(0) } else { known },
+            revision,
+        );
+        if let Ok(answer) = &result {
+            let consistency = if is_stale { "stale" } else { "linearizable" };
+            assert_eq!(answer.consistency.as_deref(), Some(consistency), "S3: {}", request.path);
+        }
+        request.token.inspect(|token| self.checker.served(&request.path, token, revision));
+        Some((
+            request.path,
+            revision,
+            result.map(|answer| parse(&answer.json())).unwrap_or_default(),
+        ))
+    }
+
+    /// Reads a list in small pages, which must all be of one revision.
+    async fn read_pages(&self, app: &str) -> Option<()> {
+        let path =
+            any([format!("/v1/apps/{app}/instances"), format!("/v1/instances?filter=app%3D{app}")]);
+        let request = self.request(Method::GET, path).query("limit", Some(fastrand::u8(1..=3)));
+        let (node, known) = (self.any_node_id(), self.checker.newest());
+        let first = self.call_at(node, &request).await.ok()?;
+        self.checker.answered(&request.path, known, first.revision);
+        let (mut page, mut found) = (first.json(), Records::new());
+        loop {
+            for (record, text) in instances(&page) {
+                assert!(!found.contains_key(&record), "S1: {} has {record} twice", request.path);
+                found.insert(record, text);
+            }
+            let Some(cursor) = page["next_cursor"].as_str() else { break };
+            sleep(any_ms(0..=20)).await;
+            let next = self.call_at(node, &request.clone().query("cursor", Some(cursor))).await;
+            page = next.as_ref().map(Answer::json).ok()?;
+        }
+        self.checker.read(
+            &request.path,
+            first.revision,
+            |it| it.kind == "instance" && it.scope == app,
+            &found,
+        );
+        Some(())
+    }
+
+    /// Watches for a while, and resumes at any node when its stream ends.
+    pub(super) async fn watch_plainly(&self) -> Option<()> {
+        let mut interest =
+            any([Interest::all(), Interest::all(), Interest::app("a"), Interest::app("pay")]);
+        interest.kinds.extend(one_in(4).then(|| any(["instance", "lock", "document"]).to_owned()));
+        let recent = self.checker.newest().checked_sub(fastrand::u64(1..=any([5, 200])));
+        let (mut from, token) = (recent.filter(|_| !one_in(3)), self.any_token());
+        let client = self.plain_client(token);
+        loop {
+            let restart = any(["", "&restart=initial-state"]);
+            let query = format!(
+                "{}{restart}{}",
+                from.map(|it| format!("from={it}")).unwrap_or_default(),
+                interest.query()
+            );
+            let (node, form) = (self.any_node_id(), any([Form::Lines, Form::Sse]));
+            let who = format!("the watch {query} of {} at node {node}", self.who);
+            log(&who);
+            let mut stream = Stream::open(&client.at(node), &query, form).await.ok()?;
+            let watch = self.checker.add_watch(Listener::new(who, interest.clone(), from), token);
+            let read = async {
+                while let Ok(line) = stream.next().await {
+                    self.checker.watched(watch, |listener| {
+                        listener.take(line);
+                        from = listener.upto();
+                    });
+                    self.progressed(Job::WatchPlainly);
+                }
+            };
+            if timeout(any_ms(100..=4_000), read).await.is_err() && one_in(3) {
+                return None;
+            }
+        }
+    }
+
+    /// Opens a watch, fills its buffers with large changes, and reads them only much later.
+    pub(super) async fn dawdle(&self) -> Option<()> {
+        let client = self.plain_client(self.token(crate::fuzzer::setup::PLAIN));
+        let mut stream =
+            Stream::open(&client.at(self.any_node_id()), "app=large", Form::Lines).await.ok()?;
+        let watch =
+            self.checker.add_watch(Listener::new(&self.who, Interest::app("large"), None), None);
+        let record = json!({"ip": "192.0.2.1", "ttl": "1m", "payload": "A".repeat(80_000)});
+        for _ in 0..FLOOD {
+            drop(
+                self.call_in_order(
+                    &self.request(Method::PUT, instance("large", "it")).json(record.clone()),
+                )
+                .await,
+            );
+        }
+        self.progressed(Job::Dawdle);
+        sleep(LAGS_AFTER).await;
+        while let Some(Ok(line)) = stream.next_within(LAGS_AFTER).await {
+            let is_idle = matches!(line, Line::Bookmark(_));
+            self.checker.watched(watch, |listener| listener.take(line));
+            self.progressed(Job::Dawdle);
+            if is_idle {
+                break;
+            }
+        }
+        None
+    }
+}

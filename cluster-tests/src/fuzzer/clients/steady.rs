@@ -1,0 +1,99 @@
+//! A client that behaves: it sends its heartbeats to a majority of the nodes, and no fault hits it. So
+//! its session must not be evicted, and the checker's rules then keep its instance, lock and shards.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use reqwest::Method;
+use serde_json::json;
+use simulator::now;
+use tokio::task::spawn_local;
+use tokio::time::sleep;
+
+use super::plain::Request;
+use super::{Job, Program, session_number};
+use crate::client::instance;
+use crate::fuzzer::setup;
+
+/// Longer than a task stands still, and a heartbeat then takes.
+const TTL: &str = "8s";
+const HEARTBEAT_EVERY: Duration = Duration::from_millis(500);
+
+/// What a steady client holds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Held {
+    Lock,
+    Shards,
+}
+
+impl Program {
+    /// Returns when its cluster has been replaced by a backup.
+    pub(super) async fn stay(self: &Rc<Self>, held: Held) -> Option<()> {
+        let open = self.request(Method::POST, "/v1/sessions").json(json!({"ttl": TTL}));
+        let opened =
+            self.call_in_order(&Request { patience: super::PATIENCE, ..open }).await.ok()?.json();
+        let session = session_number(opened["session"].as_str().expect("a session"));
+        self.checker.is_steady(session);
+        let beating = async {
+            while self.checker.generation(session) == self.checker.generation(u64::MAX) {
+                self.send_heartbeats(session);
+                sleep(HEARTBEAT_EVERY).await;
+            }
+        };
+        tokio::select! {
+            () = beating => None,
+            never = self.keep(held, session) => never,
+        }
+    }
+
+    fn send_heartbeats(self: &Rc<Self>, session: u64) {
+        let nodes = self.shared.nodes.lock().clone();
+        for node in nodes.into_iter().filter(|node| Some(*node) != self.shared.unreached) {
+            let (program, sent) = (self.clone(), now());
+            let request =
+                self.request(Method::PUT, format!("/v1/sessions/{session}/heartbeat")).patient();
+            spawn_local(async move {
+                if program.call_at(node, &request).await.is_ok() {
+                    program.checker.renewed(session, sent);
+                }
+            });
+        }
+    }
+
+    /// Takes what it holds, and checks for ever that it still has that.
+    async fn keep(&self, held: Held, session: u64) -> Option<()> {
+        let (set, session) = (setup::STEADY, session.to_string());
+        let (take, look, pointer) = match held {
+            Held::Lock => (
+                self.request(Method::POST, format!("/v1/locks/{set}/acquire"))
+                    .json(json!({"session": session})),
+                format!("/v1/locks/{set}"),
+                "/holders/0",
+            ),
+            Held::Shards => (
+                self.request(Method::PUT, instance(set, "it"))
+                    .json(json!({"ip": "192.0.2.1", "session": session})),
+                format!("/v1/shard-sets/{set}/workers/it"),
+                "/shards/0",
+            ),
+        };
+        while self.call_in_order(&take).await.is_err() {
+            sleep(HEARTBEAT_EVERY).await;
+        }
+        let (generation, mut first) = (self.checker.generation(u64::MAX), None);
+        loop {
+            sleep(HEARTBEAT_EVERY).await;
+            let Ok(answer) = self.call_in_order(&self.request(Method::GET, &look)).await else {
+                continue;
+            };
+            let now = answer.json().pointer(pointer).cloned();
+            first = first.or(now.clone());
+            let is_same_cluster = self.checker.generation(answer.revision) == generation;
+            assert!(
+                now == first || !is_same_cluster,
+                "L1: a steady client had {first:?}, and has {now:?}"
+            );
+            now.inspect(|_| self.progressed(Job::Stay(held)));
+        }
+    }
+}

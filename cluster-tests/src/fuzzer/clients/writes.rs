@@ -1,0 +1,459 @@
+//! Random writes of all kinds to a few names that all clients share. The model says what they must
+//! answer.
+
+use std::collections::BTreeSet;
+
+use reqwest::Method;
+use roster_client::new_idempotency_key;
+use roster_wire::error::Code;
+use serde_json::{Value, json};
+use simulator::now;
+use tokio::time::sleep;
+
+use super::Program;
+use super::plain::{Request, revision_of};
+use crate::client::{self, CallError, CallResult};
+use crate::fuzzer::model::{
+    Answer, Condition, Key, Lock, Model, Owner, Patch, Register, Reply, TTL_MS_PERSISTENT, Write,
+};
+use crate::fuzzer::{any, any_ms, one_in, setup};
+
+/// The name of the sessions that these clients share.
+const SESSION_NAME: &str = "plain";
+
+pub fn any_key() -> Key {
+    Key::new(any(["a", "a", "a", "b"]), fastrand::u8(..4))
+}
+
+pub fn any_lock() -> Lock {
+    Lock { kind: "lock", name: any(["a", "a", "l"]).into() }
+}
+
+/// Returns a value, or sometimes none.
+fn mostly<T>(value: T) -> Option<T> {
+    (!one_in(3)).then_some(value)
+}
+
+/// Draws writes that often fit a state, and sometimes just miss it.
+struct Draw {
+    model: Model,
+    mark: String,
+}
+
+impl Draw {
+    fn near(&self, revision: Option<u64>) -> u64 {
+        revision.unwrap_or(self.model.revision) - u64::from(one_in(4))
+    }
+
+    fn unchanged(&self, revision: Option<u64>) -> Condition {
+        any([Condition::Any, Condition::Any, Condition::At(self.near(revision))])
+    }
+
+    fn condition(&self, revision: Option<u64>) -> Condition {
+        if one_in(5) { Condition::Absent } else { self.unchanged(revision) }
+    }
+
+    /// Returns one of these clients' sessions, or rarely an ended one.
+    fn session(&self) -> Option<u64> {
+        let own =
+            self.model.sessions.iter().filter(|(_, it)| it.name.as_deref() == Some(SESSION_NAME));
+        let ended = Some(self.model.last_session - fastrand::u64(..10))
+            .filter(|it| !self.model.sessions.contains_key(it));
+        ended
+            .filter(|_| one_in(5))
+            .or(fastrand::choice(Vec::from_iter(own.map(|(number, _)| *number))))
+    }
+
+    fn open_session(&self) -> Write {
+        Write::OpenSession { name: SESSION_NAME.into(), ttl_ms: Some(any([1_000, 2_000, 4_000])) }
+    }
+
+    fn registration(&self, key: Key) -> Register {
+        Register {
+            key,
+            session: None,
+            ttl_ms: Some(any([1_000, 1_000, 3_000])),
+            takeover: false,
+            creates_app: true,
+            condition: Condition::Any,
+            health: any(["healthy", "healthy", "healthy", "starting"]),
+            metadata: [("write".into(), self.mark.clone())].into(),
+        }
+    }
+
+    fn deregistration(&self, key: Key, condition: Condition) -> Write {
+        let incarnation =
+            mostly(self.near(self.model.instances.get(&key).map(|it| it.incarnation)));
+        Write::Deregister { key, incarnation, condition }
+    }
+
+    fn about_instances(&self) -> Write {
+        let key = any_key();
+        let live = self.model.instances.get(&key);
+        let (revision, document) =
+            (live.map(|it| it.revision), self.model.documents.get(&key).map(|it| it.revision));
+        let (app, app_revision) =
+            (key.app.clone(), self.model.apps.get(&key.app).map(|it| it.revision));
+        let patch = Patch {
+            key: key.clone(),
+            incarnation: mostly(self.near(live.map(|it| it.incarnation))),
+            condition: Condition::Any,
+            health: None,
+            clears: false,
+            metadata: [].into(),
+        };
+        match fastrand::u8(..24) {
+            0..=7 => {
+                let plain = self.registration(key);
+                let session = self.session().filter(|_| one_in(3));
+                let ttl_ms =
+                    any([plain.ttl_ms, plain.ttl_ms, plain.ttl_ms, None, Some(TTL_MS_PERSISTENT)])
+                        .filter(|_| session.is_none());
+                let (takeover, creates_app, condition) =
+                    (one_in(5), !one_in(5), self.condition(revision));
+                Write::Register(Register {
+                    session,
+                    ttl_ms,
+                    takeover,
+                    creates_app,
+                    condition,
+                    ..plain
+                })
+            }
+            8 | 9 => {
+                let metadata = [
+                    ("write".into(), Some(self.mark.clone())),
+                    ("more".into(), mostly("1".into())),
+                ]
+                .into();
+                Write::Patch(Patch { metadata, condition: self.unchanged(revision), ..patch })
+            }
+            10 | 11 => Write::Patch(Patch {
+                health: Some(any(["healthy", "healthy", "unhealthy"])),
+                ..patch
+            }),
+            12 | 13 => self.deregistration(key, self.unchanged(revision)),
+            14 | 15 => {
+                // A node splits a batch that has a key twice.
+                let keys = BTreeSet::from_iter((0..fastrand::u8(1..=4)).map(|_| any_key()));
+                let item = |key| {
+                    if fastrand::bool() {
+                        Write::Register(self.registration(key))
+                    } else {
+                        self.deregistration(key, Condition::Any)
+                    }
+                };
+                Write::Batch(keys.into_iter().map(item).collect())
+            }
+            16 => {
+                let expires_in_ms = mostly(any([1_000, 2_000]));
+                Write::PutOverride { key, state: any(["draining", "maintenance"]), expires_in_ms }
+            }
+            17 => Write::ClearOverride(key),
+            18 | 19 => {
+                let (value, condition) = (now().as_millis().to_string(), self.condition(document));
+                Write::PutDocument { key, value, creates_app: !one_in(3), condition }
+            }
+            20 => Write::DeleteDocument { key, condition: self.unchanged(document) },
+            21 => Write::PutApp { app, condition: self.condition(app_revision) },
+            22 => Write::DeleteApp {
+                app,
+                cascade: one_in(3),
+                condition: self.unchanged(app_revision),
+            },
+            _ => self.open_session(),
+        }
+    }
+
+    fn about_locks(&self) -> Write {
+        let (lock, Some(session)) = (any_lock(), self.session()) else {
+            return self.open_session();
+        };
+        let known = self.model.locks.get(&lock).and_then(fastrand::choice);
+        let new = Owner { session, name: any(["", "other"]).into() };
+        let (by, token) = (
+            known.map_or(new.clone(), |it| it.by.clone()),
+            self.near(known.and_then(|it| it.token)),
+        );
+        match fastrand::u8(..16) {
+            0..=7 => Write::Acquire {
+                lock,
+                by: any([by, new.clone(), new]),
+                is_shared: !one_in(3),
+                waits: !one_in(3),
+            },
+            8..=10 => Write::Release { lock, token, by: mostly(by) },
+            11 => Write::Leave { lock, by, call: None, releases: true },
+            12 => Write::Break { lock, token: mostly(token) },
+            13 => Write::CloseSession(session),
+            _ => self.open_session(),
+        }
+    }
+}
+
+impl Program {
+    fn draw(&self) -> Draw {
+        let mark = format!("{} at {:?} {}", self.who, now(), fastrand::u16(..));
+        Draw { model: self.checker.model(), mark }
+    }
+
+    pub(super) async fn write_instances(&self) -> Option<()> {
+        self.write_plainly(self.draw().about_instances()).await
+    }
+
+    pub(super) async fn write_locks(&self) -> Option<()> {
+        self.write_plainly(self.draw().about_locks()).await
+    }
+
+    /// Sends a write once. With an idempotency key, sends it again, or another one with that key.
+    async fn write_plainly(&self, write: Write) -> Option<()> {
+        let request = Request { token: self.any_token(), ..self.request_for(&write) };
+        let takes_key = matches!(
+            write,
+            Write::OpenSession { .. }
+                | Write::Batch(_)
+                | Write::Release { .. }
+                | Write::Leave { .. }
+        );
+        if !takes_key || !one_in(3) {
+            return self
+                .check_answer(&write, &request, &self.call_in_order(&request).await)
+                .map(drop);
+        }
+        let key = new_idempotency_key();
+        let request = request.header("idempotency-key", &key);
+        let first = self.check_answer(&write, &request, &self.call_in_order(&request).await);
+        sleep(any_ms(0..=100)).await;
+        if one_in(5) {
+            let other = self.draw().open_session();
+            let request = Request {
+                token: request.token,
+                ..self.request_for(&other).header("idempotency-key", &key)
+            };
+            return self.check_answer(&other, &request, &self.call(&request).await).map(drop);
+        }
+        let second = self.check_answer(&write, &request, &self.call(&request).await)?;
+        let is_same_cluster =
+            |first: &u64| self.checker.generation(*first) == self.checker.generation(second);
+        assert!(
+            first.filter(is_same_cluster).is_none_or(|first| first == second),
+            "S13: {write:?} got revision {first:?}, then {second}"
+        );
+        Some(())
+    }
+
+    /// Returns the revision of an answer that the state decides, after checking it.
+    fn check_answer(&self, write: &Write, request: &Request, result: &CallResult) -> Option<u64> {
+        if let (Err(CallError::NotApplied(_)), Some(mark)) = (result, write.mark()) {
+            self.checker
+                .must_not_be_applied(mark.clone(), "S1: its error said that it had no effect");
+        }
+        let revision = revision_of(result)?;
+        self.checker.wrote(write, request.token, revision, &answer_to(write, result));
+        Some(revision)
+    }
+
+    fn request_for(&self, write: &Write) -> Request {
+        let instance = |key: &Key| client::instance(&key.app, &key.id);
+        let document = |key: &Key| format!("/v1/apps/{}/documents/{}", key.app, key.id);
+        let to_lock = |lock: &Lock, action, body| {
+            self.request(Method::POST, format!("/v1/locks/{}/{action}", lock.name)).json(body)
+        };
+        let on = |method, path, condition| match condition {
+            Condition::Any => self.request(method, path),
+            Condition::Absent => self.request(method, path).header("if-none-match", "*"),
+            Condition::At(revision) => {
+                self.request(method, path).header("if-match", format!("\"r{revision}\""))
+            }
+        };
+        match write {
+            Write::PutApp { app, condition } => {
+                on(Method::PUT, format!("/v1/apps/{app}"), *condition)
+                    .json(json!({"self_preservation": true}))
+            }
+            Write::DeleteApp { app, cascade, condition } => {
+                on(Method::DELETE, format!("/v1/apps/{app}"), *condition)
+                    .query("cascade", Some(cascade))
+            }
+            Write::Register(it) => on(Method::PUT, instance(&it.key), it.condition)
+                .query("takeover", Some(it.takeover))
+                .query("create_app", Some(it.creates_app))
+                .json(record(it)),
+            Write::Patch(Patch { key, incarnation, health: Some(health), .. }) => self
+                .request(Method::PUT, format!("{}/health", instance(key)))
+                .query("incarnation", *incarnation)
+                .json(json!({"status": health})),
+            Write::Patch(it) => on(Method::PATCH, instance(&it.key), it.condition)
+                .query("incarnation", it.incarnation)
+                .json(json!({"metadata": it.metadata})),
+            Write::Deregister { key, incarnation, condition } => {
+                on(Method::DELETE, instance(key), *condition).query("incarnation", *incarnation)
+            }
+            Write::Batch(items) => self
+                .request(Method::POST, "/v1/instances:batch")
+                .json(json!({"items": Vec::from_iter(items.iter().map(item))})),
+            Write::PutOverride { key, state, expires_in_ms } => self
+                .request(Method::PUT, format!("{}/override", instance(key)))
+                .json(json!({"state": state, "expires": millis(*expires_in_ms)})),
+            Write::ClearOverride(key) => {
+                self.request(Method::DELETE, format!("{}/override", instance(key)))
+            }
+            Write::PutDocument { key, value, creates_app, condition } => {
+                on(Method::PUT, document(key), *condition)
+                    .query("create_app", Some(creates_app))
+                    .json(value.parse().expect("JSON"))
+            }
+            Write::DeleteDocument { key, condition } => {
+                on(Method::DELETE, document(key), *condition)
+            }
+            Write::OpenSession { name, ttl_ms } => self
+                .request(Method::POST, "/v1/sessions")
+                .json(json!({"name": name, "ttl": millis(*ttl_ms)})),
+            Write::CloseSession(session) => {
+                self.request(Method::DELETE, format!("/v1/sessions/{session}"))
+            }
+            Write::Acquire { lock, by, is_shared, waits } => {
+                let (mode, wait) = (
+                    if *is_shared { "shared" } else { "exclusive" },
+                    waits.then(|| any([50, 500, 3_000])),
+                );
+                to_lock(
+                    lock,
+                    "acquire",
+                    json!({"session": by.session.to_string(), "owner": by.name, "mode": mode, "wait": millis(wait)}),
+                )
+            }
+            Write::Leave { lock, by, .. } => to_lock(
+                lock,
+                "release",
+                json!({"session": by.session.to_string(), "owner": by.name}),
+            ),
+            Write::Release { lock, token, by } => {
+                let (session, owner) =
+                    by.as_ref().map(|by| (by.session.to_string(), &by.name)).unzip();
+                to_lock(
+                    lock,
+                    "release",
+                    json!({"fencing_token": token, "session": session, "owner": owner}),
+                )
+            }
+            Write::Break { lock, token } => self
+                .request(Method::DELETE, format!("/v1/locks/{}", lock.name))
+                .query("fencing_token", *token),
+            _ => unreachable!("clients do not draw {write:?}"),
+        }
+    }
+
+    /// Sends a heartbeat for one of these clients' instances or sessions.
+    pub(super) async fn renew_any(&self) -> Option<()> {
+        let (draw, key) = (self.draw(), any_key());
+        let (session, path) = match draw.model.instances.get(&key) {
+            Some(live) => (
+                live.session,
+                format!(
+                    "{}/heartbeat?incarnation={}",
+                    client::instance(&key.app, &key.id),
+                    live.incarnation
+                ),
+            ),
+            None => {
+                let session = draw.session().unwrap_or(1);
+                (session, format!("/v1/sessions/{session}/heartbeat"))
+            }
+        };
+        // What has ended meanwhile must be refused.
+        sleep(any_ms(0..=any([0, 1_000]))).await;
+        let (sent, result) = (now(), self.call_in_order(&self.request(Method::PUT, path)).await);
+        if result.is_ok() {
+            self.checker.renewed(session, sent);
+        }
+        revision_of(&result).map(drop)
+    }
+
+    /// Releases a shard of `b` with its fencing token, or with one that is too low. The checker has
+    /// the rules for what may follow.
+    pub(super) async fn release_any(&self) -> Option<()> {
+        let list = self.call_in_order(&self.request(Method::GET, "/v1/shard-sets/b/shards")).await;
+        let list = list.ok()?.json();
+        let shard = fastrand::choice(list["shards"].as_array().expect("shards")).expect("a shard");
+        let Some(holder) = shard["holder"].as_str() else { return Some(()) };
+        let token = self.draw().near(shard["fencing_token"].as_u64());
+        let body = json!({"shards": [{"shard": shard["shard"], "fencing_token": token}]});
+        let path = format!(
+            "/v1/shard-sets/b{}/release",
+            any([format!("/workers/{holder}"), String::new()])
+        );
+        self.call_in_order(&self.request(Method::POST, path).json(body)).await.ok().map(drop)
+    }
+
+    /// Revokes the token with the quota, and creates it again.
+    pub(super) async fn revoke(&self) -> Option<()> {
+        let path = format!("/v1/tokens/{}", setup::SMALL);
+        let request =
+            |method| Request { token: Some(setup::OPERATOR), ..self.request(method, &path) };
+        sleep(any_ms(1_000..=6_000)).await;
+        drop(self.call_in_order(&request(Method::DELETE)).await);
+        sleep(any_ms(0..=1_000)).await;
+        self.call_in_order(&request(Method::PUT).json(setup::token_body(setup::SMALL)))
+            .await
+            .ok()
+            .map(drop)
+    }
+}
+
+fn millis(ms: Option<u64>) -> Option<String> {
+    ms.map(|ms| format!("{ms}ms"))
+}
+
+fn record(it: &Register) -> Value {
+    json!({
+        "ip": "192.0.2.1",
+        "port": 1,
+        "metadata": it.metadata,
+        "health": {"status": it.health},
+        "session": it.session.map(|session| session.to_string()),
+        "ttl": millis(it.ttl_ms.filter(|ms| *ms != TTL_MS_PERSISTENT)),
+        "persistent": (it.ttl_ms == Some(TTL_MS_PERSISTENT)).then_some(true),
+    })
+}
+
+fn item(write: &Write) -> Value {
+    let (op, key, mut item) = match write {
+        Write::Register(it) => ("register", &it.key, record(it)),
+        Write::Deregister { key, incarnation, .. } => {
+            ("deregister", key, json!({"incarnation": incarnation}))
+        }
+        _ => unreachable!("a batch has no {write:?}"),
+    };
+    (item["op"], item["app"], item["id"]) = (json!(op), json!(key.app), json!(key.id));
+    item
+}
+
+fn answer_to(write: &Write, result: &CallResult) -> Answer {
+    let code = |code: &Value| serde_json::from_value::<Code>(code.clone()).ok();
+    let answer =
+        result.as_ref().map_err(|error| code(&error.problem().body["code"]).expect("a code"))?;
+    let (body, created) = (answer.json(), answer.status == 201);
+    let number =
+        |field: &str| body[field].as_u64().unwrap_or_else(|| panic!("{body} lacks {field}"));
+    Ok(match write {
+        Write::PutApp { .. } | Write::PutDocument { .. } => Reply::Put { created },
+        Write::Register(_) => Reply::Registered { created, incarnation: number("incarnation") },
+        Write::Patch(_) | Write::Deregister { .. } => {
+            Reply::Changed { incarnation: number("incarnation") }
+        }
+        Write::Batch(_) => Reply::Each(
+            body["results"]
+                .as_array()
+                .expect("results")
+                .iter()
+                .map(|it| code(&it["code"]))
+                .collect(),
+        ),
+        Write::OpenSession { .. } => {
+            Reply::Opened(super::session_number(body["session"].as_str().expect("a session")))
+        }
+        Write::Acquire { .. } => Reply::Holds(number("fencing_token")),
+        _ => Reply::Done,
+    })
+}

@@ -1,0 +1,534 @@
+//! A sequential model of apps, instances, sessions, documents, locks, tokens and the quota on
+//! objects. It says what each write in the agreed order must answer, and which records it leaves.
+//!
+//! It follows docs/http-api.md, and shares no code with `registry/`. It has no indexes, and looks at
+//! all records whenever that is simpler. Rings and shards are left to the checker's rules.
+
+mod locks;
+mod records;
+mod writes;
+
+use std::collections::BTreeMap;
+
+use imbl::OrdMap;
+use roster_wire::error::Code;
+
+use locks::Request;
+pub use locks::{Lock, Owner};
+pub use records::{Record, Records, difference, document_text, instance_text};
+pub use writes::{
+    Answer, Author, Condition, Entry, Key, Patch, Register, Repeatable, Reply, Write,
+};
+
+/// The TTL of a session that names none, and that of a persistent instance.
+const TTL_MS_DEFAULT: u64 = 15_000;
+pub const TTL_MS_PERSISTENT: u64 = 0;
+
+/// The name of the token for whose quota an object counts.
+type Payer = Option<String>;
+
+/// The state after an entry. Cheap to clone.
+#[derive(Clone, Debug, Default)]
+pub struct Model {
+    pub revision: u64,
+    pub last_session: u64,
+    pub apps: OrdMap<String, App>,
+    pub instances: OrdMap<Key, Instance>,
+    pub sessions: OrdMap<u64, Session>,
+    pub documents: OrdMap<Key, Document>,
+    pub overrides: OrdMap<Key, Override>,
+    pub locks: OrdMap<Lock, Vec<Request>>,
+    pub tokens: OrdMap<String, Token>,
+    /// The first answers to requests with an idempotency key. No run outlasts them.
+    answers: OrdMap<String, (Repeatable, u64, Answer)>,
+    limits: Limits,
+    began_after: u64,
+    time_ms: u64,
+    grace_until_ms: Option<u64>,
+}
+
+/// The limits that a seed may have shrunk.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Limits {
+    pub session_attachments: usize,
+    pub lock_requests: usize,
+}
+
+#[derive(Clone, Debug)]
+pub struct App {
+    pub revision: u64,
+    has_workers: bool,
+    payer: Payer,
+}
+
+#[derive(Clone, Debug)]
+pub struct Instance {
+    pub session: u64,
+    pub incarnation: u64,
+    pub revision: u64,
+    pub health: &'static str,
+    metadata: BTreeMap<String, String>,
+}
+
+#[derive(Clone, Debug)]
+pub struct Session {
+    /// `None` for the private session of an instance.
+    pub name: Option<String>,
+    pub ttl_ms: u64,
+    pub touched: u64,
+    is_suspect: bool,
+    payer: Payer,
+}
+
+#[derive(Clone, Debug)]
+pub struct Document {
+    pub revision: u64,
+    value: String,
+    payer: Payer,
+}
+
+#[derive(Clone, Debug)]
+pub struct Override {
+    state: &'static str,
+    until_ms: Option<u64>,
+    payer: Payer,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct Token {
+    created: u64,
+    pub changed: u64,
+    objects_max: Option<u64>,
+}
+
+impl Model {
+    pub fn new(began_after: u64, limits: Limits) -> Self {
+        Self {
+            revision: began_after,
+            last_session: began_after,
+            began_after,
+            limits,
+            ..Self::default()
+        }
+    }
+
+    /// Returns the first state of a cluster that is restored from a backup of this state.
+    pub fn restored(&self, began_after: u64, grace_ms: u64) -> Self {
+        let mut new = Self::new(began_after, self.limits);
+        let revision = began_after;
+        for (number, session) in &self.sessions {
+            new.last_session += 1;
+            for (key, it) in self.instances.iter().filter(|(_, it)| it.session == *number) {
+                let session = Session { touched: revision, is_suspect: false, ..session.clone() };
+                new.sessions.insert(new.last_session, session);
+                let (session, incarnation) = (new.last_session, revision);
+                new.instances
+                    .insert(key.clone(), Instance { session, incarnation, revision, ..it.clone() });
+            }
+        }
+        for (name, app) in &self.apps {
+            new.apps.insert(name.clone(), App { revision, ..app.clone() });
+        }
+        for (key, document) in &self.documents {
+            new.documents.insert(key.clone(), Document { revision, ..document.clone() });
+        }
+        for (name, token) in &self.tokens {
+            new.tokens
+                .insert(name.clone(), Token { created: revision, changed: revision, ..*token });
+        }
+        let (time_ms, overrides) = (self.time_ms, self.overrides.clone());
+        Self { time_ms, overrides, grace_until_ms: Some(time_ms + grace_ms), ..new }
+    }
+
+    /// Returns the entry's answer with its revision, which is an earlier one for a repeated request.
+    pub fn apply(&mut self, entry: &Entry) -> (u64, Answer) {
+        self.time_ms = self.time_ms.max(entry.time_ms);
+        // What expires is not to be attributed to a token.
+        if entry.author.is_none() {
+            let now = self.time_ms;
+            retain(&mut self.overrides, |_, it| it.until_ms.is_none_or(|until| until > now));
+        }
+        let answer = self.answer_once(entry);
+        self.grant_locks();
+        answer
+    }
+
+    fn answer_once(&mut self, entry: &Entry) -> (u64, Answer) {
+        let here = |answer| (entry.revision, answer);
+        self.revision = entry.revision;
+        if let Some(Author { name, known_at }) = &entry.author
+            && self.tokens.get(name).is_none_or(|token| token.created > *known_at)
+        {
+            return here(Err(Code::Unauthenticated));
+        }
+        let repeatable = entry.repeatable.as_ref();
+        if let Some((first, revision, answer)) = repeatable.and_then(|it| self.answers.get(&it.key))
+        {
+            let is_same = repeatable == Some(first);
+            return if is_same { (*revision, answer.clone()) } else { here(Err(Code::KeyReused)) };
+        }
+        let author = entry.author.as_ref().map(|author| author.name.clone());
+        if let Err(full) = self.check_quota(&entry.write, &author) {
+            return here(Err(full));
+        }
+        let answer = self.answer(entry, &entry.write, &author);
+        if let Some(request) = repeatable {
+            self.answers
+                .insert(request.key.clone(), (request.clone(), entry.revision, answer.clone()));
+        }
+        here(answer)
+    }
+
+    fn answer(&mut self, entry: &Entry, write: &Write, author: &Payer) -> Answer {
+        let (revision, payer) = (self.revision, author.clone());
+        match write {
+            Write::PutApp { app, condition } => {
+                let current = self.apps.get(app).map(|it| it.revision);
+                condition.check(current, Code::AppExists)?;
+                self.ensure_app(app, author).revision = revision;
+                return Ok(Reply::Put { created: current.is_none() });
+            }
+            Write::DeleteApp { app, cascade, condition } => {
+                self.delete_app(app, *cascade, *condition)?;
+            }
+            Write::Register(register) => return self.register(register, author),
+            Write::Patch(patch) => return self.patch(patch),
+            Write::Deregister { key, incarnation, condition } => {
+                let live = self.live(key, *incarnation)?.clone();
+                condition.check(Some(live.revision), Code::InstanceExists)?;
+                self.may_end(&live)?;
+                self.end_instance(key);
+                return Ok(Reply::Changed { incarnation: live.incarnation });
+            }
+            Write::Batch(items) => {
+                let each = items.iter().map(|item| {
+                    self.check_quota(item, author)
+                        .and_then(|()| self.answer(entry, item, author))
+                        .err()
+                });
+                return Ok(Reply::Each(each.collect()));
+            }
+            Write::PutOverride { key, state, expires_in_ms } => {
+                self.app(&key.app)?;
+                let until_ms = expires_in_ms.map(|ms| self.time_ms + ms);
+                self.overrides.insert(key.clone(), Override { state, until_ms, payer });
+            }
+            Write::ClearOverride(key) => {
+                self.app(&key.app)?;
+                self.overrides.remove(key);
+            }
+            Write::PutDocument { key, value, creates_app, condition } => {
+                self.may_write_to(&key.app, *creates_app)?;
+                condition
+                    .check(self.documents.get(key).map(|it| it.revision), Code::DocumentExists)?;
+                self.ensure_app(&key.app, author);
+                let document = Document { revision, value: value.clone(), payer };
+                return Ok(Reply::Put {
+                    created: self.documents.insert(key.clone(), document).is_none(),
+                });
+            }
+            Write::DeleteDocument { key, condition } => {
+                self.app(&key.app)?;
+                let known = self.documents.get(key).ok_or(Code::UnknownDocument)?;
+                condition.check(Some(known.revision), Code::DocumentExists)?;
+                self.documents.remove(key);
+            }
+            Write::OpenSession { name, ttl_ms } => {
+                return Ok(Reply::Opened(self.open_session(Some(name.clone()), *ttl_ms, author)));
+            }
+            Write::CloseSession(session) => {
+                self.session(*session)?;
+                self.end_session(*session);
+            }
+            Write::Acquire { lock, by, is_shared, waits } => {
+                return self.acquire(lock, by, *is_shared, *waits, entry.call, author);
+            }
+            Write::Leave { lock, by, call, releases } => {
+                return self.leave(lock, by, *call, *releases);
+            }
+            Write::Release { lock, token, by } => self.release(lock, *token, by.as_ref())?,
+            Write::Break { lock, token } => self.take_away(lock, *token)?,
+            Write::Evict { term, sessions } => {
+                for (session, touched) in sessions.iter().filter(|_| *term == entry.term) {
+                    if self.session(*session).is_ok_and(|it| it.touched == *touched) {
+                        self.end_session(*session);
+                    }
+                }
+            }
+            Write::Suspect { term, sessions } => {
+                for (session, touched, is_suspect) in
+                    sessions.iter().filter(|_| *term == entry.term)
+                {
+                    let known = self.sessions.get_mut(session).filter(|it| it.touched == *touched);
+                    known.into_iter().for_each(|it| it.is_suspect = *is_suspect);
+                }
+            }
+            Write::Tick => {
+                self.grace_until_ms = self.grace_until_ms.filter(|until| *until > self.time_ms);
+            }
+            Write::PutToken { name, objects_max } => {
+                let created = self.tokens.get(name).map_or(revision, |it| it.created);
+                self.tokens.insert(
+                    name.clone(),
+                    Token { created, changed: revision, objects_max: *objects_max },
+                );
+            }
+            Write::DeleteToken(name) => {
+                self.tokens.remove(name).ok_or(Code::UnknownToken)?;
+                for (number, session) in self.sessions.clone() {
+                    if session.payer.as_ref() == Some(name) {
+                        self.end_session(number);
+                    }
+                }
+            }
+            Write::PutShardSet { workers } => {
+                self.apps.get_mut(workers).ok_or(Code::UnknownApp)?.has_workers = true;
+            }
+            Write::Other => {}
+        }
+        Ok(Reply::Done)
+    }
+
+    // Apps.
+
+    fn app(&self, name: &str) -> Result<&App, Code> {
+        self.apps.get(name).ok_or(Code::UnknownApp)
+    }
+
+    fn may_write_to(&self, app: &str, creates_app: bool) -> Result<(), Code> {
+        if creates_app { Ok(()) } else { self.app(app).map(drop) }
+    }
+
+    fn ensure_app(&mut self, name: &str, author: &Payer) -> &mut App {
+        self.apps.entry(name.into()).or_insert(App {
+            revision: self.revision,
+            has_workers: false,
+            payer: author.clone(),
+        })
+    }
+
+    fn delete_app(&mut self, app: &str, cascade: bool, condition: Condition) -> Result<(), Code> {
+        condition.check(Some(self.app(app)?.revision), Code::AppExists)?;
+        if self.app(app)?.has_workers {
+            return Err(Code::AppInUse);
+        }
+        let keys = self.instances.keys().chain(self.documents.keys());
+        let keys = Vec::from_iter(keys.filter(|key| key.app == app).cloned());
+        if !keys.is_empty() && !cascade {
+            return Err(Code::AppNotEmpty);
+        }
+        for key in &keys {
+            self.end_instance(key);
+            self.documents.remove(key);
+        }
+        retain(&mut self.overrides, |key, _| key.app != app);
+        self.apps.remove(app);
+        Ok(())
+    }
+
+    // Instances.
+
+    fn is_restored(&self, instance: &Instance) -> bool {
+        instance.incarnation == self.began_after
+    }
+
+    fn live(&self, key: &Key, incarnation: Option<u64>) -> Result<&Instance, Code> {
+        self.app(&key.app)?;
+        let live = self.instances.get(key).ok_or(Code::UnknownInstance)?;
+        match incarnation.filter(|it| *it != live.incarnation) {
+            None => Ok(live),
+            Some(_) if self.is_restored(live) => Err(Code::UnknownInstance),
+            Some(_) => Err(Code::StaleIncarnation),
+        }
+    }
+
+    /// An incarnation does not end in the revision that began it.
+    fn may_end(&self, live: &Instance) -> Result<(), Code> {
+        if live.incarnation == self.revision { Err(Code::StaleIncarnation) } else { Ok(()) }
+    }
+
+    fn register(&mut self, register: &Register, author: &Payer) -> Answer {
+        let Register { key, session, ttl_ms, takeover, creates_app, condition, health, metadata } =
+            register;
+        self.may_write_to(&key.app, *creates_app)?;
+        let live = self.instances.get(key).cloned();
+        let is_absent =
+            |live: &&Instance| self.is_restored(live) && *condition == Condition::Absent;
+        let current = live.as_ref().filter(|live| !is_absent(live));
+        condition.check(current.map(|live| live.revision), Code::InstanceExists)?;
+        let is_persistent = |ttl_ms| ttl_ms == Some(TTL_MS_PERSISTENT);
+        let staying = live.as_ref().filter(|live| {
+            let keeps_kind =
+                is_persistent(Some(self.sessions[&live.session].ttl_ms)) == is_persistent(*ttl_ms);
+            keeps_kind
+                && !takeover
+                && !self.is_restored(live)
+                && session.is_none_or(|it| it == live.session)
+        });
+        let (session, incarnation) = match staying {
+            Some(live) => (live.session, live.incarnation),
+            None => {
+                live.iter().try_for_each(|live| self.may_end(live))?;
+                if let Some(session) = *session {
+                    let is_there = live.as_ref().is_some_and(|live| live.session == session);
+                    self.may_attach(session, is_there, author)?;
+                }
+                self.end_instance(key);
+                (session.unwrap_or_else(|| self.open_session(None, None, author)), self.revision)
+            }
+        };
+        self.ensure_app(&key.app, author);
+        let touched = self.touch(session);
+        if touched.name.is_none() {
+            touched.ttl_ms = ttl_ms.unwrap_or(touched.ttl_ms);
+            touched.payer = author.clone().or(touched.payer.take());
+        }
+        let (revision, metadata) = (self.revision, metadata.clone());
+        self.instances
+            .insert(key.clone(), Instance { session, incarnation, revision, health, metadata });
+        Ok(Reply::Registered { created: staying.is_none(), incarnation })
+    }
+
+    fn patch(&mut self, patch: &Patch) -> Answer {
+        let mut live = self.live(&patch.key, patch.incarnation)?.clone();
+        patch.condition.check(Some(live.revision), Code::InstanceExists)?;
+        live.metadata.retain(|name, _| !patch.clears && !patch.metadata.contains_key(name));
+        live.metadata.extend(
+            patch.metadata.iter().filter_map(|(name, value)| Some((name.clone(), value.clone()?))),
+        );
+        (live.revision, live.health) = (self.revision, patch.health.unwrap_or(live.health));
+        let incarnation = live.incarnation;
+        self.instances.insert(patch.key.clone(), live);
+        Ok(Reply::Changed { incarnation })
+    }
+
+    fn end_instance(&mut self, key: &Key) {
+        let Some(ended) = self.instances.remove(key) else { return };
+        if self.sessions[&ended.session].name.is_none() {
+            self.sessions.remove(&ended.session);
+        }
+    }
+
+    /// Returns the state of a live instance as clients see it.
+    fn state_of(&self, key: &Key, live: &Instance) -> &'static str {
+        match self.overrides.get(key) {
+            Some(given) => given.state,
+            None if live.health != "healthy" => live.health,
+            None if self.sessions[&live.session].is_suspect => "suspect",
+            None => "up",
+        }
+    }
+
+    // Sessions.
+
+    fn session(&self, number: u64) -> Result<&Session, Code> {
+        self.sessions.get(&number).ok_or(Code::UnknownSession)
+    }
+
+    fn open_session(&mut self, name: Option<String>, ttl_ms: Option<u64>, author: &Payer) -> u64 {
+        let (ttl_ms, payer) = (ttl_ms.unwrap_or(TTL_MS_DEFAULT), author.clone());
+        self.last_session += 1;
+        let session = Session { name, ttl_ms, touched: self.revision, is_suspect: false, payer };
+        self.sessions.insert(self.last_session, session);
+        self.last_session
+    }
+
+    fn touch(&mut self, session: u64) -> &mut Session {
+        let session = self.sessions.get_mut(&session).expect("it was checked");
+        (session.touched, session.is_suspect) = (self.revision, false);
+        session
+    }
+
+    /// Returns the session of each instance and of each request for a lock.
+    fn attachments(&self) -> impl Iterator<Item = u64> {
+        let requests = self.locks.values().flatten().map(|request| request.by.session);
+        self.instances.values().map(|live| live.session).chain(requests)
+    }
+
+    /// Checks that a session takes one more instance or request, unless that replaces one.
+    fn may_attach(&self, number: u64, replaces: bool, author: &Payer) -> Result<(), Code> {
+        let session = self.session(number)?;
+        let count = self.attachments().filter(|it| *it == number).count();
+        match (&session.payer, author) {
+            _ if session.name.is_none() => Err(Code::UnknownSession),
+            _ if replaces => Ok(()),
+            (Some(payer), Some(author)) if payer != author => Err(Code::Forbidden),
+            _ if count >= self.limits.session_attachments => Err(Code::RateLimited),
+            _ => Ok(()),
+        }
+    }
+
+    fn end_session(&mut self, session: u64) {
+        self.sessions.remove(&session);
+        retain(&mut self.instances, |_, live| live.session != session);
+        self.remove_requests(|_, request| request.by.session == session);
+    }
+
+    // The quota on objects.
+
+    fn payer_of(&self, session: u64) -> Payer {
+        self.sessions.get(&session)?.payer.clone()
+    }
+
+    fn objects_of(&self, payer: &Payer) -> u64 {
+        let shared = self.sessions.values().filter(|it| it.name.is_some()).map(|it| &it.payer);
+        let payers = (self.apps.values().map(|it| &it.payer))
+            .chain(self.documents.values().map(|it| &it.payer))
+            .chain(self.overrides.values().map(|it| &it.payer))
+            .chain(self.attachments().map(|session| &self.sessions[&session].payer))
+            .chain(shared);
+        payers.filter(|it| *it == payer).count() as u64
+    }
+
+    /// Refuses a write that would give a token a further object, if that token or the author has
+    /// reached its quota.
+    fn check_quota(&self, write: &Write, author: &Payer) -> Result<(), Code> {
+        let is_new = |payer: Option<&Payer>| (payer != Some(author)).then(|| author.clone());
+        let gaining = match write {
+            Write::PutApp { app, .. } => (!self.apps.contains_key(app)).then(|| author.clone()),
+            Write::OpenSession { .. } => Some(author.clone()),
+            Write::PutDocument { key, .. } => is_new(self.documents.get(key).map(|it| &it.payer)),
+            Write::PutOverride { key, .. } => is_new(self.overrides.get(key).map(|it| &it.payer)),
+            Write::Acquire { lock, by, .. } => {
+                self.request(lock, by).is_none().then(|| self.payer_of(by.session))
+            }
+            Write::Register(register) => {
+                self.may_write_to(&register.key.app, register.creates_app)?;
+                self.gaining_by(register, author)
+            }
+            _ => None,
+        };
+        let is_full = |payer: &Payer| {
+            let most = payer.as_ref().and_then(|name| self.tokens.get(name)?.objects_max);
+            most.is_some_and(|most| self.objects_of(payer) >= most)
+        };
+        match gaining {
+            Some(payer) if author.is_some() && (is_full(&payer) || is_full(author)) => {
+                Err(Code::RateLimited)
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    /// Returns the token for which an instance would count, unless it does so already.
+    fn gaining_by(&self, register: &Register, author: &Payer) -> Option<Payer> {
+        let payer = |session: Option<u64>| session.map_or(author.clone(), |it| self.payer_of(it));
+        let Some(live) = self.instances.get(&register.key) else {
+            return Some(payer(register.session));
+        };
+        let is_shared = self.sessions[&live.session].name.is_some();
+        let begins_anew = register.takeover
+            || register.ttl_ms == Some(TTL_MS_PERSISTENT)
+            || self.is_restored(live);
+        let session = register.session.or((!begins_anew).then_some(live.session));
+        // A private session passes to the author.
+        let session = session.filter(|it| is_shared || *it != live.session);
+        Some(payer(session)).filter(|payer| *payer != self.payer_of(live.session))
+    }
+}
+
+fn retain<K: Ord + Clone, V: Clone>(map: &mut OrdMap<K, V>, keeps: impl Fn(&K, &V) -> bool) {
+    for (key, _) in map.clone().iter().filter(|(key, value)| !keeps(key, value)) {
+        map.remove(key);
+    }
+}

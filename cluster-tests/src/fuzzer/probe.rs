@@ -1,0 +1,153 @@
+//! The fuzzer's end of the macros in the nodes, and the parts of a run that can be left out.
+
+use std::any::Any;
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use roster_probes::simulation::{self, Mark, Stall};
+use simulator::{Host, log};
+
+use super::Case;
+use super::checker::Checker;
+
+/// A mark counts as rare until a node has reached it this often.
+const RARE_UNTIL: u32 = 4;
+
+/// Cheap to clone.
+#[derive(Clone)]
+pub struct Probe(Arc<Mutex<State>>);
+
+#[derive(Default)]
+struct State {
+    case: Case,
+    /// The names of the parts that have begun, in that order.
+    parts: Vec<String>,
+    reached: BTreeMap<(Mark, Host), u32>,
+    /// The nodes that have reached a rare mark since [`Probe::take_rare`].
+    rare: Vec<Host>,
+    /// Of a hundred limits, this many are shrunk.
+    shrunk_percent: u64,
+    limits: BTreeMap<&'static str, Option<u8>>,
+    stalls: Vec<Stalls>,
+}
+
+/// Holds up a third of the places, each of them once.
+struct Stalls {
+    /// `None` for all nodes.
+    node: Option<Host>,
+    span: Duration,
+    salt: u64,
+    used: BTreeSet<Mark>,
+}
+
+fn hash(value: impl Hash) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    value.hash(&mut hasher);
+    hasher.finish()
+}
+
+impl State {
+    fn has(&mut self, part: &str) -> bool {
+        let is_kept = !self.case.without.contains(part);
+        if is_kept && !self.parts.iter().any(|known| known == part) {
+            self.parts.push(part.into());
+        }
+        is_kept
+    }
+}
+
+impl Probe {
+    pub fn new(case: Case) -> Self {
+        Self(Arc::new(Mutex::new(State { case, ..State::default() })))
+    }
+
+    /// Connects the macros of this run's nodes.
+    pub fn install(&self, checker: &Checker, shrunk_percent: u64) {
+        self.0.lock().shrunk_percent = shrunk_percent;
+        simulation::install(Installed(self.clone(), checker.clone()));
+    }
+
+    /// Returns whether the run has a part, such as a fault or a kind of client. The random choices
+    /// that follow depend on its name, so they are the same if other parts are left out.
+    pub fn has(&self, part: &str) -> bool {
+        let mut state = self.0.lock();
+        fastrand::seed(hash((state.case.seed, part)));
+        state.has(part)
+    }
+
+    pub fn parts(&self) -> Vec<String> {
+        self.0.lock().parts.clone()
+    }
+
+    pub fn reached(&self) -> BTreeSet<Mark> {
+        self.0.lock().reached.keys().map(|(mark, _)| *mark).collect()
+    }
+
+    /// Returns whether the limit with this name is small.
+    pub fn has_shrunk(&self, limit: &str) -> bool {
+        self.0.lock().parts.iter().any(|part| part == limit)
+    }
+
+    pub fn take_rare(&self) -> Vec<Host> {
+        std::mem::take(&mut self.0.lock().rare)
+    }
+
+    /// Lets some tasks of a node, or of all nodes, stand still when they next get to a marked place.
+    pub fn stall(&self, node: Option<Host>, span: Duration) {
+        self.0.lock().stalls.push(Stalls {
+            node,
+            span,
+            salt: fastrand::u64(..),
+            used: BTreeSet::new(),
+        });
+    }
+
+    /// Tasks that stand still already do so to the end of their time.
+    pub fn end_stalls(&self) {
+        self.0.lock().stalls.clear();
+    }
+}
+
+struct Installed(Probe, Checker);
+
+impl simulation::Probe for Installed {
+    fn reach(&self, mark: Mark) {
+        let (node, mut state) = (simulator::host(), self.0.0.lock());
+        let count = state.reached.entry((mark, node)).or_default();
+        *count += 1;
+        if *count <= RARE_UNTIL {
+            state.rare.push(node);
+            log(mark.text);
+        }
+    }
+
+    fn limit(&self, expression: &'static str) -> Option<u8> {
+        let mut state = self.0.0.lock();
+        if let Some(known) = state.limits.get(expression) {
+            return *known;
+        }
+        let name = expression.rsplit('.').next()?.trim_end_matches(['(', ')', '?']);
+        let drawn = hash((state.case.seed, name));
+        let is_shrunk = drawn % 100 < state.shrunk_percent && state.has(name);
+        let small = is_shrunk.then_some((drawn / 100 % 3 + 1) as u8);
+        small.inspect(|small| log(format!("the limit {name} is {small}")));
+        *state.limits.entry(expression).or_insert(small)
+    }
+
+    fn stall(&self, place: Mark) -> Option<Stall> {
+        let (node, mut state) = (simulator::host(), self.0.0.lock());
+        let stalls = state.stalls.iter_mut().find(|it| {
+            let is_chosen = hash((it.salt, place.text)).is_multiple_of(3);
+            is_chosen && it.node.is_none_or(|only| only == node) && !it.used.contains(&place)
+        })?;
+        stalls.used.insert(place);
+        Some(Box::pin(tokio::time::sleep(stalls.span)))
+    }
+
+    fn observe(&self, event: &dyn Any) {
+        self.1.observe(event);
+    }
+}
