@@ -1,9 +1,11 @@
 //! A failed sync stops a node, at whatever moment it comes (invariant S7).
 
+use std::any::Any;
 use std::time::Duration;
 
 use cluster_tests::history::check_leaders;
 use cluster_tests::{apply, simulated};
+use roster_probes::simulation::{self, Mark, Probe, Stall, marks};
 use tokio::time::sleep;
 
 use crate::three_nodes;
@@ -26,19 +28,32 @@ async fn a_node_that_fails_to_store_its_vote_names_no_second_leader_for_its_term
     check_leaders(&cluster);
 }
 
-/// Tries each millisecond between two of Raft's heartbeats, twice, since a sync takes one or two.
 #[apply(simulated)]
-async fn a_leader_whose_disk_fails_just_as_a_heartbeat_is_due_stops() {
-    let mut cluster = three_nodes().nodes(1).set("--election-timeout", "50ms").start().await;
-    for offset in 0..2 * 50 / 3 {
-        sleep(Duration::from_millis(offset)).await;
-        cluster.disk(1).set_failing(true);
-        cluster.client().at(1).register("pay", "a", "10s").await.expect_err("it is not stored");
-        let (status, log) = cluster.ends(1, STOPS_WITHIN).await;
-        assert_eq!(status.code(), Some(1), "{log}");
+async fn a_leader_whose_disk_fails_stops_even_if_a_heartbeat_is_due_first() {
+    let place = marks().find(|it| it.text == "a node stood still after Raft had stopped");
+    simulation::install(StandsStill(place.expect("the place is marked")));
+    let mut cluster = three_nodes().set("--election-timeout", "150ms").start().await;
+    let (leader, _) = cluster.leader_and_followers().await;
 
-        cluster.disk(1).set_failing(false);
-        cluster.start(1, &[]);
-        cluster.ready().await;
+    cluster.disk(leader).set_failing(true);
+    drop(cluster.client().at(leader).register("pay", "a", "10s").await);
+    let (status, log) = cluster.ends(leader, STOPS_WITHIN).await;
+    assert_eq!(status.code(), Some(1), "{log}");
+}
+
+/// Holds up each task that gets to this place, for a few of Raft's heartbeats.
+struct StandsStill(Mark);
+
+impl Probe for StandsStill {
+    fn stall(&self, place: Mark) -> Option<Stall> {
+        (place == self.0).then(|| Box::pin(sleep(Duration::from_millis(200))) as Stall)
     }
+
+    fn reach(&self, _: Mark) {}
+
+    fn limit(&self, _: &'static str) -> Option<u8> {
+        None
+    }
+
+    fn observe(&self, _: &dyn Any) {}
 }

@@ -9,6 +9,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use openraft::async_runtime::WatchReceiver;
 use roster_api::Authentication;
+use roster_probes::may_stall;
 use roster_storage::disk::Backup;
 use roster_storage::volume::Volume;
 use roster_world as world;
@@ -357,6 +358,7 @@ async fn wait_for_raft_error(raft: &Raft) -> String {
     // times a second and would wake this task each time.
     let mut until_closed = raft.server_metrics();
     while until_closed.changed().await.is_ok() {}
+    may_stall!("a node stood still after Raft had stopped");
     match &raft.metrics().borrow_watched().running_state {
         Err(fatal) => fatal.to_string(),
         Ok(()) => "its core ended".into(),
