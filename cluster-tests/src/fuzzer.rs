@@ -83,7 +83,8 @@ impl Outcome {
 pub fn run(case: &Case) -> Outcome {
     let probe = Probe::new(case.clone());
     let own = probe.clone();
-    let run = simulator::run(case.seed, || async { Fuzzer::start(own).await.run().await });
+    let main = || own.clone().apart("fuzzer", async { Fuzzer::start(own).await.run().await });
+    let run = simulator::run(case.seed, main);
     Outcome { run, parts: probe.parts(), reached: probe.reached() }
 }
 

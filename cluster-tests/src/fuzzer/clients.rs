@@ -133,6 +133,7 @@ struct Shared {
     /// The longest pause between two runs of a job.
     pause_ms_max: u64,
     checker: Checker,
+    probe: Probe,
 }
 
 pub struct Clients {
@@ -170,11 +171,10 @@ impl Clients {
         let revoke = (setup.has_tokens() && !one_in(3)).then_some(Job::Revoke);
         let steady = [Job::Stay(Held::Lock), Job::Stay(Held::Shards)];
         jobs.insert(STEADY_HOST, vec![steady.into_iter().chain(revoke).collect()]);
+        let pause_ms_max = PAUSE_MS_PER_JOB * jobs.values().flatten().flatten().count() as u64;
         let is_kept = |job: &Job| probe.has(format!("{job:?}").split('(').next().expect("a name"));
         jobs.values_mut().flatten().for_each(|jobs| jobs.retain(is_kept));
         log(format!("{:?}", jobs[&HOSTS[0]]));
-        let pause_ms_max =
-            PAUSE_MS_PER_JOB * jobs.values().flatten().flatten().count().max(1) as u64;
         let (token_file, checker) = (setup.token_file(), checker.clone());
         let shared = Rc::new(Shared {
             token_file,
@@ -183,6 +183,7 @@ impl Clients {
             has_broken_nodes,
             pause_ms_max,
             checker,
+            probe: probe.clone(),
         });
         Self { shared, jobs, processes: BTreeMap::new(), starts: 0, auditor: None }
     }
@@ -303,9 +304,11 @@ impl Program {
     /// Does each job again and again.
     async fn run(self, jobs: Vec<Job>) {
         let program = Rc::new(self);
-        let repeat = |job: Job| {
-            let program = program.clone();
-            spawn_local(async move {
+        let repeat = |(place, &job): (usize, &Job)| {
+            let copy = jobs[..place].iter().filter(|earlier| **earlier == job).count();
+            let name = format!("{job:?} {copy} of {}", program.who);
+            let (probe, program) = (&program.shared.probe, program.clone());
+            spawn_local(probe.apart(&name, async move {
                 program.checker.expect_progress(&program.name(job));
                 loop {
                     sleep(any_ms(
@@ -316,9 +319,9 @@ impl Program {
                         program.progressed(job);
                     }
                 }
-            })
+            }))
         };
-        join_all(jobs.into_iter().map(repeat)).await;
+        join_all(jobs.iter().enumerate().map(repeat)).await;
     }
 
     /// Returns `Some` for a success. Any call may fail during faults. A job that takes long tells

@@ -2,6 +2,7 @@
 
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
+use std::future::poll_fn;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 use std::time::Duration;
@@ -76,6 +77,23 @@ impl Probe {
         let mut state = self.0.lock();
         fastrand::seed(hash((state.case.seed, part)));
         state.has(part)
+    }
+
+    /// Gives a task random choices of its own, which are the same whatever other tasks draw.
+    pub fn apart<F: Future>(
+        &self,
+        name: &str,
+        task: F,
+    ) -> impl Future<Output = F::Output> + use<F> {
+        let (mut own, mut task) = (hash((self.0.lock().case.seed, name)), Box::pin(task));
+        poll_fn(move |context| {
+            let others = fastrand::get_seed();
+            fastrand::seed(own);
+            let polled = task.as_mut().poll(context);
+            own = fastrand::get_seed();
+            fastrand::seed(others);
+            polled
+        })
     }
 
     pub fn parts(&self) -> Vec<String> {
