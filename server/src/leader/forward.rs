@@ -288,12 +288,12 @@ impl LeaderRouter {
             sleep(grace).await;
         };
         let answer = tokio::select! {
-                    answer = call(link.clone()) => answer,
-                    () = no_longer_leads => {
-        sometimes!("a call was given up because the leader had changed");
-                        Err(CallError::Unanswered(format!("{link}, which is no longer the leader")))
-                    }
-                };
+            answer = call(link.clone()) => answer,
+            () = no_longer_leads => {
+                sometimes!("a call was given up because the leader had changed");
+                Err(CallError::Unanswered(format!("{link}, which is no longer the leader")))
+            }
+        };
         if answer.is_err() {
             counts.failed.fetch_add(1, Ordering::Relaxed);
         }

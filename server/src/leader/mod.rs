@@ -276,16 +276,16 @@ impl Leader {
         let mut majority_is_full = pin!(self.disk.majority_is_full());
         loop {
             let result = tokio::select! {
-                            biased;
-                            result = results.next() => result,
-                            // A majority of the nodes has no disk space, so the remaining entries have no
-                            // outcome yet. They stay in the log and may be committed once there is space.
-                            why = &mut majority_is_full => {
-            sometimes!("the disks of a majority became full during a write");
-                                proposed.resize(count, Proposed::Unknown(why));
-                                return proposed;
-                            }
-                        };
+                biased;
+                result = results.next() => result,
+                // A majority of the nodes has no disk space, so the remaining entries have no
+                // outcome yet. They stay in the log and may be committed once there is space.
+                why = &mut majority_is_full => {
+                    sometimes!("the disks of a majority became full during a write");
+                    proposed.resize(count, Proposed::Unknown(why));
+                    return proposed;
+                }
+            };
             let Some(result) = result else { break };
             proposed.push(match result {
                 Ok(Ok(written)) => Proposed::Decided(written.response),
