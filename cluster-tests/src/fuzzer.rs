@@ -43,7 +43,10 @@ pub use shrink::shrink;
 const ROUNDS: usize = 6;
 
 /// Time limit for all that has to happen when there are no faults.
-const RECOVERS_WITHIN: Duration = Duration::from_secs(90);
+const RECOVERS_WITHIN: Duration = Duration::from_secs(60);
+
+/// The same beside a node that stays broken, which may pause all TTLs for a minute (rule 5).
+const RECOVERS_BESIDE_BROKEN_WITHIN: Duration = Duration::from_secs(90);
 
 /// Interval at which ended nodes are noticed, and conditions are probed.
 const TICK: Duration = Duration::from_millis(100);
@@ -225,12 +228,14 @@ impl Fuzzer {
         what: &str,
         mut probe: impl AsyncFnMut(&Self) -> Result<T, E>,
     ) -> T {
-        let end = now() + RECOVERS_WITHIN;
+        let limit =
+            if self.broken.is_empty() { RECOVERS_WITHIN } else { RECOVERS_BESIDE_BROKEN_WITHIN };
+        let end = now() + limit;
         loop {
             self.supervise();
             match probe(self).await {
                 Ok(found) => return found,
-                Err(why) => assert!(now() < end, "{what} within {RECOVERS_WITHIN:?}, but: {why}"),
+                Err(why) => assert!(now() < end, "{what} within {limit:?}, but: {why}"),
             }
             sleep(TICK).await;
         }

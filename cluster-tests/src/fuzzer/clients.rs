@@ -91,7 +91,7 @@ enum Job {
     Stay(Held),
 }
 
-/// The jobs that make sense only together. A group is named after its first job.
+/// The jobs that make sense only together.
 const GROUPS: &[&[Job]] = &[
     &[Job::KeepAlive],
     &[Job::FallSilent],

@@ -97,7 +97,7 @@ impl Seen {
     fn committed(&mut self, node: Host, Applied { entry, outcome, state }: &Applied) {
         let (id, revision, catalog) = (entry.log_id, entry.log_id.index, &state.version.catalog);
         let voters = state.membership.membership().get_joint_config().iter();
-        let majority = voters.map(|voters| voters.len() / 2 + 1).min().unwrap_or_default();
+        let majority = voters.map(|voters| voters.len() / 2 + 1).min().expect("there are voters");
         let stored = self.disks.values().filter(|disk| disk.has_ever_synced(id)).count();
         assert!(
             stored >= majority,

@@ -430,7 +430,8 @@ fn item(write: &Write) -> Value {
 }
 
 fn answer_to(write: &Write, result: &CallResult) -> Answer {
-    let code = |code: &Value| serde_json::from_value::<Code>(code.clone()).ok();
+    let code =
+        |code: &Value| serde_json::from_value::<Option<Code>>(code.clone()).expect("a known code");
     let answer =
         result.as_ref().map_err(|error| code(&error.problem().body["code"]).expect("a code"))?;
     let (body, created) = (answer.json(), answer.status == 201);
