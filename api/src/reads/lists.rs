@@ -252,7 +252,7 @@ impl PinTable {
     fn least_needed(&self) -> Option<u64> {
         let mut counts: HashMap<_, usize> = HashMap::new();
         self.pins.values().for_each(|pin| *counts.entry(&pin.listed.caller).or_default() += 1);
-        let rank = |pin: &&Pinned| (Reverse(counts[&pin.listed.caller]), pin.used);
+        let rank = |pin: &&Pinned| (Reverse(counts[&pin.listed.caller]), pin.used, pin.number);
         self.pins.values().min_by_key(rank).map(|pin| pin.number)
     }
 }

@@ -113,6 +113,10 @@ impl Connection {
             .initial_stream_window_size(4 << 20)
             .initial_connection_window_size(8 << 20)
             .max_frame_size(256 << 10)
+            // h2 would remember a cancelled call for a second of real time, which a simulation cannot
+            // repeat. So it resets each late answer, and must not count that against the peer.
+            .max_concurrent_reset_streams(0)
+            .max_local_error_reset_streams(None)
             .handshake(TokioIo::new(stream))
             .await?;
         serve(connection, disconnects);
