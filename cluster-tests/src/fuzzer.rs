@@ -312,11 +312,15 @@ impl Fuzzer {
 }
 
 /// Swarm testing: leaves out a random half of the kinds, and makes a few of the rest frequent. What
-/// one kind prevents, or needs to happen often, then gets its turn.
+/// one kind prevents, or needs to happen often, then gets its turn. At times this is repeated.
 fn swarm<T: Clone>(kinds: &[T]) -> Vec<T> {
     let copies = |kind: &T| vec![kind.clone(); any([0, 0, 0, 0, 1, 1, 1, 4])];
     let drawn = Vec::from_iter(kinds.iter().flat_map(copies));
-    if drawn.is_empty() { swarm(kinds) } else { drawn }
+    match drawn.len() {
+        0 => swarm(kinds),
+        _ if one_in(4) => swarm(&drawn),
+        _ => drawn,
+    }
 }
 
 fn any_ms(range: RangeInclusive<u64>) -> Duration {

@@ -1,6 +1,7 @@
 //! Checks the S invariants with all that the `nodes` do, and all that the clients and their
-//! `watches` see. Each check is made as soon as it can be, so a run ends at its violation.
+//! `watches` see, and that nobody is kept waiting while all is `calm`. Each check is made as soon as it can be, so a run ends at its violation.
 
+mod calm;
 mod nodes;
 mod translate;
 mod watches;
@@ -60,6 +61,8 @@ struct Seen {
     marks: BTreeMap<String, u64>,
     /// The marks of the writes that must have no effect, each with the reason.
     not_applied: BTreeMap<String, &'static str>,
+    /// The time since which all nodes work, and no fault hits them.
+    calm_since: Option<Duration>,
     /// The last time at which each job of each client has succeeded.
     progress: BTreeMap<String, Duration>,
 }
@@ -115,6 +118,24 @@ fn shortest(span: Duration) -> Duration {
 impl Seen {
     fn generation(&self, revision: u64) -> usize {
         self.restores.partition_point(|restore| *restore <= revision)
+    }
+
+    /// Returns each change of a record after a revision, with its own revision.
+    fn changes(&self, after: u64) -> impl Iterator<Item = (u64, &Record)> {
+        let steps = self.log.range(after..).zip(self.log.range(after..).skip(1));
+        let steps = steps.filter(|((before, old), (revision, new))| {
+            **before + 1 == **revision && !Arc::ptr_eq(&old.records, &new.records)
+        });
+        steps.flat_map(|((_, old), (revision, new))| {
+            let all = old.records.keys().chain(new.records.keys());
+            all.filter(|it| old.records.get(it) != new.records.get(it)).map(|it| (*revision, it))
+        })
+    }
+
+    /// Returns whether a token has its grants at this revision or a later one.
+    fn is_granted(&self, token: &str, revision: u64) -> bool {
+        let mut since = self.log.range(revision..).map(|(_, it)| &it.model.tokens).peekable();
+        since.peek().is_none() || since.any(|all| all.get(token).is_some_and(|it| it.has_grants))
     }
 }
 
@@ -193,6 +214,9 @@ impl Checker {
             }
             (_, Ok(_)) => false,
             (_, Err(_)) => {
+                // The token may have lost its grants after the node has looked at them.
+                let token =
+                    token.filter(|it| model.tokens.get(*it).is_some_and(|it| it.has_grants));
                 let author = token.map(|name| Author { name: name.into(), known_at: revision });
                 let (revision, write) = (revision + 1, write.clone());
                 let entry = Entry {
@@ -233,15 +257,41 @@ impl Checker {
         Some(self.0.lock().log.get(&revision)?.records.clone())
     }
 
-    /// Checks that a token that was served at this revision was not revoked then.
-    pub fn served(&self, request: &str, token: &str, revision: u64) {
+    /// Checks that a list of the changes after a revision has the `wanted` ones up to its own.
+    pub fn read_changes(
+        &self,
+        request: &str,
+        (after, upto): (u64, u64),
+        wanted: impl Fn(&Record) -> bool,
+        found: &BTreeSet<Record>,
+    ) {
         let seen = self.0.lock();
-        let mut since = seen.log.range(revision..).map(|(_, it)| &it.model.tokens).peekable();
-        let is_valid = since.peek().is_none() || since.any(|tokens| tokens.contains_key(token));
+        let mut changes = seen.changes(after).take_while(|(revision, _)| *revision <= upto);
+        if let Some((revision, record)) = changes.find(|(_, it)| wanted(it) && !found.contains(it))
+        {
+            panic!("S10: {request} lacks the change of {record} at revision {revision}");
+        }
+    }
+
+    /// Checks that a token that was served at this revision had its grants then.
+    pub fn served(&self, request: &str, token: &str, revision: u64) {
         assert!(
-            is_valid,
-            "L6: {request} was served at revision {revision}, with the revoked token {token}"
+            self.0.lock().is_granted(token, revision),
+            "L6: {request} was served at revision {revision}, when the token {token} had no grant"
         );
+    }
+
+    /// Returns what is certain about a session to a client that knows the newest answer: the model
+    /// of that revision, and the time before which the session does not expire.
+    pub fn certain(&self, session: u64) -> Option<(Model, Duration)> {
+        let seen = self.0.lock();
+        let model = seen.log.get(&seen.newest)?.model.clone();
+        let renewed = seen.leases.get(&session).and_then(|lease| lease.renewed);
+        let lasts_until = model.sessions.get(&session).map_or(Duration::ZERO, |it| {
+            let heard = seen.log[&it.touched].time.max(renewed.unwrap_or_default());
+            heard + shortest(Duration::from_millis(it.ttl_ms))
+        });
+        Some((model, lasts_until))
     }
 
     fn promise(&self, session: u64, change: impl FnOnce(&mut Lease)) {

@@ -78,6 +78,7 @@ enum Job {
     WriteInstances,
     WriteLocks,
     Renew,
+    RenewLate,
     Release,
     Read,
     WatchPlainly,
@@ -105,8 +106,9 @@ const GROUPS: &[&[Job]] = &[
     &[Job::WriteInstances, Job::Renew, Job::Release],
     &[Job::WriteInstances, Job::Read],
     &[Job::WriteLocks, Job::Renew],
+    &[Job::RenewLate],
     &[Job::Read],
-    &[Job::WatchPlainly],
+    &[Job::WatchPlainly, Job::WriteInstances],
     &[Job::Dawdle],
     &[Job::Drain, Job::Subscribe],
     &[Job::Consul],
@@ -240,6 +242,11 @@ impl Clients {
         self.auditor.replace(auditor.abort_handle()).inspect(AbortHandle::abort);
     }
 
+    /// Kills all clients but the steady one, for good.
+    pub fn kill_all(&mut self) {
+        HOSTS.iter().filter_map(|host| self.processes.remove(host)).for_each(Process::kill);
+    }
+
     pub fn kill_any(&mut self) {
         let host = any(HOSTS);
         log(format!("client {host} dies"));
@@ -333,6 +340,7 @@ impl Program {
             Job::WriteInstances => self.write_instances().await,
             Job::WriteLocks => self.write_locks().await,
             Job::Renew => self.renew_any().await,
+            Job::RenewLate => self.renew_late().await,
             Job::Release => self.release_any().await,
             Job::Read => self.read_any().await,
             Job::WatchPlainly => self.watch_plainly().await,
@@ -470,8 +478,7 @@ impl Program {
     /// Watches for a while, from the initial state or from a recent revision.
     async fn watch(&self) -> Result<(), Error> {
         let interest = any([Interest::all(), Interest::app("pay")]);
-        let recent = self.checker.newest().checked_sub(fastrand::u64(1..=any([5, 200])));
-        let following = self.follow(interest, recent.filter(|_| !one_in(4)));
+        let following = self.follow(interest, self.recent_revision().filter(|_| !one_in(4)));
         timeout(any_ms(100..=8_000), following).await.unwrap_or(Ok(()))
     }
 

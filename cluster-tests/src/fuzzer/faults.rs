@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use reqwest::Method;
 use serde_json::json;
 use simulator::network::{HeldRequest, Impaired, Impairment, hold_request, impair, reset};
 use simulator::{Host, clocks, log, now};
@@ -10,13 +11,13 @@ use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{Fuzzer, any, any_ms, any_short_time, clients, one_in};
-use crate::client::instance;
+use crate::client::{Client, instance};
 
 /// What has to be undone when the faults of a round end, apart from disks and clocks.
 #[derive(Default)]
 pub struct Faults {
     impaired: Vec<Impaired>,
-    holding: Vec<AbortOnDropHandle<()>>,
+    tasks: Vec<AbortOnDropHandle<()>>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -30,6 +31,8 @@ pub enum Fault {
     Reset,
     /// Holds up requests of the clients to a node, which gets them when the clients have given up.
     HoldRequests,
+    /// Passes the leadership from node to node.
+    Relay,
     Kill,
     Stop,
     Pause,
@@ -70,6 +73,8 @@ pub const KINDS: &[DrawFault] = &[
     || Fault::Reset,
     || Fault::HoldRequests,
     || Fault::HoldRequests,
+    || Fault::Relay,
+    || Fault::Relay,
     || Fault::Kill,
     || Fault::Stop,
     || Fault::Pause,
@@ -162,10 +167,8 @@ impl Fuzzer {
             Fault::Reset => {
                 all.iter().filter(|_| fastrand::bool()).for_each(|host| reset(node, *host));
             }
-            Fault::HoldRequests => {
-                let holding = AbortOnDropHandle::new(tokio::spawn(hold_requests(node)));
-                self.faults().holding.push(holding);
-            }
+            Fault::HoldRequests => self.keep_up(hold_requests(node)),
+            Fault::Relay => self.keep_up(relay(self.client(), [node, other])),
             Fault::SlowDisk(by) => self.cluster.disk(node).slow_down(by),
             Fault::FullDisk => self.cluster.disk(node).set_full(true),
             Fault::FailingDisk => self.cluster.disk(node).set_failing(true),
@@ -188,6 +191,11 @@ impl Fuzzer {
             }
             Fault::PowerFailureDuringElection => self.cut_power_during_election().await,
         }
+    }
+
+    /// Runs a task until the faults end.
+    fn keep_up(&mut self, task: impl Future<Output = ()> + Send + 'static) {
+        self.faults().tasks.push(AbortOnDropHandle::new(tokio::spawn(task)));
     }
 
     /// Waits a moment for a member, or for this one, to reach a rare state. Returns that node, so
@@ -298,5 +306,14 @@ async fn hold_requests(node: Host) {
         sleep(any_ms(500..=2_000)).await;
         held.iter().flatten().for_each(HeldRequest::deliver);
         sleep(any_short_time()).await;
+    }
+}
+
+/// Asks two nodes in turn to lead, so that a node's tasks of one term meet its next one.
+async fn relay(client: Client, nodes: [Host; 2]) {
+    for node in nodes.into_iter().cycle() {
+        let at = client.at(node);
+        drop(at.send(at.request(Method::POST, &format!("/v1/cluster/nodes/{node}/lead"))).await);
+        sleep(any_ms(1..=any([50, 1_500]))).await;
     }
 }

@@ -10,6 +10,7 @@ use simulator::{log, now};
 
 use super::Fuzzer;
 use super::faults::STALL_MS_MAX;
+use super::setup::STEADY;
 use crate::client::instance;
 use crate::watch::{Form, Stream};
 
@@ -19,6 +20,12 @@ const EVICTED_WITHIN: Duration = Duration::from_secs(1);
 
 /// The time after a fault in which TCP sends again what was lost.
 const RETRANSMITTED_WITHIN: Duration = Duration::from_secs(2);
+
+/// The time in which the clients work without any fault.
+const CALM: Duration = Duration::from_secs(3);
+
+/// The longest TTL of the clients' sessions, but for those that outlast a run, and the steady ones.
+const SHORT_TTL_MS: u64 = 4_000;
 
 /// The number of instances that fall silent together.
 const MASS: usize = 30;
@@ -59,8 +66,11 @@ impl Fuzzer {
         if self.probe.has_shrunk("waiting_max") {
             return;
         }
+        self.checker.set_calm(self.broken.is_empty());
+        self.pass(CALM).await;
         self.check_evictions().await;
         self.check_priority().await;
+        self.checker.set_calm(false);
         if self.broken.is_empty() {
             self.check_full_disk().await;
         }
@@ -68,6 +78,32 @@ impl Fuzzer {
             it.checker.idle_since(began).map_or(Ok(()), |idle| Err(format!("{idle} does not")))
         })
         .await;
+        self.check_shards().await;
+        self.clients.kill_all();
+        self.until("L1: what nobody renews has to end", async |it: &Self| {
+            it.checker.model().any_ending_within(SHORT_TTL_MS).map_or(Ok(()), Err)
+        })
+        .await;
+    }
+
+    /// Each shard gets a holder, and the workers that release theirs get even shares.
+    async fn check_shards(&mut self) {
+        for (set, imbalance_max) in [("poll", 1.0), (STEADY, 0.0), ("b", f64::MAX)] {
+            self.until("L5: shards have to be shared", async |it: &Self| {
+                let answer =
+                    it.client().at(it.any_member()).get(&format!("/v1/shard-sets/{set}")).await;
+                let view = answer.map_err(|e| e.to_string())?.json();
+                let counts = &view["counts"];
+                let is_shared =
+                    counts["unassigned"] == 0 && view["imbalance"].as_f64() <= Some(imbalance_max);
+                if is_shared || counts["available_workers"] == 0 {
+                    Ok(())
+                } else {
+                    Err(view.to_string())
+                }
+            })
+            .await;
+        }
     }
 
     /// L1 and L2: of many silent instances most stay, with an alarm, but not those whose app has

@@ -96,8 +96,10 @@ pub struct Override {
 
 #[derive(Clone, Copy, Debug)]
 pub struct Token {
-    created: u64,
+    /// The revision since which it has its present grants.
+    granted: u64,
     pub changed: u64,
+    pub has_grants: bool,
     objects_max: Option<u64>,
 }
 
@@ -134,7 +136,7 @@ impl Model {
         }
         for (name, token) in &self.tokens {
             new.tokens
-                .insert(name.clone(), Token { created: revision, changed: revision, ..*token });
+                .insert(name.clone(), Token { granted: revision, changed: revision, ..*token });
         }
         let (time_ms, overrides) = (self.time_ms, self.overrides.clone());
         Self { time_ms, overrides, grace_until_ms: Some(time_ms + grace_ms), ..new }
@@ -157,7 +159,7 @@ impl Model {
         let here = |answer| (entry.revision, answer);
         self.revision = entry.revision;
         if let Some(Author { name, known_at }) = &entry.author
-            && self.tokens.get(name).is_none_or(|token| token.created > *known_at)
+            && self.tokens.get(name).is_none_or(|it| it.granted > *known_at || !it.has_grants)
         {
             return here(Err(Code::Unauthenticated));
         }
@@ -266,20 +268,18 @@ impl Model {
             Write::Tick => {
                 self.grace_until_ms = self.grace_until_ms.filter(|until| *until > self.time_ms);
             }
-            Write::PutToken { name, objects_max } => {
-                let created = self.tokens.get(name).map_or(revision, |it| it.created);
-                self.tokens.insert(
-                    name.clone(),
-                    Token { created, changed: revision, objects_max: *objects_max },
-                );
+            &Write::PutToken { ref name, has_grants, objects_max } => {
+                let known = self.tokens.get(name).filter(|it| it.has_grants == has_grants);
+                let granted = known.map_or(revision, |it| it.granted);
+                let token = Token { granted, changed: revision, has_grants, objects_max };
+                self.tokens.insert(name.clone(), token);
+                if !has_grants {
+                    self.sessions_of(name).into_iter().for_each(|it| self.empty_session(it));
+                }
             }
             Write::DeleteToken(name) => {
                 self.tokens.remove(name).ok_or(Code::UnknownToken)?;
-                for (number, session) in self.sessions.clone() {
-                    if session.payer.as_ref() == Some(name) {
-                        self.end_session(number);
-                    }
-                }
+                self.sessions_of(name).into_iter().for_each(|it| self.end_session(it));
             }
             Write::PutShardSet { workers } => {
                 self.apps.get_mut(workers).ok_or(Code::UnknownApp)?.has_workers = true;
@@ -287,6 +287,15 @@ impl Model {
             Write::Other => {}
         }
         Ok(Reply::Done)
+    }
+
+    /// Describes something that ends within `ms` of the last call of a client.
+    pub fn any_ending_within(&self, ms: u64) -> Option<String> {
+        let is_short = |it: &Session| (1..=ms).contains(&it.ttl_ms) && !it.is_suspect;
+        let mut sessions = self.sessions.iter().filter(|(_, it)| is_short(it));
+        let mut overrides = self.overrides.iter().filter(|(_, it)| it.until_ms.is_some());
+        (sessions.next().map(|(number, it)| format!("session {number}, {it:?}")))
+            .or(overrides.next().map(|(key, it)| format!("{key:?}, {it:?}")))
     }
 
     // Apps.
@@ -458,9 +467,21 @@ impl Model {
         }
     }
 
+    fn sessions_of(&self, token: &str) -> Vec<u64> {
+        let own = self.sessions.iter().filter(|(_, it)| it.payer.as_deref() == Some(token));
+        own.map(|(number, _)| *number).collect()
+    }
+
     fn end_session(&mut self, session: u64) {
+        self.empty_session(session);
         self.sessions.remove(&session);
-        retain(&mut self.instances, |_, live| live.session != session);
+    }
+
+    fn empty_session(&mut self, session: u64) {
+        let own = self.instances.iter().filter(|(_, live)| live.session == session);
+        for key in Vec::from_iter(own.map(|(key, _)| key.clone())) {
+            self.end_instance(&key);
+        }
         self.remove_requests(|_, request| request.by.session == session);
     }
 

@@ -41,6 +41,7 @@ impl Action {
         Self::ReplaceDisk,
         Self::ReplaceDisk,
         Self::DamageLog,
+        Self::DamageLog,
         Self::Drain,
         Self::Drain,
         Self::Resume,

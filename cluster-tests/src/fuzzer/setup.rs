@@ -77,7 +77,7 @@ impl Setup {
             first_nodes: any([1, voters]),
             voters,
             standbys: any([0, 0, 1]),
-            security: any([Open, Open, Open, OptionalTokens, RequiredTokens]),
+            security: any([Open, Open, OptionalTokens, RequiredTokens]),
             election_timeout: Duration::from_millis(any([150, 250, 250, 500])),
             shrunk_percent: any([0, 10, 50]),
             settings: vec![

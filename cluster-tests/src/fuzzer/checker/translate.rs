@@ -1,6 +1,7 @@
 //! Puts the commands, outcomes and records of `registry/` into the terms of the model.
 
 use roster_api::error::ApiError;
+use roster_registry::access::Level;
 use roster_registry::catalog::{Catalog, State};
 use roster_registry::command::{
     self, Acquisition, BatchItem, Command, Proposal, QueueExit, Refusal,
@@ -120,6 +121,7 @@ fn write(command: &Command) -> Write {
         Command::Tick => Write::Tick,
         Command::PutToken(c) => Write::PutToken {
             name: c.name.to_string(),
+            has_grants: c.grants.require_for_all(Level::Join).is_ok(),
             objects_max: c.quotas.get(&Quota::Objects).copied(),
         },
         Command::DeleteToken(c) => Write::DeleteToken(c.name.to_string()),

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Included};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -42,6 +43,29 @@ impl Checker {
         let mut seen = self.0.lock();
         take(&mut seen.watches[watch].listener);
         seen.check_watch(watch);
+    }
+
+    /// Checks that a watch which was opened at `opened` has all changes but the very last.
+    pub fn has_caught_up(&self, watch: usize, opened: Duration) {
+        let listener = self.0.lock().watches[watch].listener.clone();
+        let Some(upto) = listener.upto() else { return };
+        let run = listener.run();
+        self.waited(&run.who, opened, upto, |record| is_wanted(&run.interest, record));
+    }
+
+    /// Checks that a node's history has the events that watches have got, in a range of revisions.
+    pub fn read_history(
+        &self,
+        request: &str,
+        interest: &Interest,
+        revisions: RangeInclusive<u64>,
+        events: &[Value],
+    ) {
+        for (revision, all) in self.0.lock().events.iter().filter(|it| revisions.contains(it.0)) {
+            let expected = Vec::from_iter(all.iter().filter(|event| interest.wants(event)));
+            let found = Vec::from_iter(events.iter().filter(|it| it["revision"] == *revision));
+            assert_eq!(found, expected, "S10: {request} (left) and a watch at revision {revision}");
+        }
     }
 
     /// Records that a watch is open as the subscriber with this name.
@@ -118,7 +142,7 @@ impl Seen {
             upto == run.after || self.log.contains_key(&upto),
             "S10: {who} has revision {upto}, and no node"
         );
-        let mut earlier = None;
+        let (mut earlier, mut last_change) = (None, None);
         for (revision, step) in self.log.range((Excluded(*checked), Included(upto))) {
             let events = run.revisions.get(revision).map_or(&[][..], Vec::as_slice);
             events.iter().for_each(|event| apply(copy, event));
@@ -138,20 +162,20 @@ impl Seen {
                     "S10: at revision {revision}, {who} has {events:?}, and another watch {expected:?}"
                 );
             }
-            if let Some(token) = token.filter(|_| !events.is_empty()) {
-                let is_valid =
-                    self.log.range(revision..).any(|(_, it)| it.model.tokens.contains_key(token));
-                assert!(
-                    is_valid,
-                    "L6: {who} gets revision {revision} with the revoked token {token}"
-                );
-            }
+            last_change = last_change.max((!events.is_empty()).then_some(*revision));
         }
         *checked = upto;
         if let Some((drained, newest)) = subscriber.as_ref().and_then(|it| it.passed_over) {
             assert!(
                 upto <= newest,
                 "S20: the drain of revision {drained} was complete without {who}"
+            );
+        }
+        if let Some((token, revision)) = token.zip(last_change) {
+            let who = who.clone();
+            assert!(
+                self.is_granted(token, revision),
+                "L6: {who} gets revision {revision}, when the token {token} had no grant"
             );
         }
     }

@@ -8,7 +8,7 @@ use serde_json::Value;
 use simulator::log;
 
 use super::{PATIENCE, Program};
-use crate::client::{Answer, CallError, CallResult, Client};
+use crate::client::{Answer, CallResult, Client};
 use crate::fuzzer::any;
 use crate::fuzzer::setup::{self, token_text};
 
@@ -49,16 +49,20 @@ impl Request {
     pub fn patient(self) -> Self {
         Self { patience: FULL_PATIENCE, ..self }
     }
-}
 
-/// Returns the revision of an answer that tells something about the state.
-pub fn revision_of(result: &CallResult) -> Option<u64> {
-    match result {
-        Ok(answer) => Some(answer.revision),
-        Err(CallError::NotApplied(problem)) if matches!(problem.status, Some(404 | 409 | 412)) => {
-            problem.body["revision"].as_u64()
+    /// Returns the revision of an answer that tells something about the state.
+    pub fn revision_of(&self, result: &CallResult) -> Option<u64> {
+        // Without its grants, a token is told of no session, and gets a refusal for each item of a batch.
+        let may_lack_grants = self.token == Some(setup::SMALL);
+        match result {
+            Ok(answer) if may_lack_grants && answer.text.contains(r#""code":"forbidden""#) => None,
+            Ok(answer) => Some(answer.revision),
+            Err(error) if may_lack_grants && error.code() == "unknown-session" => None,
+            Err(error) if matches!(error.status(), Some(404 | 409 | 412)) => {
+                error.problem().body["revision"].as_u64()
+            }
+            Err(_) => None,
         }
-        Err(_) => None,
     }
 }
 
@@ -114,6 +118,14 @@ impl Program {
             .err()
             .is_none_or(|it| it.status() != Some(400) || it.code() == "invalid-owner");
         assert!(is_understood, "the fuzzer's request {method} {path} {body} got {answer}");
+        if let Err(error) = &result {
+            let is_down = ["no-leader", "read-only", "timeout"].contains(&error.code());
+            let has_cause = !(is_down && self.checker.is_calm_since(sent));
+            assert!(
+                has_cause && error.status() != Some(500),
+                "L5: {method} {path} to node {node} at {sent:?} got {answer}"
+            );
+        }
         result
     }
 
@@ -121,7 +133,7 @@ impl Program {
     pub(super) async fn call_in_order(&self, request: &Request) -> CallResult {
         let known = self.checker.newest();
         let result = self.call(request).await;
-        if let Some(revision) = revision_of(&result) {
+        if let Some(revision) = request.revision_of(&result) {
             self.checker.answered(&format!("{} {}", request.method, request.path), known, revision);
         }
         result

@@ -4,14 +4,15 @@ use std::time::Duration;
 
 use reqwest::Method;
 use serde_json::{Value, json};
-use simulator::log;
+use simulator::{log, now};
 use tokio::time::{sleep, timeout};
 
-use super::plain::{Request, revision_of};
+use super::plain::Request;
 use super::writes::{any_key, any_lock};
 use super::{Job, Program};
 use crate::client::{Answer, instance};
 use crate::fuzzer::model::{Record, Records};
+use crate::fuzzer::setup::{PLAIN, SMALL};
 use crate::fuzzer::{any, any_ms, one_in};
 use crate::watch::{Form, Interest, Line, Listener, Stream};
 
@@ -45,7 +46,7 @@ impl Program {
                 },
             )
         };
-        match fastrand::u8(..8) {
+        match fastrand::u8(..11) {
             0..=2 => {
                 let path = format!("/v1/apps/{app}/instances");
                 self.read(path, |it| it.kind == "instance" && it.scope == app, instances).await
@@ -65,17 +66,31 @@ impl Program {
                         .filter_map(|it| Record::of_view("lock", &lock, "", it))
                         .collect()
                 };
+                let is_request = |it: &Record| it.kind == "lock" && it.scope == lock;
                 let (request, revision, found) =
-                    self.read_once(format!("/v1/locks/{lock}"), holders).await?;
+                    self.read_once(format!("/v1/locks/{lock}"), is_request, holders).await?;
                 let records = self.checker.records(revision)?;
                 let holds = |it: &Record| {
-                    it.kind == "lock"
-                        && it.scope == lock
-                        && records.get(it).is_some_and(|token| token != "None")
+                    is_request(it) && records.get(it).is_some_and(|token| token != "None")
                 };
                 self.checker.read(&request, revision, holds, &found);
                 Some(())
             }
+            6 => {
+                let path = format!("/v1/apps/{app}/instances?state=up,suspect");
+                let (request, revision, found) = self.read_once(path, |_| false, instances).await?;
+                let records = self.checker.records(revision)?;
+                let serves = |it: &Record| {
+                    let state = records.get(it).and_then(|text| text.split(',').next());
+                    it.kind == "instance"
+                        && it.scope == app
+                        && matches!(state, Some("up" | "suspect"))
+                };
+                self.checker.read(&request, revision, serves, &found);
+                Some(())
+            }
+            7 => self.read_changes(app).await,
+            8 => self.read_history(any([Interest::all(), Interest::app(app)])).await,
             _ => self.read_pages(app).await,
         }
     }
@@ -86,16 +101,17 @@ impl Program {
         wanted: impl Fn(&Record) -> bool,
         parse: impl Fn(&Value) -> Records,
     ) -> Option<()> {
-        let (request, revision, found) = self.read_once(path, parse).await?;
+        let (request, revision, found) = self.read_once(path, &wanted, parse).await?;
         self.checker.read(&request, revision, wanted, &found);
         Some(())
     }
 
-    /// Reads in any consistency, and at times as a long poll. Returns the request's path, the
-    /// answer's revision, and its records.
+    /// Reads in any consistency, and at times as a long poll, which the `waking` records must end.
+    /// Returns the request's path, the answer's revision, and its records.
     async fn read_once(
         &self,
         path: String,
+        waking: impl Fn(&Record) -> bool,
         parse: impl Fn(&Value) -> Records,
     ) -> Option<(String, u64, Records)> {
         let (known, is_stale) = (self.checker.newest(), one_in(3));
@@ -105,9 +121,10 @@ impl Program {
             .query("consistency", is_stale.then_some("stale"))
             .query("min_revision", least)
             .query("index", index)
-            .query("wait", index.map(|_| "500ms"));
-        let result = self.call(&request).await;
-        let revision = revision_of(&result)?;
+            .query("wait", index.map(|_| any(["500ms", "2s"])));
+        let (sent, result) = (now(), self.call(&request).await);
+        let revision = request.revision_of(&result)?;
+        index.inspect(|index| self.checker.waited(&request.path, sent, *index, waking));
         self.checker.answered(
             &request.path,
             if is_stale { least.unwrap_or(0) } else { known },
@@ -123,6 +140,44 @@ impl Program {
             revision,
             result.map(|answer| parse(&answer.json())).unwrap_or_default(),
         ))
+    }
+
+    /// Returns a revision of the last moments.
+    pub(super) fn recent_revision(&self) -> Option<u64> {
+        self.checker.newest().checked_sub(fastrand::u64(1..=any([5, 200])))
+    }
+
+    async fn read_changes(&self, app: &str) -> Option<()> {
+        let index = self.recent_revision()?;
+        let path = format!("/v1/changes?app={app}&kind=instance&index={index}");
+        let request = self.request(Method::GET, path).query("wait", one_in(2).then_some("2s"));
+        let (sent, answer) = (now(), self.call_in_order(&request).await.ok()?);
+        let id = |it: &Value| it["id"].as_str().expect("an id").to_owned();
+        let found = views(&answer.json(), "changed")
+            .map(|it| Record::new("instance", app, id(it)))
+            .collect();
+        let wanted = |it: &Record| it.kind == "instance" && it.scope == app;
+        self.checker.read_changes(&request.path, (index, answer.revision), wanted, &found);
+        self.checker.waited(&request.path, sent, index, wanted);
+        Some(())
+    }
+
+    async fn read_history(&self, interest: Interest) -> Option<()> {
+        let (since, limit) = (self.recent_revision()?, any([5, 100]));
+        let path = format!("/v1/events?order=asc&since={since}&limit={limit}{}", interest.query());
+        let answer = self.call_in_order(&self.request(Method::GET, &path)).await.ok()?;
+        let page = answer.json();
+        let mut events = Vec::from_iter(views(&page, "events").cloned());
+        events.iter_mut().filter_map(Value::as_object_mut).for_each(|it| drop(it.remove("more")));
+        let number = |it: &Value| it.as_u64().expect("a revision");
+        // A page may end within a revision.
+        let last = events.last().map_or(since, |it| number(&it["revision"]) - 1);
+        let upto = if page["next_cursor"].is_null() { answer.revision } else { last };
+        for range in views(&page, "covered") {
+            let revisions = number(&range[0]).max(since + 1)..=number(&range[1]).min(upto);
+            self.checker.read_history(&path, &interest, revisions, &events);
+        }
+        Some(())
     }
 
     /// Reads a list in small pages, which must all be of one revision.
@@ -158,8 +213,9 @@ impl Program {
         let mut interest =
             any([Interest::all(), Interest::all(), Interest::app("a"), Interest::app("pay")]);
         interest.kinds.extend(one_in(4).then(|| any(["instance", "lock", "document"]).to_owned()));
-        let recent = self.checker.newest().checked_sub(fastrand::u64(1..=any([5, 200])));
-        let (mut from, token) = (recent.filter(|_| !one_in(3)), self.any_token());
+        let mut from = self.recent_revision().filter(|_| !one_in(3));
+        // A watch that names no app is not refused for a lack of grants, but shows less.
+        let token = self.token(if interest.apps.is_empty() { PLAIN } else { any([PLAIN, SMALL]) });
         let client = self.plain_client(token);
         loop {
             let restart = any(["", "&restart=initial-state"]);
@@ -171,6 +227,7 @@ impl Program {
             let (node, form) = (self.any_node_id(), any([Form::Lines, Form::Sse]));
             let who = format!("the watch {query} of {} at node {node}", self.who);
             log(&who);
+            let opened = now();
             let mut stream = Stream::open(&client.at(node), &query, form).await.ok()?;
             let watch = self.checker.add_watch(Listener::new(who, interest.clone(), from), token);
             let read = async {
@@ -182,15 +239,18 @@ impl Program {
                     self.progressed(Job::WatchPlainly);
                 }
             };
-            if timeout(any_ms(100..=4_000), read).await.is_err() && one_in(3) {
-                return None;
+            if timeout(any_ms(100..=4_000), read).await.is_err() {
+                self.checker.has_caught_up(watch, opened);
+                if one_in(3) {
+                    return None;
+                }
             }
         }
     }
 
     /// Opens a watch, fills its buffers with large changes, and reads them only much later.
     pub(super) async fn dawdle(&self) -> Option<()> {
-        let client = self.plain_client(self.token(crate::fuzzer::setup::PLAIN));
+        let client = self.plain_client(self.token(PLAIN));
         let mut stream =
             Stream::open(&client.at(self.any_node_id()), "app=large", Form::Lines).await.ok()?;
         let watch =

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use futures::future::join_all;
 use reqwest::Method;
 use roster_client::new_idempotency_key;
 use roster_wire::error::Code;
@@ -11,7 +12,7 @@ use simulator::now;
 use tokio::time::sleep;
 
 use super::Program;
-use super::plain::{Request, revision_of};
+use super::plain::Request;
 use crate::client::{self, CallError, CallResult};
 use crate::fuzzer::model::{
     Answer, Condition, Key, Lock, Model, Owner, Patch, Register, Reply, TTL_MS_PERSISTENT, Write,
@@ -216,9 +217,12 @@ impl Program {
                 | Write::Leave { .. }
         );
         if !takes_key || !one_in(3) {
-            return self
-                .check_answer(&write, &request, &self.call_in_order(&request).await)
-                .map(drop);
+            let (sent, result) = (now(), self.call_in_order(&request).await);
+            self.check_answer(&write, &request, &result)?;
+            if let Ok(Reply::Holds(token)) = answer_to(&write, &result) {
+                self.checker.was_woken(&request.path, sent, token);
+            }
+            return Some(());
         }
         let key = new_idempotency_key();
         let request = request.header("idempotency-key", &key);
@@ -248,7 +252,7 @@ impl Program {
             self.checker
                 .must_not_be_applied(mark.clone(), "S1: its error said that it had no effect");
         }
-        let revision = revision_of(result)?;
+        let revision = request.revision_of(result)?;
         self.checker.wrote(write, request.token, revision, &answer_to(write, result));
         Some(revision)
     }
@@ -347,27 +351,73 @@ impl Program {
     /// Sends a heartbeat for one of these clients' instances or sessions.
     pub(super) async fn renew_any(&self) -> Option<()> {
         let (draw, key) = (self.draw(), any_key());
-        let (session, path) = match draw.model.instances.get(&key) {
-            Some(live) => (
-                live.session,
-                format!(
-                    "{}/heartbeat?incarnation={}",
-                    client::instance(&key.app, &key.id),
-                    live.incarnation
-                ),
-            ),
-            None => {
-                let session = draw.session().unwrap_or(1);
-                (session, format!("/v1/sessions/{session}/heartbeat"))
-            }
-        };
+        let live = draw.model.instances.get(&key);
+        let session = live.map_or(draw.session().unwrap_or(1), |live| live.session);
         // What has ended meanwhile must be refused.
         sleep(any_ms(0..=any([0, 1_000]))).await;
-        let (sent, result) = (now(), self.call_in_order(&self.request(Method::PUT, path)).await);
+        self.renew(session, live.map(|live| (&key, live.incarnation))).await
+    }
+
+    /// Lets some leases run out, and renews them or registers again just when the leader acts on that.
+    pub(super) async fn renew_late(&self) -> Option<()> {
+        let renew = async |number: u8| {
+            let key = Key::new("brief", format!("late-{}-{number}", self.number));
+            let register = || {
+                let registration = self.draw().registration(key.clone());
+                self.write_plainly(Write::Register(Register {
+                    ttl_ms: Some(1_000),
+                    ..registration
+                }))
+            };
+            register().await?;
+            let live = self.checker.model().instances.get(&key)?.clone();
+            sleep(any_ms(950..=1_150)).await;
+            if fastrand::bool() {
+                register().await?;
+            }
+            self.renew(live.session, Some((&key, live.incarnation))).await
+        };
+        join_all((0..3).map(renew)).await.into_iter().flatten().next()
+    }
+
+    /// Sends a heartbeat for a session, or for an incarnation of an instance on it.
+    async fn renew(&self, session: u64, of: Option<(&Key, u64)>) -> Option<()> {
+        let path = match of {
+            Some((key, incarnation)) => {
+                format!(
+                    "{}/heartbeat?incarnation={incarnation}",
+                    client::instance(&key.app, &key.id)
+                )
+            }
+            None => format!("/v1/sessions/{session}/heartbeat"),
+        };
+        let lease = |model: &Model| {
+            let is_live = |(key, incarnation)| {
+                model.instances.get(key).is_some_and(|it| it.incarnation == incarnation)
+            };
+            model.sessions.get(&session).filter(|_| of.is_none_or(is_live)).map(|it| it.touched)
+        };
+        let (before, lasts_until) = self.checker.certain(session)?;
+        let request = self.request(Method::PUT, &path);
+        let (sent, result) = (now(), self.call_in_order(&request).await);
+        let revision = request.revision_of(&result)?;
         if result.is_ok() {
+            let has_begun =
+                session <= before.last_session && of.is_none_or(|it| it.1 <= before.revision);
+            let has_ended = has_begun && lease(&before).is_none();
+            assert!(
+                !has_ended,
+                "S12: {path} of {sent:?} was accepted at {revision}, after its end"
+            );
             self.checker.renewed(session, sent);
+        } else if now() < lasts_until && lease(&before).is_some() {
+            let is_unchanged = lease(&self.checker.model()) == lease(&before);
+            assert!(
+                !is_unchanged,
+                "S4: {path} of {sent:?} was refused at {revision}, within its lease"
+            );
         }
-        revision_of(&result).map(drop)
+        Some(())
     }
 
     /// Releases a shard of `b` with its fencing token, or with one that is too low. The checker has
@@ -386,13 +436,16 @@ impl Program {
         self.call_in_order(&self.request(Method::POST, path).json(body)).await.ok().map(drop)
     }
 
-    /// Revokes the token with the quota, and creates it again.
+    /// Revokes the token with the quota or takes its grants away, and undoes that.
     pub(super) async fn revoke(&self) -> Option<()> {
         let path = format!("/v1/tokens/{}", setup::SMALL);
         let request =
             |method| Request { token: Some(setup::OPERATOR), ..self.request(method, &path) };
-        sleep(any_ms(1_000..=6_000)).await;
-        drop(self.call_in_order(&request(Method::DELETE)).await);
+        sleep(any_ms(500..=4_000)).await;
+        let mut useless = setup::token_body(setup::SMALL);
+        useless["grants"] = json!(["read nothing"]);
+        let ending = any([request(Method::DELETE), request(Method::PUT).json(useless)]);
+        drop(self.call_in_order(&ending).await);
         sleep(any_ms(0..=1_000)).await;
         self.call_in_order(&request(Method::PUT).json(setup::token_body(setup::SMALL)))
             .await

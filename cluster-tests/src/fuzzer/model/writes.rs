@@ -146,6 +146,8 @@ pub enum Write {
     Tick,
     PutToken {
         name: String,
+        /// The model knows only tokens that may do all that clients try, or none of it.
+        has_grants: bool,
         objects_max: Option<u64>,
     },
     DeleteToken(String),

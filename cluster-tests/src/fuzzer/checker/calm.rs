@@ -1,0 +1,56 @@
+//! The checks for a time without faults: no node says that it cannot work, and whoever waits for a
+//! change is woken (L5).
+
+use std::time::Duration;
+
+use simulator::now;
+
+use super::{Checker, Seen};
+use crate::fuzzer::model::Record;
+
+/// The time from a change to the answer of a request that waits for it.
+const WOKEN_WITHIN: Duration = Duration::from_secs(1);
+
+impl Checker {
+    pub fn set_calm(&self, is_calm: bool) {
+        self.0.lock().calm_since = is_calm.then(now);
+    }
+
+    /// Returns whether there has been no fault since that time.
+    pub fn is_calm_since(&self, time: Duration) -> bool {
+        self.0.lock().is_calm_since(time)
+    }
+
+    /// Checks that a request, which has waited from `sent` until now, was not overdue since this
+    /// revision.
+    pub fn was_woken(&self, request: &str, sent: Duration, revision: u64) {
+        let seen = self.0.lock();
+        let due = seen.log[&revision].time.max(sent) + WOKEN_WITHIN;
+        assert!(
+            now() <= due || !seen.is_calm_since(sent),
+            "L5: {request} of {sent:?} was not woken by revision {revision}"
+        );
+    }
+
+    /// The same for the first change of the `wanted` records after a revision, if there is one.
+    pub fn waited(
+        &self,
+        request: &str,
+        sent: Duration,
+        after: u64,
+        wanted: impl Fn(&Record) -> bool,
+    ) {
+        let first = {
+            let seen = self.0.lock();
+            let mut changes = seen.changes(after).take_while(|_| seen.is_calm_since(sent));
+            changes.find(|(_, record)| wanted(record)).map(|(revision, _)| revision)
+        };
+        first.inspect(|revision| self.was_woken(request, sent, *revision));
+    }
+}
+
+impl Seen {
+    fn is_calm_since(&self, time: Duration) -> bool {
+        self.calm_since.is_some_and(|since| since <= time)
+    }
+}
