@@ -450,11 +450,16 @@ impl Catalog {
 }
 
 /// Returns the part of a shard's record that its worker must know, as (holder, fencing token, is
-/// being revoked, is deleted). `None` if the shard has no holder.
-fn assignment(shard: Option<&Shard>) -> Option<(&InstanceId, Revision, bool, bool)> {
+/// being revoked, has lost its address). `None` if the shard has no holder.
+fn assignment<'a>(
+    id: &ShardId,
+    shard: Option<&'a Shard>,
+) -> Option<(&'a InstanceId, Revision, bool, bool)> {
     let shard = shard?;
     let revoking = shard.next.is_some() || shard.deleted;
-    Some((shard.holder.as_ref()?, shard.fencing_token, revoking, shard.deleted))
+    // A static shard has no address to lose.
+    let has_lost_address = shard.deleted && id.key().is_some();
+    Some((shard.holder.as_ref()?, shard.fencing_token, revoking, has_lost_address))
 }
 
 /// Adds the shards whose record is unchanged but whose instance has a new address, so that their
@@ -484,7 +489,7 @@ fn emit_assignment_changes(
     events: &mut Vec<Event>,
 ) {
     let Changed { shard, before, now } = change;
-    let (before, now) = (assignment(before.as_ref()), assignment(now.as_ref()));
+    let [before, now] = [&before, &now].map(|record| assignment(&shard, record.as_ref()));
     if before == now && !has_moved {
         return;
     }
