@@ -41,6 +41,8 @@ pub struct Answer {
     pub consistency: Option<String>,
     /// The `ETag` of an answer with a single object, for `If-Match`.
     pub etag: Option<String>,
+    /// The index for Consul's blocking queries.
+    pub consul_index: Option<String>,
     pub text: String,
 }
 
@@ -253,6 +255,7 @@ impl NodeClient<'_> {
             revision: header(&headers, REVISION).and_then(|r| r.parse().ok()).unwrap_or(0),
             consistency: header(&headers, CONSISTENCY),
             etag: header(&headers, "etag"),
+            consul_index: header(&headers, "x-consul-index"),
             text,
         })
     }

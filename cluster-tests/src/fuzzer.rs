@@ -1,6 +1,6 @@
 //! The fuzzer. One seed decides a simulated cluster, its clients, and what happens to them.
 //!
-//! The **safety phase** is a series of rounds. In each, a few `faults` begin, the `operator` may
+//! A run may begin with a calm time. The **safety phase** is a series of rounds. In each, a few `faults` begin, the `operator` may
 //! change the cluster, and then the faults end. Meanwhile the `clients` work. The `checker` compares
 //! all that they see, and all that the nodes show to the `probe`, with the invariants and with a
 //! `model`. The **liveness phase** follows without faults.
@@ -143,10 +143,14 @@ impl Fuzzer {
             .put("/v1/shard-sets/poll", json!({"workers": "workers", "apps": ["pay", "a"]}))
             .await;
         fuzzer.put("/v1/shard-sets/steady", json!({"workers": setup::STEADY, "shards": 3})).await;
-        // Random writes put the instances of `b` into every state, so they make wayward workers.
-        fuzzer.put("/v1/apps/b", json!({"self_preservation": true})).await;
-        fuzzer.put("/v1/apps/b/ring", json!({})).await;
-        fuzzer.put("/v1/shard-sets/b", json!({"workers": "b", "shards": 4})).await;
+        // Random writes put these instances into every state, so they make wayward workers.
+        for app in ["b", setup::QUIET] {
+            fuzzer.put(&format!("/v1/apps/{app}"), json!({"self_preservation": true})).await;
+            fuzzer.put(&format!("/v1/apps/{app}/ring"), json!({})).await;
+            fuzzer
+                .put(&format!("/v1/shard-sets/{app}"), json!({"workers": app, "shards": 4}))
+                .await;
+        }
         fuzzer.install_token().await;
         if fuzzer.setup.shape == Shape::BrokenMinority {
             fuzzer.break_minority().await;
@@ -159,6 +163,10 @@ impl Fuzzer {
 
     async fn run(mut self) {
         let is_crowd = self.setup.shape == Shape::Crowd;
+        if self.setup.begins_calm && self.probe.has("calm") {
+            self.calm_down().await;
+            self.checker.set_calm(false);
+        }
         for round in 1..=if is_crowd { ROUNDS / 2 } else { ROUNDS } {
             if self.probe.has(&format!("round{round}")) {
                 self.round(round, if is_crowd { 1 } else { 4 }).await;
@@ -177,6 +185,7 @@ impl Fuzzer {
         let has_operation = self.probe.has(&format!("operation{round}"));
         let operation = if has_operation { self.prepare_operation().await } else { None };
         self.faults = Some(Faults::default());
+        self.slow_down();
         let mut operated = None;
         for (fault, pause) in pauses.into_iter().enumerate() {
             if let Some(operation) = operation.as_ref().filter(|_| fault == operates_at) {

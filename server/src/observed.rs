@@ -1,11 +1,12 @@
 //! What a node shows to the checks of a simulation, with `observe!`. Applied entries are shown by
 //! [`roster_storage::disk::Applied`].
 
+use roster_registry::command::EncodedCommand;
 use roster_registry::names::NodeId;
 use roster_storage::raft_types::{LogId, Vote};
 
 /// A step of this node on which other nodes or clients rely.
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 pub enum Observed {
     /// It tells the leader with this vote that it has stored the log up to an entry.
     Acknowledges { vote: Vote, upto: Option<LogId> },
@@ -15,4 +16,10 @@ pub enum Observed {
     KnowsLeader { leader: NodeId, term: u64 },
     /// It leads, and begins to count the TTLs of all sessions.
     OpensLeases { term: u64 },
+    /// It sends the writes of its clients to the leader, which may be itself.
+    PassesOn(Vec<EncodedCommand>),
+    /// It leads, and takes such writes for its log.
+    Appends(Vec<EncodedCommand>),
+    /// It learns that it was removed, or that its disk is outdated.
+    IsDismissed { is_outdated: bool },
 }

@@ -1,10 +1,12 @@
-//! Checks the S invariants with all that the `nodes` do, and all that the clients and their
-//! `watches` see, and that nobody is kept waiting while all is `calm`. Each check is made as soon as it can be, so a run ends at its violation.
+//! Checks the S invariants with all that the `nodes` do, with the `writes` that clients send and what
+//! they and their `watches` see, and that nobody is kept waiting while all is `calm`. Each check is made
+//! as soon as it can be, so a run ends at its violation.
 
 mod calm;
 mod nodes;
 mod translate;
 mod watches;
+mod writes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,7 +21,7 @@ use simulator::clocks::true_time;
 use simulator::{Host, now};
 
 use super::model::{
-    Answer, Author, Entry, Model, Patch, Record, Records, Reply, Write, difference,
+    Answer, Author, Entry, Key, Model, Patch, Record, Records, Reply, Write, difference,
 };
 use super::setup::DRIFT_PPM_MAX;
 use crate::simulation::Disk;
@@ -45,8 +47,8 @@ struct Seen {
     newest: u64,
     /// The times of the restores, in microseconds. Revisions of later clusters are above them.
     restores: Vec<u64>,
-    /// The revision of the backup that was last restored.
-    backup: Option<u64>,
+    /// The revision of the backup that was last restored, and the grace period that was set.
+    backup: Option<(u64, Option<Duration>)>,
     /// By session.
     leases: BTreeMap<u64, Lease>,
     /// For each lock, shard and key: the highest fencing token that was used, and by whom.
@@ -57,10 +59,11 @@ struct Seen {
     acknowledged: BTreeMap<String, u64>,
     /// The events of each revision, as the first watch of everything has got them.
     events: BTreeMap<u64, Vec<Value>>,
-    /// The marks of the writes that have taken effect, each with its revision.
-    marks: BTreeMap<String, u64>,
-    /// The marks of the writes that must have no effect, each with the reason.
-    not_applied: BTreeMap<String, &'static str>,
+    drains: Vec<watches::Drain>,
+    /// By [`Write::name`].
+    sent: BTreeMap<String, writes::Sent>,
+    /// The time at which paused nodes were last resumed.
+    resumed: Duration,
     /// The time since which all nodes work, and no fault hits them.
     calm_since: Option<Duration>,
     /// The last time at which each job of each client has succeeded.
@@ -127,7 +130,8 @@ impl Seen {
             **before + 1 == **revision && !Arc::ptr_eq(&old.records, &new.records)
         });
         steps.flat_map(|((_, old), (revision, new))| {
-            let all = old.records.keys().chain(new.records.keys());
+            let ended = old.records.keys().filter(|it| !new.records.contains_key(it));
+            let all = ended.chain(new.records.keys());
             all.filter(|it| old.records.get(it) != new.records.get(it)).map(|it| (*revision, it))
         })
     }
@@ -165,11 +169,11 @@ impl Checker {
     }
 
     /// Records that all nodes are lost, and that new ones begin with the backup of this revision.
-    pub fn restored(&self, backup: u64) {
+    pub fn restored(&self, backup: u64, grace: Option<Duration>) {
         let since_1970 = true_time().duration_since(SystemTime::UNIX_EPOCH).expect("it is later");
         let mut seen = self.0.lock();
         seen.restores.push(since_1970.as_micros() as u64);
-        seen.backup = Some(backup);
+        seen.backup = Some((backup, grace));
         seen.leaders.clear();
     }
 
@@ -306,6 +310,14 @@ impl Checker {
         self.promise(session, |lease| lease.renewed = lease.renewed.max(Some(sent)));
     }
 
+    /// The same for a heartbeat that names only an instance, if that has had one session from the
+    /// first of these revisions to the second.
+    pub fn renewed_instance(&self, key: &Key, (known, answered): (u64, u64), sent: Duration) {
+        let session_at = |at| Some(self.0.lock().log.get(&at)?.model.instances.get(key)?.session);
+        let session = session_at(known).filter(|it| Some(*it) == session_at(answered.max(known)));
+        session.inspect(|session| self.renewed(*session, sent));
+    }
+
     /// Records that a client library takes a session for alive, for `span` from now.
     pub fn relies_on(&self, session: u64, span: Duration) {
         self.promise(session, |lease| lease.relied_on = now() + shortest(span));
@@ -331,15 +343,6 @@ impl Checker {
             "{}: {who} holds {object} with token {fencing_token}, and {holder} with {highest}",
             if is_same_cluster { invariant } else { "S17" }
         );
-    }
-
-    /// Records that the write whose metadata `write` is `mark` must have no effect.
-    pub fn must_not_be_applied(&self, mark: String, why: &'static str) {
-        let mut seen = self.0.lock();
-        if let Some(revision) = seen.marks.get(&mark) {
-            panic!("{why}, but the write {mark:?} took effect at revision {revision}");
-        }
-        seen.not_applied.insert(mark, why);
     }
 
     /// Records that a job has succeeded.

@@ -6,6 +6,7 @@ mod plain;
 mod protocols;
 mod reads;
 mod steady;
+mod views;
 mod writes;
 
 use std::collections::BTreeMap;
@@ -25,6 +26,7 @@ use roster_client::{
 };
 use serde_json::{Value, json};
 use simulator::{Exit, Host, Process, log, now};
+use tokio::sync::Notify;
 use tokio::task::{AbortHandle, spawn_local};
 use tokio::time::{sleep, timeout};
 
@@ -80,7 +82,9 @@ enum Job {
     Renew,
     RenewLate,
     Release,
+    Administer,
     Read,
+    CompareViews,
     WatchPlainly,
     Dawdle,
     Drain,
@@ -90,6 +94,7 @@ enum Job {
     Eureka,
     Sentinel,
     Stay(Held),
+    GiveUp,
 }
 
 /// The jobs that make sense only together.
@@ -107,7 +112,10 @@ const GROUPS: &[&[Job]] = &[
     &[Job::WriteInstances, Job::Read],
     &[Job::WriteLocks, Job::Renew],
     &[Job::RenewLate],
+    &[Job::Administer, Job::WriteInstances, Job::Release],
     &[Job::Read],
+    &[Job::CompareViews],
+    &[Job::CompareViews],
     &[Job::WatchPlainly, Job::WriteInstances],
     &[Job::Dawdle],
     &[Job::Drain, Job::Subscribe],
@@ -122,6 +130,11 @@ impl Job {
         use Job::{Read, Renew, WatchPlainly, WriteInstances, WriteLocks};
         matches!(self, WriteInstances | WriteLocks | Renew | Read | WatchPlainly)
     }
+
+    /// Returns whether only one client may do this job.
+    fn is_single(self) -> bool {
+        matches!(self, Self::Dawdle | Self::CompareViews)
+    }
 }
 
 /// What all clients of a run have in common.
@@ -134,6 +147,8 @@ struct Shared {
     has_broken_nodes: bool,
     /// The longest pause between two runs of a job.
     pause_ms_max: u64,
+    /// Ends the pauses of all jobs.
+    surge: Notify,
     checker: Checker,
     probe: Probe,
 }
@@ -154,7 +169,7 @@ impl Clients {
         let groups = swarm(GROUPS);
         let mut jobs = BTreeMap::from(HOSTS.map(|host| match setup.shape {
             Shape::Crowd => {
-                let light = Vec::from_iter(groups.iter().filter(|group| group[0] != Job::Dawdle));
+                let light = Vec::from_iter(groups.iter().filter(|group| !group[0].is_single()));
                 let draw = |_| fastrand::choice(&light).map(|group| group.to_vec());
                 (host, (0..CROWD_PER_HOST).filter_map(draw).collect())
             }
@@ -164,14 +179,14 @@ impl Clients {
                     let is_allowed = job.may_be_frequent() || !all.contains(&job);
                     all.extend(
                         Some(job)
-                            .filter(|job| is_allowed && (*job != Job::Dawdle || host == HOSTS[0])),
+                            .filter(|job| is_allowed && (!job.is_single() || host == HOSTS[0])),
                     );
                 }
                 (host, vec![all])
             }
         }));
         let revoke = (setup.has_tokens() && !one_in(3)).then_some(Job::Revoke);
-        let steady = [Job::Stay(Held::Lock), Job::Stay(Held::Shards)];
+        let steady = [Job::Stay(Held::Lock), Job::Stay(Held::Shards), Job::GiveUp];
         jobs.insert(STEADY_HOST, vec![steady.into_iter().chain(revoke).collect()]);
         let pause_ms_max = PAUSE_MS_PER_JOB * jobs.values().flatten().flatten().count() as u64;
         let is_kept = |job: &Job| probe.has(format!("{job:?}").split('(').next().expect("a name"));
@@ -184,6 +199,7 @@ impl Clients {
             unreached,
             has_broken_nodes,
             pause_ms_max,
+            surge: Notify::new(),
             checker,
             probe: probe.clone(),
         });
@@ -240,6 +256,11 @@ impl Clients {
             }
         });
         self.auditor.replace(auditor.abort_handle()).inspect(AbortHandle::abort);
+    }
+
+    /// Lets all jobs that pause go on at once.
+    pub fn surge(&self) {
+        self.shared.surge.notify_waiters();
     }
 
     /// Kills all clients but the steady one, for good.
@@ -318,10 +339,9 @@ impl Program {
             spawn_local(probe.apart(&name, async move {
                 program.checker.expect_progress(&program.name(job));
                 loop {
-                    sleep(any_ms(
-                        1..=any([20, program.shared.pause_ms_max, program.shared.pause_ms_max]),
-                    ))
-                    .await;
+                    let Shared { pause_ms_max, surge, .. } = &*program.shared;
+                    let pause = any_ms(1..=any([20, *pause_ms_max, *pause_ms_max]));
+                    let _ = timeout(pause, surge.notified()).await;
                     if program.work(job).await.is_some() {
                         program.progressed(job);
                     }
@@ -342,6 +362,9 @@ impl Program {
             Job::Renew => self.renew_any().await,
             Job::RenewLate => self.renew_late().await,
             Job::Release => self.release_any().await,
+            Job::Administer => self.administer().await,
+            Job::CompareViews => self.compare_views().await,
+            Job::GiveUp => self.give_up().await,
             Job::Read => self.read_any().await,
             Job::WatchPlainly => self.watch_plainly().await,
             Job::Dawdle => self.dawdle().await,
@@ -437,9 +460,10 @@ impl Program {
         let mut record = registration(Duration::from_secs(600));
         record.metadata.insert("write".into(), mark.clone());
         record.takeover = one_in(4);
+        self.checker.sends(&mark);
         let answer = self.send(self.any_node(), record.call("pay", &id)?).await;
         if answer.as_ref().is_err_and(|e| e.outcome() == Outcome::Nothing) {
-            self.checker.must_not_be_applied(mark, "S1: its error said that it had no effect");
+            self.checker.must_not_be_applied(&mark, "S1: its error said that it had no effect");
         }
         answer?.json()
     }

@@ -10,6 +10,7 @@ use simulator::{Host, clocks, log, now};
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 
+use super::setup::Setup;
 use super::{Fuzzer, any, any_ms, any_short_time, clients, one_in};
 use crate::client::{Client, instance};
 
@@ -115,16 +116,41 @@ impl Fuzzer {
         self.faults.as_mut().expect("a round has begun")
     }
 
+    /// Makes the nodes a little slow until the faults end, so that more is on its way at any moment.
+    pub(super) fn slow_down(&mut self) {
+        let Setup { lag, hiccup, .. } = self.setup;
+        if !hiccup.is_zero() && self.probe.has("hiccups") {
+            self.probe.begin_hiccups(hiccup);
+        }
+        if !lag.is_zero() && self.probe.has("lag") {
+            let nodes = BTreeSet::from_iter(self.members.keys().copied());
+            nodes
+                .iter()
+                .for_each(|id| self.cluster.disk(*id).slow_down(lag.mul_f64(fastrand::f64())));
+            let is_between = move |from, to| nodes.contains(&from) && nodes.contains(&to);
+            self.faults().impaired.push(impair(Impairment::Jitter(lag), is_between));
+        }
+    }
+
     /// Begins a fault at any node. Often that is the leader, the node that is `operated` on, or one
-    /// that has just reached a rare state.
+    /// that has just reached a rare state. Often many requests are on their way, or follow it at once.
     pub(super) async fn begin_fault(&mut self, operated: Option<u64>) {
-        let fault = fastrand::choice(&self.kinds_of_faults).expect("a kind")();
+        let mut fault = fastrand::choice(&self.kinds_of_faults).expect("a kind")();
         let operated = operated.filter(|_| fastrand::bool());
         let mut node = operated.unwrap_or_else(|| self.favourite_member());
         if operated.is_some() || one_in(3) {
-            node = self.wait_for_rare_state(operated).await.unwrap_or(node);
+            if let Some(rare) = self.wait_for_rare_state(operated).await {
+                (node, fault) =
+                    (rare, any([fault, fault, any([Fault::Kill, Fault::PowerFailure])]));
+            }
+        } else if !one_in(3) {
+            self.clients.surge();
+            sleep((Duration::from_millis(10) + 3 * self.setup.lag).mul_f64(fastrand::f64())).await;
         }
         self.inflict(fault, node).await;
+        if one_in(3) {
+            self.clients.surge();
+        }
     }
 
     /// Breaks as many nodes for good as the cluster tolerates.
@@ -262,12 +288,13 @@ impl Fuzzer {
         let mark = format!("abandoned at {:?}", now());
         let body = json!({"ip": "192.0.2.1", "ttl": "1s", "metadata": {"write": mark}});
         let client = self.client().with_timeout(Duration::from_millis(5));
+        self.checker.sends(&mark);
         client
             .at(node)
             .put(&instance("brief", "abandoned"), &body)
             .await
             .expect_err("it is paused");
-        self.checker.must_not_be_applied(mark, "S19: its client had gone");
+        self.checker.must_not_be_applied(&mark, "S19: its client had gone");
         // The end of the connection is still on its way.
         sleep(Duration::from_millis(2)).await;
     }
@@ -288,6 +315,7 @@ impl Fuzzer {
             }
         }
         self.faults = None;
+        self.checker.resumed();
         self.clients.start_missing();
         self.until("S7: a node has to stop after a failed sync", async |it: &Self| {
             let has_failed = |id: &&u64| it.cluster.disk(**id).has_failed();

@@ -22,7 +22,7 @@ const EVICTED_WITHIN: Duration = Duration::from_secs(1);
 const RETRANSMITTED_WITHIN: Duration = Duration::from_secs(2);
 
 /// The time in which the clients work without any fault.
-const CALM: Duration = Duration::from_secs(3);
+const CALM: Duration = Duration::from_secs(4);
 
 /// The longest TTL of the clients' sessions, but for those that outlast a run, and the steady ones.
 const SHORT_TTL_MS: u64 = 4_000;
@@ -48,10 +48,9 @@ impl Fuzzer {
         self.members.extend(arguments.map(|arguments| (lost, arguments)));
     }
 
-    pub(super) async fn check_liveness(&mut self) {
-        log("the liveness phase begins");
-        let began = now();
-        self.pass(RETRANSMITTED_WITHIN.max(Duration::from_millis(STALL_MS_MAX))).await;
+    /// Waits until all nodes are ready, and lets the clients work for a while. Unless a node is broken
+    /// or refuses much, that time is calm.
+    pub(super) async fn calm_down(&mut self) {
         self.settle().await;
         for id in Vec::from_iter(self.members.keys().copied()) {
             self.until("L5: a node has to be ready", async |it: &Self| {
@@ -62,18 +61,28 @@ impl Fuzzer {
             })
             .await;
         }
-        // Nodes with so short a queue refuse heartbeats all the time, which pauses the TTLs.
-        if self.probe.has_shrunk("waiting_max") {
-            return;
-        }
-        self.checker.set_calm(self.broken.is_empty());
+        self.checker.set_calm(self.broken.is_empty() && !self.has_short_queues());
         self.pass(CALM).await;
-        self.check_evictions().await;
-        self.check_priority().await;
-        self.checker.set_calm(false);
+    }
+
+    /// Such nodes refuse heartbeats all the time, which pauses the TTLs.
+    fn has_short_queues(&self) -> bool {
+        self.probe.has_shrunk("waiting_max")
+    }
+
+    pub(super) async fn check_liveness(&mut self) {
+        log("the liveness phase begins");
+        let began = now();
         if self.broken.is_empty() {
             self.check_full_disk().await;
         }
+        self.pass(RETRANSMITTED_WITHIN.max(Duration::from_millis(STALL_MS_MAX))).await;
+        self.calm_down().await;
+        if self.has_short_queues() {
+            return;
+        }
+        self.check_evictions().await;
+        self.check_priority().await;
         self.until("L5: all clients have to work again", async |it: &Self| {
             it.checker.idle_since(began).map_or(Ok(()), |idle| Err(format!("{idle} does not")))
         })

@@ -15,7 +15,7 @@ use roster_wire::error::Code;
 
 use locks::Request;
 pub use locks::{Lock, Owner};
-pub use records::{Record, Records, difference, document_text, instance_text};
+pub use records::{Record, Records, difference, document_text, instance_text, is_serving};
 pub use writes::{
     Answer, Author, Condition, Entry, Key, Patch, Register, Repeatable, Reply, Write,
 };
@@ -23,6 +23,9 @@ pub use writes::{
 /// The TTL of a session that names none, and that of a persistent instance.
 const TTL_MS_DEFAULT: u64 = 15_000;
 pub const TTL_MS_PERSISTENT: u64 = 0;
+
+/// The shortest grace period after a restore, unless the operator sets one.
+const GRACE_MS_MIN: u64 = 30_000;
 
 /// The name of the token for whose quota an object counts.
 type Payer = Option<String>;
@@ -115,7 +118,7 @@ impl Model {
     }
 
     /// Returns the first state of a cluster that is restored from a backup of this state.
-    pub fn restored(&self, began_after: u64, grace_ms: u64) -> Self {
+    pub fn restored(&self, began_after: u64, grace_ms: Option<u64>) -> Self {
         let mut new = Self::new(began_after, self.limits);
         let revision = began_after;
         for (number, session) in &self.sessions {
@@ -139,7 +142,21 @@ impl Model {
                 .insert(name.clone(), Token { granted: revision, changed: revision, ..*token });
         }
         let (time_ms, overrides) = (self.time_ms, self.overrides.clone());
-        Self { time_ms, overrides, grace_until_ms: Some(time_ms + grace_ms), ..new }
+        let grace_until_ms = Some(time_ms + grace_ms.unwrap_or(self.default_grace_ms()));
+        Self { time_ms, overrides, grace_until_ms, ..new }
+    }
+
+    /// Returns the time for which somebody may go on to rely on a lock or a shard of this state.
+    fn default_grace_ms(&self) -> u64 {
+        let workers = self.instances.iter().filter(|(key, _)| self.apps[&key.app].has_workers);
+        let lockers = self.locks.values().flatten().map(|request| request.by.session);
+        let sessions = workers.map(|(_, live)| live.session).chain(lockers);
+        let ttls = sessions.map(|number| self.sessions[&number].ttl_ms);
+        ttls.chain(self.grace_left_ms()).fold(GRACE_MS_MIN, u64::max)
+    }
+
+    pub fn grace_left_ms(&self) -> Option<u64> {
+        Some(self.grace_until_ms?.saturating_sub(self.time_ms))
     }
 
     /// Returns the entry's answer with its revision, which is an earlier one for a repeated request.

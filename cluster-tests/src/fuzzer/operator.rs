@@ -1,16 +1,18 @@
 //! What an operator does to the cluster, in the middle of faults.
 
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
+use humantime::format_duration;
 use reqwest::Method;
 use roster_storage::disk::Backup;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use simulator::log;
 
-use super::setup::{self, Security};
-use super::{Fuzzer, any};
+use super::setup::{self, RESTORE_GRACE, Security};
+use super::{Fuzzer, any, one_in};
 
 /// Nodes join only while the cluster has fewer than these.
 const MEMBERS_MAX: usize = 6;
@@ -25,6 +27,7 @@ pub enum Action {
     Voters,
     ReplaceDisk,
     DamageLog,
+    PutBack,
     Drain,
     Resume,
     Lead,
@@ -42,6 +45,8 @@ impl Action {
         Self::ReplaceDisk,
         Self::DamageLog,
         Self::DamageLog,
+        Self::PutBack,
+        Self::PutBack,
         Self::Drain,
         Self::Drain,
         Self::Resume,
@@ -62,6 +67,8 @@ pub enum Operation {
     ReplaceDisk(u64),
     /// Restarts a node whose log has lost its last entries.
     DamageLog(u64),
+    /// Starts a stopped node with an earlier state of its log, and with no sign of that.
+    PutBack(u64),
     Drain(u64),
     Resume(u64),
     Lead(u64),
@@ -90,7 +97,7 @@ impl Fuzzer {
         if is_required {
             self.members.values_mut().for_each(|it| it.push("--allow-unauthenticated".into()));
         }
-        for name in [setup::PLAIN, setup::SMALL, setup::OPERATOR] {
+        for name in [setup::PLAIN, setup::SMALL, setup::FICKLE, setup::OPERATOR] {
             let (path, body) = (format!("/v1/tokens/{name}"), setup::token_body(name));
             let put =
                 async |it: &Self| it.cluster.client().at(it.any_member()).put(&path, &body).await;
@@ -127,6 +134,7 @@ impl Fuzzer {
             Action::Voters => Operation::Voters(any([3, 5])),
             Action::ReplaceDisk => Operation::ReplaceDisk(node),
             Action::DamageLog => Operation::DamageLog(node),
+            Action::PutBack => return Some(self.stop_to_put_back(node).await),
             Action::Restore => self.back_up().await,
             Action::Join | Action::RotateToken | Action::Nothing => return None,
         };
@@ -135,6 +143,20 @@ impl Fuzzer {
             self.settle().await;
         }
         Some(operation)
+    }
+
+    /// Stops a node, and waits until all others have what it has. Only one leader would notice what it
+    /// loses (S18), and a fault may take that one away.
+    async fn stop_to_put_back(&mut self, id: u64) -> Operation {
+        self.settle().await;
+        self.members.remove(&id);
+        self.cut_power(id);
+        self.put("/v1/apps/pay/documents/stopped", json!(id)).await;
+        for other in Vec::from_iter(self.members.keys().copied()) {
+            let read = async |it: &Self| it.client().at(other).get("/v1/apps?limit=1").await;
+            self.until("L5: a node has to catch up", read).await;
+        }
+        Operation::PutBack(id)
     }
 
     /// Returns the node that the operation concerns most.
@@ -160,10 +182,12 @@ impl Fuzzer {
                 self.cluster.replace_disk(id, *through);
                 self.members.insert(id, vec!["--replace-disk".into()]);
             }
-            Operation::DamageLog(id) => {
+            Operation::DamageLog(id) | Operation::PutBack(id) => {
                 self.cut_power(id);
-                self.cluster.disk(id).damage_log(fastrand::u64(..10));
+                let leaves_trace = matches!(operation, Operation::DamageLog(_));
+                self.cluster.disk(id).lose_entries(fastrand::u64(..10), leaves_trace);
                 self.cluster.start(id, &[]);
+                self.members.insert(id, Vec::new());
             }
             Operation::Drain(id) => self.ask(Method::POST, of_node(id, "/drain"), None),
             Operation::Resume(id) => self.ask(Method::POST, of_node(id, "/resume"), None),
@@ -174,7 +198,10 @@ impl Fuzzer {
             Operation::Restore { .. } => {}
         }
         match *operation {
-            Operation::ReplaceDisk(id) | Operation::DamageLog(id) | Operation::Lead(id) => Some(id),
+            Operation::ReplaceDisk(id)
+            | Operation::DamageLog(id)
+            | Operation::PutBack(id)
+            | Operation::Lead(id) => Some(id),
             Operation::Join | Operation::Remove(_) | Operation::Voters(_) => Some(self.leader),
             _ => None,
         }
@@ -197,7 +224,14 @@ impl Fuzzer {
 
     pub(super) async fn end_operation(&mut self, operation: Operation) {
         match operation {
-            Operation::Restore { file, revision } => self.restore(file, revision).await,
+            Operation::Restore { file, revision } => {
+                // The default grace period is too long for a run, so a second restore follows it.
+                if !one_in(3) {
+                    self.restore(&file, revision, None).await;
+                    self.settle().await;
+                }
+                self.restore(&file, revision, Some(RESTORE_GRACE)).await;
+            }
             Operation::RotateToken(token) => self.end_rotation(&token).await,
             _ => {}
         }
@@ -218,13 +252,15 @@ impl Fuzzer {
         Operation::Restore { file, revision }
     }
 
-    async fn restore(&mut self, backup: PathBuf, revision: u64) {
+    async fn restore(&mut self, backup: &Path, revision: u64, grace: Option<Duration>) {
         log("all nodes are lost, and the cluster is restored");
         self.cluster.kill_all();
-        self.checker.restored(revision);
+        self.checker.restored(revision, grace);
         self.cluster = self.setup.plan(self.setup.voters).prepare();
         self.members = self.cluster.ids().into_iter().map(|id| (id, Vec::new())).collect();
-        self.members.insert(1, vec!["--restore".into(), backup.display().to_string()]);
+        let grace = grace.map(|it| format!("--restore-grace={}", format_duration(it)));
+        let arguments = [format!("--restore={}", backup.display())].into_iter().chain(grace);
+        self.members.insert(1, arguments.collect());
         self.leaving.clear();
         self.leader = 1;
         self.install_token().await;

@@ -33,6 +33,9 @@ struct State {
     shrunk_percent: u64,
     limits: BTreeMap<&'static str, Option<u8>>,
     stalls: Vec<Stalls>,
+    /// See [`Probe::begin_hiccups`].
+    hiccup: Duration,
+    passes: u64,
 }
 
 /// Holds up a third of the places, each of them once.
@@ -57,6 +60,23 @@ impl State {
             self.parts.push(part.into());
         }
         is_kept
+    }
+
+    fn stall(&mut self, node: Host, place: Mark) -> Option<Duration> {
+        let stalls = self.stalls.iter_mut().find(|it| {
+            let is_chosen = hash((it.salt, place.text)).is_multiple_of(3);
+            is_chosen && it.node.is_none_or(|only| only == node) && !it.used.contains(&place)
+        })?;
+        stalls.used.insert(place);
+        Some(stalls.span)
+    }
+
+    fn hiccup(&mut self, place: Mark) -> Option<Duration> {
+        self.passes += 1;
+        let is_chosen = hash((self.case.seed, place.text)).is_multiple_of(3);
+        let mut random = fastrand::Rng::with_seed(hash((self.case.seed, self.passes)));
+        let span = self.hiccup.mul_f64(random.f64());
+        (is_chosen && random.u8(..4) == 0 && !span.is_zero()).then_some(span)
     }
 }
 
@@ -123,9 +143,15 @@ impl Probe {
         });
     }
 
+    /// Lets tasks stand still at a third of the places, every fourth time, for up to `longest`.
+    pub fn begin_hiccups(&self, longest: Duration) {
+        self.0.lock().hiccup = longest;
+    }
+
     /// Tasks that stand still already do so to the end of their time.
     pub fn end_stalls(&self) {
-        self.0.lock().stalls.clear();
+        let mut state = self.0.lock();
+        (state.stalls, state.hiccup) = Default::default();
     }
 }
 
@@ -156,13 +182,9 @@ impl simulation::Probe for Installed {
     }
 
     fn stall(&self, place: Mark) -> Option<Stall> {
-        let (node, mut state) = (simulator::host(), self.0.0.lock());
-        let stalls = state.stalls.iter_mut().find(|it| {
-            let is_chosen = hash((it.salt, place.text)).is_multiple_of(3);
-            is_chosen && it.node.is_none_or(|only| only == node) && !it.used.contains(&place)
-        })?;
-        stalls.used.insert(place);
-        Some(Box::pin(tokio::time::sleep(stalls.span)))
+        let mut state = self.0.0.lock();
+        let span = state.stall(simulator::host(), place).or_else(|| state.hiccup(place))?;
+        Some(Box::pin(tokio::time::sleep(span)))
     }
 
     fn observe(&self, event: &dyn Any) {

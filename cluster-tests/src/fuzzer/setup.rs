@@ -20,10 +20,15 @@ pub const DRIFT_PPM_MAX: i64 = 1_000;
 /// No lease of a holder is longer, but that of the steady client, which uses no store.
 pub const RESTORE_GRACE: Duration = Duration::from_secs(3);
 
-/// The tokens of the operator, and of the clients that speak plain HTTP. One has a small quota.
+/// The tokens of the operator, and of the clients that speak plain HTTP. The small one has a quota
+/// and is revoked at times, and the fickle one loses its grants.
 pub const OPERATOR: &str = "operator";
 pub const PLAIN: &str = "plain";
 pub const SMALL: &str = "small";
+pub const FICKLE: &str = "fickle";
+
+/// The name of an app, a shard set and a lock to which only one job writes.
+pub const QUIET: &str = "quiet";
 
 /// The name of the steady client's app, shard set and lock.
 pub const STEADY: &str = "steady";
@@ -57,6 +62,11 @@ pub struct Setup {
     pub election_timeout: Duration,
     /// Of a hundred limits in the nodes, this many are 1, 2 or 3.
     pub shrunk_percent: u64,
+    /// In each round, a packet between nodes and a sync take up to this much longer.
+    pub lag: Duration,
+    /// In each round, tasks often stand still at some places, for up to this time.
+    pub hiccup: Duration,
+    pub begins_calm: bool,
     settings: Vec<(&'static str, &'static str)>,
 }
 
@@ -80,6 +90,9 @@ impl Setup {
             security: any([Open, Open, OptionalTokens, RequiredTokens]),
             election_timeout: Duration::from_millis(any([150, 250, 250, 500])),
             shrunk_percent: any([0, 10, 50]),
+            lag: Duration::from_millis(any([0, 5, 15])),
+            hiccup: Duration::from_millis(any([0, 30, 150])),
+            begins_calm: fastrand::bool(),
             settings: vec![
                 ("--lease-reads", any(["true", "true", "false"])),
                 ("--request-timeout", any(["2s", "5s"])),
@@ -107,7 +120,6 @@ impl Setup {
     pub fn plan(&self, nodes: u64) -> Plan {
         let mut plan = Plan::new("").nodes(nodes);
         plan = plan.set("--election-timeout", format_duration(self.election_timeout));
-        plan = plan.set("--restore-grace", format_duration(RESTORE_GRACE));
         if self.has_tokens() {
             plan = plan.set("--certs", certificates().display());
         }

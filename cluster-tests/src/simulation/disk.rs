@@ -95,8 +95,8 @@ impl Disk {
         self.0.lock().logs.iter().any(|log| log.lock().ever_synced.contains(&id))
     }
 
-    fn with_log<T>(&self, read: impl FnOnce(&LogState) -> T) -> T {
-        read(&self.0.lock().logs.last().expect("the node has a log").lock())
+    fn with_log<T>(&self, act: impl FnOnce(&mut LogState) -> T) -> T {
+        act(&mut self.0.lock().logs.last().expect("the node has a log").lock())
     }
 
     /// Returns whether a write or a sync has failed since the log was last opened.
@@ -109,16 +109,22 @@ impl Disk {
         self.0.lock().votes
     }
 
-    /// Destroys the last entries of a stopped node's log, although they were synced. The node cannot
-    /// tell that from a write that a power failure has torn.
-    pub fn damage_log(&self, entries: u64) {
-        let state = self.0.lock();
-        let mut log = state.logs.last().expect("the node has a log").lock();
-        log.unsynced.clear();
-        let end = log.durable.last().map_or(0, |last| last.index + 1);
-        log.durable.remove(end.saturating_sub(entries)..);
-        log.durable.committed = log.durable.committed.min(log.durable.last());
-        log.is_in_doubt = true;
+    /// Takes the last entries out of a stopped node's log, although they were synced. If that
+    /// `leaves_trace`, it looks like a write that a power failure has torn. Otherwise it looks like a
+    /// folder that was put back.
+    pub fn lose_entries(&self, entries: u64, leaves_trace: bool) {
+        self.with_log(|log| {
+            log.unsynced.clear();
+            let end = log.durable.last().map_or(0, |last| last.index + 1);
+            log.durable.remove(end.saturating_sub(entries)..);
+            log.durable.committed = log.durable.committed.min(log.durable.last());
+            log.is_in_doubt |= leaves_trace;
+        });
+    }
+
+    /// Records that the node must never open its present log again (S18).
+    pub fn condemn_log(&self) {
+        self.0.lock().logs.last().inspect(|log| log.lock().is_condemned = true);
     }
 }
 
@@ -143,6 +149,7 @@ impl Volume for Disk {
         let mut disk = self.0.lock();
         disk.has_failed = false;
         let state = item_of(folder, &mut disk.logs);
+        assert!(!state.lock().is_condemned, "S18: a node opens a log that it knew to be outdated");
         state.lock().recover();
         let (syncs, requested) = mpsc::unbounded_channel();
         tokio::spawn(write(self.clone(), state.clone(), requested));
@@ -226,6 +233,7 @@ struct LogState {
     synced: usize,
     ever_synced: BTreeSet<LogId>,
     is_in_doubt: bool,
+    is_condemned: bool,
 }
 
 impl LogState {

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use roster_api::registry::{Heartbeat, LastHeartbeat, Unavailable};
-use roster_probes::sometimes;
+use roster_probes::{observe, sometimes};
 use roster_registry::command::{EncodedCommand, Outcome};
 use roster_registry::names::{NodeId, Revision, SessionId};
 use serde::Serialize;
@@ -20,6 +20,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::leader::Leader;
 use crate::leader::batcher::{BatchLimits, Batcher};
+use crate::observed::Observed;
 use crate::raft::link::{CallError, Link};
 use crate::raft::peers::{Peers, Purpose};
 use crate::raft::rpc::{self, NotAppended, NotLeader, Proposed, Renewals, path};
@@ -348,6 +349,7 @@ impl LeaderRouter {
         commands: Vec<EncodedCommand>,
         left: Duration,
     ) -> Result<Vec<Proposed>, String> {
+        observe!(Observed::PassesOn(commands.clone()));
         let count = commands.len();
         if leader == self.id {
             let proposing = self.leader.propose(commands);

@@ -30,7 +30,7 @@ use openraft::raft::{ReadPolicy, VoteRequest};
 use parking_lot::Mutex;
 use renew::Renewer;
 use roster_api::registry::{Heartbeat, LastHeartbeat};
-use roster_probes::{limit, may_stall, sometimes};
+use roster_probes::{limit, may_stall, observe, sometimes};
 use roster_registry::command::{Command, EncodedCommand, Proposal, Stamp};
 use roster_registry::names::{NodeId, Revision, SessionId};
 use roster_registry::version::Version;
@@ -45,6 +45,7 @@ use tokio_util::task::TaskTracker;
 use crate::disk::space::DiskGuard;
 use crate::leader::batcher::{BatchLimits, Batcher};
 use crate::leases::Leases;
+use crate::observed::Observed;
 use crate::raft::Raft;
 use crate::raft::network::ReportedCommit;
 use crate::raft::peer_timing::PeerTiming;
@@ -266,6 +267,7 @@ impl Leader {
             sometimes!("the leader refused a write for lack of disk space");
             return none(NotAppended::ReadOnly(full.why));
         }
+        observe!(Observed::Appends(commands.clone()));
         may_stall!("a write stood still before it was appended");
         let proposals = commands.into_iter().map(|command| Proposal { stamp, command });
         let mut results = match self.raft.client_write_many(proposals).await {

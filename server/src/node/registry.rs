@@ -245,6 +245,7 @@ impl Events for Node {
             }
             Err(why) => return Err(why.into()),
         }
+        may_stall!("a request stood still before it followed the changes");
         slot.follow(interest, after).await
     }
 

@@ -9,7 +9,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use openraft::async_runtime::WatchReceiver;
 use roster_api::Authentication;
-use roster_probes::may_stall;
+use roster_probes::{may_stall, observe};
 use roster_storage::disk::Backup;
 use roster_storage::volume::Volume;
 use roster_world as world;
@@ -30,6 +30,7 @@ use crate::disk::{slow_writes, stored_access};
 use crate::leader::{expiry_loop, rebalance};
 use crate::listen::admin_socket::AdminSocket;
 use crate::listen::http_server::{Callers, ConnectionLimit, bind, serve};
+use crate::observed::Observed;
 use crate::raft::Raft;
 use crate::raft::bootstrap::find_cluster;
 use crate::raft::fast_election::watch_leader;
@@ -173,6 +174,7 @@ async fn run_to_end(
 /// Returns the error with which a dismissed node ends. Records an outdated disk as unfit, since the
 /// next leader may not know what the node has lost.
 fn dismissed(node: &LocalNode, why: Dismissal) -> StartError {
+    observe!(Observed::IsDismissed { is_outdated: matches!(why, Dismissal::Outdated(_)) });
     match why {
         Dismissal::Removed(why) => StartError::Removed(why),
         Dismissal::Outdated(problem) => match node.record_unfit(&problem) {

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use roster_api::registry::{IfBusy, Unavailable};
-use roster_probes::limit;
+use roster_probes::{limit, may_stall};
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::timeout;
@@ -96,6 +96,7 @@ impl BackgroundPool {
             })?,
             IfBusy::Wait => acquire_slot(&self.response_slots).await?,
         };
+        may_stall!("work stood still before it got a background thread");
         let ended = AbortOnDropHandle::new(self.runtime.spawn(work)).await;
         ended.map_err(|e| Unavailable::Unknown(format!("this node failed to answer: {e}")))
     }

@@ -24,12 +24,7 @@ impl Checker {
     /// Checks that a request, which has waited from `sent` until now, was not overdue since this
     /// revision.
     pub fn was_woken(&self, request: &str, sent: Duration, revision: u64) {
-        let seen = self.0.lock();
-        let due = seen.log[&revision].time.max(sent) + WOKEN_WITHIN;
-        assert!(
-            now() <= due || !seen.is_calm_since(sent),
-            "L5: {request} of {sent:?} was not woken by revision {revision}"
-        );
+        self.0.lock().was_woken(request, sent, revision);
     }
 
     /// The same for the first change of the `wanted` records after a revision, if there is one.
@@ -40,16 +35,32 @@ impl Checker {
         after: u64,
         wanted: impl Fn(&Record) -> bool,
     ) {
-        let first = {
-            let seen = self.0.lock();
-            let mut changes = seen.changes(after).take_while(|_| seen.is_calm_since(sent));
-            changes.find(|(_, record)| wanted(record)).map(|(revision, _)| revision)
-        };
-        first.inspect(|revision| self.was_woken(request, sent, *revision));
+        self.0.lock().waited(request, sent, after, wanted);
     }
 }
 
 impl Seen {
+    fn was_woken(&self, request: &str, sent: Duration, revision: u64) {
+        let due = self.log[&revision].time.max(sent) + WOKEN_WITHIN;
+        assert!(
+            now() <= due || !self.is_calm_since(sent),
+            "L5: {request} of {sent:?} was not woken by revision {revision}"
+        );
+    }
+
+    pub(super) fn waited(
+        &self,
+        request: &str,
+        sent: Duration,
+        after: u64,
+        wanted: impl Fn(&Record) -> bool,
+    ) {
+        let mut changes = self.changes(after).take_while(|_| self.is_calm_since(sent));
+        if let Some((revision, _)) = changes.find(|(_, record)| wanted(record)) {
+            self.was_woken(request, sent, revision);
+        }
+    }
+
     fn is_calm_since(&self, time: Duration) -> bool {
         self.calm_since.is_some_and(|since| since <= time)
     }

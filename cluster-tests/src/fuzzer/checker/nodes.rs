@@ -18,7 +18,6 @@ use simulator::{Host, log, now};
 
 use super::{Checker, Seen, Step, shortest, translate};
 use crate::fuzzer::model::{Entry, Limits, Model, Reply, Write, difference};
-use crate::fuzzer::setup::RESTORE_GRACE;
 use crate::simulation::{Disk, Unfit};
 
 impl Checker {
@@ -28,7 +27,7 @@ impl Checker {
         if let Some(applied) = event.downcast_ref() {
             seen.applied(node, applied);
         } else if let Some(step) = event.downcast_ref() {
-            seen.observed(node, *step);
+            seen.observed(node, step);
         } else if let Some(disk) = event.downcast_ref::<Disk>() {
             seen.disks.insert(node, disk.clone());
             seen.unfit.remove(&node);
@@ -40,9 +39,9 @@ impl Checker {
 }
 
 impl Seen {
-    fn observed(&mut self, node: Host, step: Observed) {
+    fn observed(&mut self, node: Host, step: &Observed) {
         let disk = &self.disks[&node];
-        match step {
+        match *step {
             Observed::Acknowledges { vote, upto } => {
                 assert!(
                     disk.has_vote(vote),
@@ -65,6 +64,10 @@ impl Seen {
                 assert_eq!(first, leader, "S14: node {node} knows a second leader of term {term}");
             }
             Observed::OpensLeases { term } => drop(self.leases_opened.insert(term, now())),
+            Observed::PassesOn(ref commands) => commands.iter().for_each(|it| self.passes_on(it)),
+            Observed::Appends(ref commands) => commands.iter().for_each(|it| self.appends(it)),
+            Observed::IsDismissed { is_outdated: true } => disk.condemn_log(),
+            Observed::IsDismissed { is_outdated: false } => {}
         }
     }
 
@@ -145,6 +148,11 @@ impl Seen {
         if let Some(wrong) = difference(&records, |_| true, &translate::records(catalog)) {
             panic!("S1: after revision {revision}, {wrong}");
         }
+        assert_eq!(
+            catalog.grace_left_ms(),
+            step.model.grace_left_ms(),
+            "S17: the grace period (left) at revision {revision} is not the model's"
+        );
         if records != *step.records {
             step.records = Arc::new(records);
         }
@@ -161,8 +169,9 @@ impl Seen {
             let (session_attachments, lock_requests) =
                 (limit!(SESSION_ATTACHMENTS_MAX), limit!(LOCK_REQUESTS_MAX));
             let model = match self.backup {
-                Some(backup) => {
-                    self.log[&backup].model.restored(began_after, RESTORE_GRACE.as_millis() as u64)
+                Some((backup, grace)) => {
+                    let grace_ms = grace.map(|it| it.as_millis() as u64);
+                    self.log[&backup].model.restored(began_after, grace_ms)
                 }
                 None => Model::new(began_after, Limits { session_attachments, lock_requests }),
             };
@@ -180,13 +189,7 @@ impl Seen {
 
     fn took_effect(&mut self, entry: &Entry, before: &Model, after: &Model) {
         let revision = entry.revision;
-        if let Some(mark) = entry.write.mark() {
-            if let Some(why) = self.not_applied.get(mark) {
-                panic!("{why}, but the write {mark:?} takes effect at revision {revision}");
-            }
-            let first = *self.marks.entry(mark.clone()).or_insert(revision);
-            assert_eq!(first, revision, "S1: the write {mark:?} takes effect twice");
-        }
+        self.count_effect(&entry.write.name(), revision);
         let Write::Evict { sessions, .. } = &entry.write else { return };
         for (number, _) in
             sessions.iter().filter(|(number, _)| !after.sessions.contains_key(number))

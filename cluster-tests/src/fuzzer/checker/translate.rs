@@ -32,7 +32,7 @@ pub fn entry(id: LogId, proposal: &Proposal, command: &Command) -> Entry {
     }
 }
 
-fn write(command: &Command) -> Write {
+pub fn write(command: &Command) -> Write {
     match command {
         Command::PutApp(c) => {
             Write::PutApp { app: c.app.to_string(), condition: condition(c.condition) }

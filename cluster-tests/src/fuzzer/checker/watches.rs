@@ -1,41 +1,53 @@
 //! The checks of each line of a watch: against the model (S10), the other watches, and drains (S20).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Included};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::Value;
-use simulator::now;
 
 use super::{Checker, Seen};
-use crate::fuzzer::model::{Record, Records, difference};
-use crate::watch::{Interest, Listener, WatchHistory};
+use crate::fuzzer::model::{Record, Records, difference, is_serving};
+use crate::watch::{EventRun, Interest, Listener, WatchHistory};
 
 pub(super) struct Watch {
     listener: Listener,
     token: Option<&'static str>,
     /// The records that its lines so far amount to, and their revision.
     copy: Option<(u64, Records)>,
-    subscriber: Option<Subscriber>,
+    /// True if it has a filter for the instances that should get calls.
+    is_filtered: bool,
+    /// Its name, if it acknowledges changes when a drain asks for it.
+    subscriber: Option<String>,
 }
 
-/// A watch that acknowledges changes when a drain asks for it.
-struct Subscriber {
-    name: String,
-    since: Duration,
-    /// A drain that was complete without it, and the newest revision at that moment. That is right
-    /// only if its node has lost the watch.
-    passed_over: Option<(u64, u64)>,
+/// A drain, as of the moment at which it was complete.
+pub(super) struct Drain {
+    instance: Record,
+    revision: u64,
+    newest: u64,
+    acknowledged: BTreeMap<String, u64>,
 }
 
 impl Checker {
     /// Returns the number for [`Self::watched`].
     pub fn add_watch(&self, listener: Listener, token: Option<&'static str>) -> usize {
         let mut seen = self.0.lock();
-        seen.watches.push(Watch { listener, token, copy: None, subscriber: None });
+        seen.watches.push(Watch {
+            listener,
+            token,
+            copy: None,
+            is_filtered: false,
+            subscriber: None,
+        });
         seen.watches.len() - 1
+    }
+
+    /// Records that a watch shows only the instances that should get calls.
+    pub fn filtered(&self, watch: usize) {
+        self.0.lock().watches[watch].is_filtered = true;
     }
 
     /// Checks what `take` passes to the listener of a watch.
@@ -47,10 +59,12 @@ impl Checker {
 
     /// Checks that a watch which was opened at `opened` has all changes but the very last.
     pub fn has_caught_up(&self, watch: usize, opened: Duration) {
-        let listener = self.0.lock().watches[watch].listener.clone();
-        let Some(upto) = listener.upto() else { return };
-        let run = listener.run();
-        self.waited(&run.who, opened, upto, |record| is_wanted(&run.interest, record));
+        let seen = self.0.lock();
+        let Watch { listener, is_filtered, .. } = &seen.watches[watch];
+        if listener.upto().is_some() && !is_filtered {
+            let EventRun { who, interest, upto, .. } = listener.run();
+            seen.waited(who, opened, *upto, |record| is_wanted(interest, record));
+        }
     }
 
     /// Checks that a node's history has the events that watches have got, in a range of revisions.
@@ -70,8 +84,7 @@ impl Checker {
 
     /// Records that a watch is open as the subscriber with this name.
     pub fn subscribed(&self, watch: usize, name: &str) {
-        let subscriber = Subscriber { name: name.into(), since: now(), passed_over: None };
-        self.0.lock().watches[watch].subscriber = Some(subscriber);
+        self.0.lock().watches[watch].subscriber = Some(name.into());
     }
 
     /// Records that a subscriber is about to acknowledge a revision.
@@ -81,17 +94,16 @@ impl Checker {
         *highest = revision.max(*highest);
     }
 
-    /// Records that the drain of an instance, which was sent at `sent`, is complete.
-    pub fn drained(&self, instance: &Record, revision: u64, sent: Duration) {
+    /// Records that the drain of an instance is complete, and keeps it for the subscribers that have
+    /// not acknowledged it.
+    pub fn drained(&self, instance: Record, revision: u64) {
         let seen = &mut *self.0.lock();
-        let has_changed = seen.log[&revision].records.get(instance)
-            != seen.log[&(revision - 1)].records.get(instance);
-        let newest = *seen.log.keys().next_back().expect("an entry");
-        for subscriber in seen.watches.iter_mut().filter_map(|watch| watch.subscriber.as_mut()) {
-            let lacks = seen.acknowledged.get(&subscriber.name) < Some(&revision);
-            if has_changed && subscriber.since < sent && lacks {
-                subscriber.passed_over.get_or_insert((revision, newest));
-            }
+        let [before, after] =
+            [revision - 1, revision].map(|it| seen.log[&it].records.get(&instance));
+        if before != after {
+            let newest = *seen.log.keys().next_back().expect("an entry");
+            let acknowledged = seen.acknowledged.clone();
+            seen.drains.push(Drain { instance, revision, newest, acknowledged });
         }
     }
 
@@ -99,24 +111,30 @@ impl Checker {
     /// model does not have.
     pub fn check_initial_states(&self) {
         let history = WatchHistory::new();
-        self.0.lock().watches.iter().for_each(|watch| history.record(watch.listener.clone()));
+        for watch in self.0.lock().watches.iter().filter(|watch| !watch.is_filtered) {
+            history.record(watch.listener.clone());
+        }
         history.check();
     }
 }
 
 impl Seen {
     fn check_watch(&mut self, number: usize) {
-        let Watch { listener, token, copy, subscriber } = &mut self.watches[number];
+        let Watch { listener, token, copy, is_filtered, subscriber } = &mut self.watches[number];
         if listener.upto().is_none() {
             *copy = None;
             return;
         }
         let run = listener.run();
         let (who, upto) = (&run.who, run.upto);
-        let wanted = |record: &Record| is_wanted(&run.interest, record);
+        let wanted = |all: &Records, record: &Record| {
+            is_wanted(&run.interest, record) && (!*is_filtered || is_serving(all, record))
+        };
         let check = |copy: &Records, revision: u64| {
-            let wrong =
-                self.log.get(&revision).and_then(|it| difference(&it.records, wanted, copy));
+            let wrong = self
+                .log
+                .get(&revision)
+                .and_then(|step| difference(&step.records, |it| wanted(&step.records, it), copy));
             assert!(
                 wrong.is_none(),
                 "S10: for {who} at revision {revision}, {}",
@@ -132,7 +150,7 @@ impl Seen {
                 records.extend(
                     step.records
                         .iter()
-                        .filter(|it| wanted(it.0))
+                        .filter(|it| wanted(&step.records, it.0))
                         .map(|(a, b)| (a.clone(), b.clone())),
                 );
             }
@@ -154,7 +172,7 @@ impl Seen {
             if run.interest.is_all() {
                 self.events.entry(*revision).or_insert_with(|| events.to_vec());
             }
-            if let Some(all) = self.events.get(revision) {
+            if let Some(all) = self.events.get(revision).filter(|_| !*is_filtered) {
                 let expected = Vec::from_iter(all.iter().filter(|event| run.interest.wants(event)));
                 let is_equal = expected.iter().copied().eq(events);
                 assert!(
@@ -165,10 +183,15 @@ impl Seen {
             last_change = last_change.max((!events.is_empty()).then_some(*revision));
         }
         *checked = upto;
-        if let Some((drained, newest)) = subscriber.as_ref().and_then(|it| it.passed_over) {
+        // Clients may act on what a watch shows, as on any other answer.
+        self.newest = self.newest.max(last_change.unwrap_or(0));
+        // A drain may pass over a subscriber with an older state only if its node has lost the watch.
+        for Drain { instance, revision, newest, acknowledged } in &self.drains {
+            let lacks = subscriber.as_ref().is_some_and(|it| acknowledged.get(it) < Some(revision));
+            let is_concerned = is_wanted(&run.interest, instance) && run.after < *revision;
             assert!(
-                upto <= newest,
-                "S20: the drain of revision {drained} was complete without {who}"
+                !(lacks && is_concerned && upto > *newest),
+                "S20: the drain of {instance} at revision {revision} was complete without {who}"
             );
         }
         if let Some((token, revision)) = token.zip(last_change) {

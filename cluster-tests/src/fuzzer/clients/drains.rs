@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use reqwest::Method;
 use serde_json::{Value, json};
-use simulator::{log, now};
+use simulator::log;
 use tokio::task::spawn_local;
 use tokio::time::{sleep, timeout};
 
@@ -17,42 +17,60 @@ use crate::watch::{Form, Interest, Line, Listener, Stream};
 const APP: &str = "served";
 
 impl Program {
-    /// Succeeds if the drain is complete, which it never is while a node is broken.
-    pub(super) async fn drain(&self) -> Option<()> {
-        let id = self.number.to_string();
-        let path = instance(APP, &id);
-        let record = json!({"ip": "192.0.2.1", "persistent": true});
-        self.call_in_order(&self.request(Method::PUT, &path).json(record)).await.ok()?;
-        drop(self.call_in_order(&self.request(Method::DELETE, format!("{path}/override"))).await);
+    /// Drains an instance of the app that others follow, or of one that none does, just as a new
+    /// subscriber comes. Succeeds if the drain is complete, which it never is while a node is broken.
+    pub(super) async fn drain(self: &Rc<Self>) -> Option<()> {
+        let (app, id) =
+            (any([APP.into(), format!("{APP}-{}", self.number)]), self.number.to_string());
+        let path = instance(&app, &id);
+        let serve = async || {
+            let record = json!({"ip": "192.0.2.1", "persistent": true});
+            self.call_in_order(&self.request(Method::PUT, &path).json(record)).await.ok()?;
+            drop(
+                self.call_in_order(&self.request(Method::DELETE, format!("{path}/override"))).await,
+            );
+            Some(())
+        };
+        serve().await?;
+        let newcomer = format!("{}.{}", self.who, fastrand::u32(..));
+        let following = spawn_local(self.clone().follow_app(app.clone(), newcomer.clone()));
+        sleep(any_ms(0..=20)).await;
         // Watches that have ended are expected back for 5 s, so the drain must wait longer.
         let (action, field) = any([("override", "state"), ("health", "status")]);
         let request = self.request(Method::PUT, format!("{path}/{action}?wait=7s")).patient();
-        let sent = now();
-        let answer = self.call_in_order(&request.json(json!({field: "draining"}))).await.ok()?;
-        let drain = &answer.json()["drain"];
-        if drain["complete"] == true {
-            self.checker.drained(&Record::new("instance", APP, id), answer.revision, sent);
-            return Some(());
+        let answer = self.call_in_order(&request.json(json!({field: "draining"}))).await.ok();
+        let complete = answer.filter(|it| it.json()["drain"]["complete"] == true);
+        if let Some(answer) = &complete {
+            self.checker.drained(Record::new("instance", &app, id), answer.revision);
+            serve().await;
+            sleep(any_ms(0..=500)).await;
         }
-        self.shared.has_broken_nodes.then_some(())
+        following.abort();
+        self.checker.acknowledged(&newcomer, u64::MAX);
+        drop(self.call(&self.request(Method::DELETE, format!("/v1/subscribers/{newcomer}"))).await);
+        (complete.is_some() || self.shared.has_broken_nodes).then_some(())
     }
 
-    /// Follows the app for ever. It keeps its name when it moves to another node.
     pub(super) async fn subscribe(self: &Rc<Self>) -> Option<()> {
+        self.clone().follow_app(APP.into(), self.who.clone()).await
+    }
+
+    /// Follows an app for ever. The subscriber keeps its name when it moves to another node.
+    async fn follow_app(self: Rc<Self>, app: String, name: String) -> Option<()> {
         loop {
-            self.subscribe_once().await;
+            self.follow_at_one_node(&app, &name).await;
             sleep(any_ms(1..=100)).await;
         }
     }
 
-    async fn subscribe_once(self: &Rc<Self>) -> Option<()> {
+    async fn follow_at_one_node(self: &Rc<Self>, app: &str, name: &str) -> Option<()> {
         let (client, node) = (self.plain_client(self.token(setup::PLAIN)), self.any_node_id());
-        let query = format!("app={APP}&subscriber={}", self.who);
+        let query = format!("app={app}&subscriber={name}");
         let mut stream = Stream::open(&client.at(node), &query, Form::Lines).await.ok()?;
-        let who = format!("the subscriber {} at node {node}", self.who);
+        let who = format!("the subscriber {name} at node {node}");
         log(format!("{who} watches"));
-        let watch = self.checker.add_watch(Listener::new(who, Interest::app(APP), None), None);
-        self.checker.subscribed(watch, &self.who);
+        let watch = self.checker.add_watch(Listener::new(who, Interest::app(app), None), None);
+        self.checker.subscribed(watch, name);
         let follow = async {
             loop {
                 let text = stream.text().await.ok()?;
@@ -63,16 +81,16 @@ impl Program {
                     continue;
                 }
                 let revision = line["revision"].as_u64().expect("a revision");
-                spawn_local(self.clone().acknowledge(revision));
+                spawn_local(self.clone().acknowledge(name.into(), revision));
             }
         };
         timeout(any_ms(500..=10_000), follow).await.ok()?
     }
 
-    async fn acknowledge(self: Rc<Self>, revision: u64) {
+    async fn acknowledge(self: Rc<Self>, name: String, revision: u64) {
         sleep(any_ms(0..=any([10, 500]))).await;
-        self.checker.acknowledged(&self.who, revision);
-        let request = self.request(Method::PUT, format!("/v1/subscribers/{}", self.who));
+        self.checker.acknowledged(&name, revision);
+        let request = self.request(Method::PUT, format!("/v1/subscribers/{name}"));
         drop(self.call(&request.json(json!({"revision": revision}))).await);
     }
 }

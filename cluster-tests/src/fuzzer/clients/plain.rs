@@ -15,6 +15,9 @@ use crate::fuzzer::setup::{self, token_text};
 /// Longer than any `--request-timeout`, so that a node's own errors arrive.
 pub const FULL_PATIENCE: Duration = Duration::from_secs(8);
 
+/// The codes with which a well-formed request can get the status 400.
+const DEPEND_ON_STATE: [&str; 2] = ["invalid-owner", "invalid-observed"];
+
 #[derive(Clone, Debug)]
 pub struct Request {
     pub method: Method,
@@ -23,6 +26,8 @@ pub struct Request {
     pub body: Option<Value>,
     pub token: Option<&'static str>,
     pub patience: Duration,
+    /// `None` for any.
+    pub node: Option<u64>,
 }
 
 impl Request {
@@ -50,10 +55,15 @@ impl Request {
         Self { patience: FULL_PATIENCE, ..self }
     }
 
+    #[must_use]
+    pub fn at(self, node: u64) -> Self {
+        Self { node: Some(node), ..self }
+    }
+
     /// Returns the revision of an answer that tells something about the state.
     pub fn revision_of(&self, result: &CallResult) -> Option<u64> {
         // Without its grants, a token is told of no session, and gets a refusal for each item of a batch.
-        let may_lack_grants = self.token == Some(setup::SMALL);
+        let may_lack_grants = self.token == Some(setup::FICKLE);
         match result {
             Ok(answer) if may_lack_grants && answer.text.contains(r#""code":"forbidden""#) => None,
             Ok(answer) => Some(answer.revision),
@@ -71,16 +81,24 @@ impl Program {
     pub(super) fn request(&self, method: Method, path: impl ToString) -> Request {
         let (token, patience) =
             (self.token(setup::PLAIN), any([PATIENCE, PATIENCE, FULL_PATIENCE]));
-        Request { method, path: path.to_string(), headers: Vec::new(), body: None, token, patience }
+        Request {
+            method,
+            path: path.to_string(),
+            headers: Vec::new(),
+            body: None,
+            token,
+            patience,
+            node: None,
+        }
     }
 
     pub(super) fn token(&self, name: &'static str) -> Option<&'static str> {
         self.shared.token_file.as_ref().map(|_| name)
     }
 
-    /// Returns either of the tokens that write: the other one has a quota, and is revoked at times.
     pub(super) fn any_token(&self) -> Option<&'static str> {
-        self.token(any([setup::PLAIN, setup::PLAIN, setup::SMALL]))
+        use setup::{FICKLE, PLAIN, SMALL};
+        self.token(any([PLAIN, PLAIN, PLAIN, SMALL, SMALL, FICKLE]))
     }
 
     pub(super) fn plain_client(&self, token: Option<&str>) -> Client {
@@ -91,13 +109,10 @@ impl Program {
         *fastrand::choice(&*self.shared.nodes.lock()).expect("a node")
     }
 
-    /// Sends a request to any node, and puts it into the trace.
+    /// Sends a request, and puts it into the trace.
     pub(super) async fn call(&self, request: &Request) -> CallResult {
-        self.call_at(self.any_node_id(), request).await
-    }
-
-    pub(super) async fn call_at(&self, node: u64, request: &Request) -> CallResult {
-        let Request { method, path, headers, body, token, patience } = request;
+        let Request { method, path, headers, body, token, patience, node } = request;
+        let node = node.unwrap_or_else(|| self.any_node_id());
         let client = self.plain_client(*token).with_timeout(*patience);
         let at = client.at(node);
         let built = headers
@@ -116,10 +131,12 @@ impl Program {
         let is_understood = result
             .as_ref()
             .err()
-            .is_none_or(|it| it.status() != Some(400) || it.code() == "invalid-owner");
+            .is_none_or(|it| it.status() != Some(400) || DEPEND_ON_STATE.contains(&it.code()));
         assert!(is_understood, "the fuzzer's request {method} {path} {body} got {answer}");
         if let Err(error) = &result {
-            let is_down = ["no-leader", "read-only", "timeout"].contains(&error.code());
+            // A heartbeat also gets `not-ready` while its session is being evicted.
+            let is_down = ["no-leader", "read-only", "timeout"].contains(&error.code())
+                || (error.code() == "not-ready" && !path.contains("/heartbeat"));
             let has_cause = !(is_down && self.checker.is_calm_since(sent));
             assert!(
                 has_cause && error.status() != Some(500),

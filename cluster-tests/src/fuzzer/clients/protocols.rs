@@ -13,6 +13,7 @@ use super::plain::Request;
 use super::writes::any_key;
 use super::{Job, Program, TTL};
 use crate::client::instance;
+use crate::fuzzer::model::Key;
 use crate::fuzzer::{any, any_ms};
 
 impl Program {
@@ -42,6 +43,15 @@ impl Program {
         Some(())
     }
 
+    /// Sends a heartbeat, whose success promises the instance a whole TTL (S4).
+    async fn renew_as(&self, key: Key, request: &Request) -> Option<()> {
+        let (known, sent) = (self.checker.newest(), now());
+        let answer = self.call(request).await.ok()?;
+        // Sentinel's refusals have the status 200.
+        let is_accepted = !answer.text.contains(r#""success":false"#);
+        is_accepted.then(|| self.checker.renewed_instance(&key, (known, answer.revision), sent))
+    }
+
     pub(super) async fn use_consul(&self) -> Option<()> {
         let app = any([any_key().app, "pay".into()]);
         let request = self.request(Method::GET, format!("/v1/health/service/{app}"));
@@ -60,7 +70,10 @@ impl Program {
                 "dataCenterInfo": {"name": "MyOwn"}, "leaseInfo": {"durationInSecs": 2},
                 "lastDirtyTimestamp": now().as_millis().to_string(),
             }})),
-            2 | 3 => self.request(Method::PUT, format!("{apps}/{id}")),
+            2 | 3 => {
+                let request = self.request(Method::PUT, format!("{apps}/{id}"));
+                return self.renew_as(Key::new("EUREKA", id), &request).await;
+            }
             4 => self.request(
                 Method::PUT,
                 format!("{apps}/{id}/status?value={}", any(["UP", "OUT_OF_SERVICE"])),
@@ -96,7 +109,8 @@ impl Program {
         let path = format!(
             "/registry/machine?app={app}&app_type=0&hostname=host&ip=192.0.2.2&port={port}&pid={pid}&v=1.8.9&version=1"
         );
-        self.call(&self.request(Method::POST, path)).await.ok().map(drop)
+        let key = Key::new(app, format!("192.0.2.2:{port}"));
+        self.renew_as(key, &self.request(Method::POST, path)).await
     }
 
     /// Runs an agent for a while, whose services change. It progresses when the cluster has them.

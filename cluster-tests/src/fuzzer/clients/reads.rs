@@ -11,8 +11,8 @@ use super::plain::Request;
 use super::writes::{any_key, any_lock};
 use super::{Job, Program};
 use crate::client::{Answer, instance};
-use crate::fuzzer::model::{Record, Records};
-use crate::fuzzer::setup::{PLAIN, SMALL};
+use crate::fuzzer::model::{Record, Records, is_serving};
+use crate::fuzzer::setup::{FICKLE, PLAIN};
 use crate::fuzzer::{any, any_ms, one_in};
 use crate::watch::{Form, Interest, Line, Listener, Stream};
 
@@ -80,12 +80,7 @@ impl Program {
                 let path = format!("/v1/apps/{app}/instances?state=up,suspect");
                 let (request, revision, found) = self.read_once(path, |_| false, instances).await?;
                 let records = self.checker.records(revision)?;
-                let serves = |it: &Record| {
-                    let state = records.get(it).and_then(|text| text.split(',').next());
-                    it.kind == "instance"
-                        && it.scope == app
-                        && matches!(state, Some("up" | "suspect"))
-                };
+                let serves = |it: &Record| it.scope == app && is_serving(&records, it);
                 self.checker.read(&request, revision, serves, &found);
                 Some(())
             }
@@ -185,9 +180,8 @@ impl Program {
         let path =
             any([format!("/v1/apps/{app}/instances"), format!("/v1/instances?filter=app%3D{app}")]);
         let request = self.request(Method::GET, path).query("limit", Some(fastrand::u8(1..=3)));
-        let (node, known) = (self.any_node_id(), self.checker.newest());
-        let first = self.call_at(node, &request).await.ok()?;
-        self.checker.answered(&request.path, known, first.revision);
+        let request = request.at(self.any_node_id());
+        let first = self.call_in_order(&request).await.ok()?;
         let (mut page, mut found) = (first.json(), Records::new());
         loop {
             for (record, text) in instances(&page) {
@@ -196,7 +190,7 @@ impl Program {
             }
             let Some(cursor) = page["next_cursor"].as_str() else { break };
             sleep(any_ms(0..=20)).await;
-            let next = self.call_at(node, &request.clone().query("cursor", Some(cursor))).await;
+            let next = self.call(&request.clone().query("cursor", Some(cursor))).await;
             page = next.as_ref().map(Answer::json).ok()?;
         }
         self.checker.read(
@@ -212,15 +206,20 @@ impl Program {
     pub(super) async fn watch_plainly(&self) -> Option<()> {
         let mut interest =
             any([Interest::all(), Interest::all(), Interest::app("a"), Interest::app("pay")]);
-        interest.kinds.extend(one_in(4).then(|| any(["instance", "lock", "document"]).to_owned()));
+        interest.kinds.extend(
+            one_in(3).then(|| any(["instance", "instance", "lock", "document"]).to_owned()),
+        );
+        let is_filtered = interest.kinds.contains("instance") && fastrand::bool();
+        let filter = if is_filtered { "&filter=state+in+(up,suspect)" } else { "" };
         let mut from = self.recent_revision().filter(|_| !one_in(3));
         // A watch that names no app is not refused for a lack of grants, but shows less.
-        let token = self.token(if interest.apps.is_empty() { PLAIN } else { any([PLAIN, SMALL]) });
+        let token = self.any_token().filter(|it| *it != FICKLE || !interest.apps.is_empty());
+        let token = token.or(self.token(PLAIN));
         let client = self.plain_client(token);
         loop {
             let restart = any(["", "&restart=initial-state"]);
             let query = format!(
-                "{}{restart}{}",
+                "{}{restart}{}{filter}",
                 from.map(|it| format!("from={it}")).unwrap_or_default(),
                 interest.query()
             );
@@ -230,8 +229,16 @@ impl Program {
             let opened = now();
             let mut stream = Stream::open(&client.at(node), &query, form).await.ok()?;
             let watch = self.checker.add_watch(Listener::new(who, interest.clone(), from), token);
+            if is_filtered {
+                self.checker.filtered(watch);
+            }
             let read = async {
                 while let Ok(line) = stream.next().await {
+                    let is_sent_away = matches!(line, Line::Bye(_) | Line::Lagging(_));
+                    assert!(
+                        !(is_sent_away && self.checker.is_calm_since(opened)),
+                        "L5: the watch {query} at node {node} has ended with {line:?}"
+                    );
                     self.checker.watched(watch, |listener| {
                         listener.take(line);
                         from = listener.upto();

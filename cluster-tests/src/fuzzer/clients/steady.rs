@@ -4,6 +4,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use futures::future::join_all;
 use reqwest::Method;
 use serde_json::json;
 use simulator::now;
@@ -13,7 +14,7 @@ use tokio::time::sleep;
 use super::plain::Request;
 use super::{Job, Program, session_number};
 use crate::client::instance;
-use crate::fuzzer::setup;
+use crate::fuzzer::{any_ms, setup};
 
 /// Longer than a task stands still, and a heartbeat then takes.
 const TTL: &str = "8s";
@@ -50,14 +51,30 @@ impl Program {
         let nodes = self.shared.nodes.lock().clone();
         for node in nodes.into_iter().filter(|node| Some(*node) != self.shared.unreached) {
             let (program, sent) = (self.clone(), now());
-            let request =
-                self.request(Method::PUT, format!("/v1/sessions/{session}/heartbeat")).patient();
+            let request = self
+                .request(Method::PUT, format!("/v1/sessions/{session}/heartbeat"))
+                .at(node)
+                .patient();
             spawn_local(async move {
-                if program.call_at(node, &request).await.is_ok() {
+                if program.call_in_order(&request).await.is_ok() {
                     program.checker.renewed(session, sent);
                 }
             });
         }
+    }
+
+    /// Sends a write to each node, and soon closes the connections of those that have no answer.
+    pub(super) async fn give_up(&self) -> Option<()> {
+        let write = async |node: u64| {
+            let name = format!("{} at {:?} to node {node}", self.who, now());
+            let record = json!({"ip": "192.0.2.1", "ttl": "1m", "metadata": {"write": name}});
+            let request = self.request(Method::PUT, instance("hasty", "it")).json(record).at(node);
+            self.checker.sends(&name);
+            let result = self.call(&Request { patience: any_ms(1..=400), ..request }).await;
+            result.inspect_err(|_| self.checker.gave_up(&name)).ok().map(drop)
+        };
+        let nodes = self.shared.nodes.lock().clone();
+        join_all(nodes.into_iter().map(write)).await.into_iter().flatten().next()
     }
 
     /// Takes what it holds, and checks for ever that it still has that.

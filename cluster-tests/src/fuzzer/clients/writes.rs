@@ -36,8 +36,8 @@ fn mostly<T>(value: T) -> Option<T> {
 }
 
 /// Draws writes that often fit a state, and sometimes just miss it.
-struct Draw {
-    model: Model,
+pub struct Draw {
+    pub model: Model,
     mark: String,
 }
 
@@ -55,7 +55,7 @@ impl Draw {
     }
 
     /// Returns one of these clients' sessions, or rarely an ended one.
-    fn session(&self) -> Option<u64> {
+    pub fn session(&self) -> Option<u64> {
         let own =
             self.model.sessions.iter().filter(|(_, it)| it.name.as_deref() == Some(SESSION_NAME));
         let ended = Some(self.model.last_session - fastrand::u64(..10))
@@ -69,7 +69,7 @@ impl Draw {
         Write::OpenSession { name: SESSION_NAME.into(), ttl_ms: Some(any([1_000, 2_000, 4_000])) }
     }
 
-    fn registration(&self, key: Key) -> Register {
+    pub fn registration(&self, key: Key) -> Register {
         Register {
             key,
             session: None,
@@ -88,8 +88,7 @@ impl Draw {
         Write::Deregister { key, incarnation, condition }
     }
 
-    fn about_instances(&self) -> Write {
-        let key = any_key();
+    pub fn about_instance(&self, key: Key) -> Write {
         let live = self.model.instances.get(&key);
         let (revision, document) =
             (live.map(|it| it.revision), self.model.documents.get(&key).map(|it| it.revision));
@@ -136,7 +135,8 @@ impl Draw {
             12 | 13 => self.deregistration(key, self.unchanged(revision)),
             14 | 15 => {
                 // A node splits a batch that has a key twice.
-                let keys = BTreeSet::from_iter((0..fastrand::u8(1..=4)).map(|_| any_key()));
+                let keys =
+                    BTreeSet::from_iter((0..fastrand::u8(..4)).map(|_| any_key()).chain([key]));
                 let item = |key| {
                     if fastrand::bool() {
                         Write::Register(self.registration(key))
@@ -166,10 +166,8 @@ impl Draw {
         }
     }
 
-    fn about_locks(&self) -> Write {
-        let (lock, Some(session)) = (any_lock(), self.session()) else {
-            return self.open_session();
-        };
+    pub fn about_lock(&self, lock: Lock) -> Write {
+        let Some(session) = self.session() else { return self.open_session() };
         let known = self.model.locks.get(&lock).and_then(fastrand::choice);
         let new = Owner { session, name: any(["", "other"]).into() };
         let (by, token) = (
@@ -193,21 +191,22 @@ impl Draw {
 }
 
 impl Program {
-    fn draw(&self) -> Draw {
+    pub(super) fn draw(&self) -> Draw {
         let mark = format!("{} at {:?} {}", self.who, now(), fastrand::u16(..));
         Draw { model: self.checker.model(), mark }
     }
 
     pub(super) async fn write_instances(&self) -> Option<()> {
-        self.write_plainly(self.draw().about_instances()).await
+        self.write_plainly(self.draw().about_instance(any_key())).await
     }
 
     pub(super) async fn write_locks(&self) -> Option<()> {
-        self.write_plainly(self.draw().about_locks()).await
+        let write = |_| self.write_plainly(self.draw().about_lock(any_lock()));
+        join_all((0..any([1, 1, 5])).map(write)).await.into_iter().flatten().next()
     }
 
     /// Sends a write once. With an idempotency key, sends it again, or another one with that key.
-    async fn write_plainly(&self, write: Write) -> Option<()> {
+    pub(super) async fn write_plainly(&self, write: Write) -> Option<()> {
         let request = Request { token: self.any_token(), ..self.request_for(&write) };
         let takes_key = matches!(
             write,
@@ -217,16 +216,15 @@ impl Program {
                 | Write::Leave { .. }
         );
         if !takes_key || !one_in(3) {
-            let (sent, result) = (now(), self.call_in_order(&request).await);
-            self.check_answer(&write, &request, &result)?;
-            if let Ok(Reply::Holds(token)) = answer_to(&write, &result) {
+            let (known, sent) = (self.checker.newest(), now());
+            if let (_, Ok(Reply::Holds(token))) = self.attempt(&write, &request, known).await? {
                 self.checker.was_woken(&request.path, sent, token);
             }
             return Some(());
         }
         let key = new_idempotency_key();
         let request = request.header("idempotency-key", &key);
-        let first = self.check_answer(&write, &request, &self.call_in_order(&request).await);
+        let first = self.attempt(&write, &request, self.checker.newest()).await.map(|it| it.0);
         sleep(any_ms(0..=100)).await;
         if one_in(5) {
             let other = self.draw().open_session();
@@ -234,9 +232,9 @@ impl Program {
                 token: request.token,
                 ..self.request_for(&other).header("idempotency-key", &key)
             };
-            return self.check_answer(&other, &request, &self.call(&request).await).map(drop);
+            return self.attempt(&other, &request, 0).await.map(drop);
         }
-        let second = self.check_answer(&write, &request, &self.call(&request).await)?;
+        let (second, _) = self.attempt(&write, &request, 0).await?;
         let is_same_cluster =
             |first: &u64| self.checker.generation(*first) == self.checker.generation(second);
         assert!(
@@ -246,15 +244,22 @@ impl Program {
         Some(())
     }
 
-    /// Returns the revision of an answer that the state decides, after checking it.
-    fn check_answer(&self, write: &Write, request: &Request, result: &CallResult) -> Option<u64> {
-        if let (Err(CallError::NotApplied(_)), Some(mark)) = (result, write.mark()) {
-            self.checker
-                .must_not_be_applied(mark.clone(), "S1: its error said that it had no effect");
+    /// Sends a write. If the state decides its answer, checks that, and returns it with its revision,
+    /// which must be at least `known`.
+    async fn attempt(&self, write: &Write, request: &Request, known: u64) -> Option<(u64, Answer)> {
+        self.checker.sends(&write.name());
+        let result = self.call(request).await;
+        // A waiter that has left the queue again has had no lasting effect.
+        if matches!(result, Err(CallError::NotApplied(_)))
+            && !matches!(write, Write::Acquire { .. })
+        {
+            let why = "S1: its error said that it had no effect";
+            self.checker.must_not_be_applied(&write.name(), why);
         }
-        let revision = request.revision_of(result)?;
-        self.checker.wrote(write, request.token, revision, &answer_to(write, result));
-        Some(revision)
+        let (revision, answer) = (request.revision_of(&result)?, answer_to(write, &result));
+        self.checker.answered(&request.path, known, revision);
+        self.checker.wrote(write, request.token, revision, &answer);
+        Some((revision, answer))
     }
 
     fn request_for(&self, write: &Write) -> Request {
@@ -384,10 +389,8 @@ impl Program {
     async fn renew(&self, session: u64, of: Option<(&Key, u64)>) -> Option<()> {
         let path = match of {
             Some((key, incarnation)) => {
-                format!(
-                    "{}/heartbeat?incarnation={incarnation}",
-                    client::instance(&key.app, &key.id)
-                )
+                let (instance, is_observed) = (client::instance(&key.app, &key.id), one_in(2));
+                format!("{instance}/heartbeat?incarnation={incarnation}&observed={is_observed}")
             }
             None => format!("/v1/sessions/{session}/heartbeat"),
         };
@@ -425,7 +428,8 @@ impl Program {
     pub(super) async fn release_any(&self) -> Option<()> {
         let list = self.call_in_order(&self.request(Method::GET, "/v1/shard-sets/b/shards")).await;
         let list = list.ok()?.json();
-        let shard = fastrand::choice(list["shards"].as_array().expect("shards")).expect("a shard");
+        let shard =
+            fastrand::choice(list["shards"].as_array().expect("shards")).unwrap_or(&Value::Null);
         let Some(holder) = shard["holder"].as_str() else { return Some(()) };
         let token = self.draw().near(shard["fencing_token"].as_u64());
         let body = json!({"shards": [{"shard": shard["shard"], "fencing_token": token}]});
@@ -436,21 +440,44 @@ impl Program {
         self.call_in_order(&self.request(Method::POST, path).json(body)).await.ok().map(drop)
     }
 
-    /// Revokes the token with the quota or takes its grants away, and undoes that.
+    /// Changes the ring or the shard set of `b`, or the way in which `a` is evicted.
+    pub(super) async fn administer(&self) -> Option<()> {
+        let (ring, set, count) = ("/v1/apps/b/ring", "/v1/shard-sets/b", fastrand::u8(1..=6));
+        let mode = any(["allow", "suspend"]);
+        let request = match fastrand::u8(..8) {
+            0 | 1 => self.request(Method::PUT, ring).json(json!({"replicas": count})),
+            2 => self.request(Method::DELETE, ring),
+            3 => self.request(Method::POST, format!("{ring}/compact")),
+            4 | 5 => self.request(Method::PUT, set).json(json!({"workers": "b", "shards": count})),
+            6 => self
+                .request(Method::PUT, set)
+                .json(json!({"workers": "b", "apps": ["a"], "copies": 2})),
+            _ => self
+                .request(Method::PUT, "/v1/cluster/evictions")
+                .json(json!({"scope": "app", "app": "a", "mode": mode, "expires": "1s"})),
+        };
+        let token = self.token(setup::OPERATOR);
+        self.call_in_order(&Request { token, ..request }).await.ok().map(drop)
+    }
+
+    /// Revokes the small token or takes the grants of the fickle one away, and undoes that.
     pub(super) async fn revoke(&self) -> Option<()> {
-        let path = format!("/v1/tokens/{}", setup::SMALL);
-        let request =
-            |method| Request { token: Some(setup::OPERATOR), ..self.request(method, &path) };
-        sleep(any_ms(500..=4_000)).await;
-        let mut useless = setup::token_body(setup::SMALL);
+        let name = any([setup::SMALL, setup::FICKLE]);
+        let request = |method| Request {
+            token: Some(setup::OPERATOR),
+            ..self.request(method, format!("/v1/tokens/{name}"))
+        };
+        sleep(any_ms(500..=2_000)).await;
+        let mut useless = setup::token_body(name);
         useless["grants"] = json!(["read nothing"]);
-        let ending = any([request(Method::DELETE), request(Method::PUT).json(useless)]);
+        let ending = if name == setup::SMALL {
+            request(Method::DELETE)
+        } else {
+            request(Method::PUT).json(useless)
+        };
         drop(self.call_in_order(&ending).await);
         sleep(any_ms(0..=1_000)).await;
-        self.call_in_order(&request(Method::PUT).json(setup::token_body(setup::SMALL)))
-            .await
-            .ok()
-            .map(drop)
+        self.call_in_order(&request(Method::PUT).json(setup::token_body(name))).await.ok().map(drop)
     }
 }
 
@@ -460,7 +487,7 @@ fn millis(ms: Option<u64>) -> Option<String> {
 
 fn record(it: &Register) -> Value {
     json!({
-        "ip": "192.0.2.1",
+        "ip": format!("{}.test", it.key.app),
         "port": 1,
         "metadata": it.metadata,
         "health": {"status": it.health},

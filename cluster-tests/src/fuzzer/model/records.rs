@@ -77,6 +77,12 @@ pub fn instance_text<'a>(
     )
 }
 
+/// Returns whether a record is that of an instance which should get calls.
+pub fn is_serving(records: &Records, record: &Record) -> bool {
+    let state = records.get(record).and_then(|text| text.split(',').next());
+    record.kind == "instance" && matches!(state, Some("up" | "suspect"))
+}
+
 pub fn document_text(revision: u64, value: &str) -> String {
     format!("revision {revision}, {value}")
 }

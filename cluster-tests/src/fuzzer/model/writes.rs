@@ -182,13 +182,15 @@ pub struct Patch {
 }
 
 impl Write {
-    /// Returns the text by which a client tells this write from all others: its metadata `write`.
-    pub fn mark(&self) -> Option<&String> {
-        match self {
+    /// Returns the text by which clients and nodes know this write: its metadata `write`, which no
+    /// other one has, or else all of it.
+    pub fn name(&self) -> String {
+        let mark = match self {
             Self::Register(register) => register.metadata.get("write"),
-            Self::Patch(patch) => patch.metadata.get("write")?.as_ref(),
+            Self::Patch(patch) => patch.metadata.get("write").and_then(Option::as_ref),
             _ => None,
-        }
+        };
+        mark.cloned().unwrap_or_else(|| format!("{self:?}"))
     }
 }
 
