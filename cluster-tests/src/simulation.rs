@@ -6,6 +6,7 @@
 mod connections;
 mod disk;
 
+use std::any::Any;
 use std::fmt;
 use std::io::{self, Write};
 use std::net::SocketAddr;
@@ -15,6 +16,7 @@ use std::time::Duration;
 use clap::Parser;
 use parking_lot::Mutex;
 use roster_probes::observe;
+use roster_probes::simulation::{Mark, Probe, Stall, install, marks};
 use roster_server::config::Settings;
 use roster_server::node::start::{self, Ended};
 use roster_server::node::start_error::StartError;
@@ -112,6 +114,34 @@ pub(crate) async fn serve(arguments: Vec<String>, disk: Disk, stop: Cancellation
             Exit::Code(if e.outlasts_restart() { 2 } else { 1 })
         }
     }
+}
+
+/// From now on, holds up each task of a node for `span` when it gets to the `may_stall!` with this
+/// text. A scenario can call this once.
+pub fn stall_at(node: u64, text: &str, span: Duration) {
+    let place = marks().find(|it| it.text == text).expect("the place is marked");
+    install(StandsStill { node, place, span });
+}
+
+struct StandsStill {
+    node: u64,
+    place: Mark,
+    span: Duration,
+}
+
+impl Probe for StandsStill {
+    fn stall(&self, place: Mark) -> Option<Stall> {
+        let is_meant = place == self.place && simulator::host() == self.node;
+        is_meant.then(|| Box::pin(tokio::time::sleep(self.span)) as Stall)
+    }
+
+    fn reach(&self, _: Mark) {}
+
+    fn limit(&self, _: &'static str) -> Option<u8> {
+        None
+    }
+
+    fn observe(&self, _: &dyn Any) {}
 }
 
 /// The network of a simulated cluster. Dropping it ends its faults.

@@ -6,6 +6,7 @@ use cluster_tests::client::instance;
 use cluster_tests::cluster::READY_WITHIN;
 use cluster_tests::history::logged_removals;
 use cluster_tests::sets::{put_set, shards};
+use cluster_tests::simulation::stall_at;
 use cluster_tests::wait::{holds_throughout, until};
 use cluster_tests::workers::{TTL, Worker, Workers};
 use cluster_tests::{apply, simulated};
@@ -117,4 +118,23 @@ async fn of_two_worker_processes_with_one_id_the_newer_one_gets_all_shards_for_g
     old.leave().await;
     holds_throughout("its end changes nothing", TTL * 2, is_as_before).await;
     assert_eq!(new.held(), held);
+}
+
+#[apply(simulated)]
+async fn a_replaced_process_is_refused_even_if_only_followers_have_applied_the_takeover() {
+    let cluster = three_nodes().start().await;
+    let client = cluster.client();
+    let (leader, followers) = cluster.leader_and_followers().await;
+    let (at, path) = (client.at(followers[0]), instance("pay", "a"));
+    let first = at.register("pay", "a", "1m").await.expect("registered");
+
+    stall_at(leader, "the state machine stood still", Duration::from_millis(200));
+    let (takeover, record) = (format!("{path}?takeover=true"), json!({"ip": "192.0.2.1"}));
+    let late_heartbeat = async {
+        at.get(&format!("{path}?index={}", first.revision)).await.expect("it shows the takeover");
+        at.heartbeat("pay", "a", first.incarnation).await
+    };
+    let (taken, late) = tokio::join!(at.put(&takeover, &record), late_heartbeat);
+    taken.expect("taken over");
+    assert_eq!(late.expect_err("it has ended").code(), "stale-incarnation");
 }

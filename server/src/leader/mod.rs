@@ -39,7 +39,7 @@ use roster_storage::version::Published;
 use roster_world::wall_ms;
 use tokio::sync::watch;
 use tokio::task::yield_now;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use tokio_util::task::TaskTracker;
 
 use crate::disk::space::DiskGuard;
@@ -419,6 +419,13 @@ impl Leader {
     ) -> Result<Renewals, NotLeader> {
         let confirmed = self.confirm_for_heartbeats().await?;
         may_stall!("heartbeats stood still after the leadership was confirmed");
+        if !heartbeats.is_empty() && self.applied() < confirmed.revision.0 {
+            // A follower may have shown that revision, and with it the end of a session (S12).
+            sometimes!("heartbeats waited for the leader's state machine");
+            let mut applied = self.leases.applied();
+            let caught_up = applied.wait_for(|applied| *applied >= confirmed.revision.0);
+            drop(timeout(self.lease, caught_up).await.map_err(|_| NotLeader::Busy)?);
+        }
         let table = self.leases.table().filter(|table| table.term() == confirmed.term);
         sometimes!(table.is_none(), "a heartbeat came before a new leader was ready");
         let table = table.ok_or(NotLeader::NotReady)?;
