@@ -510,7 +510,17 @@ impl GuardedRegistry {
     }
 
     async fn propose_any(&self, command: Command) -> Result<Outcome, ApiError> {
-        let author = self.author(|grants| command.authorize(grants))?;
+        // Whoever may close a session by its number alone has not had to show its secret.
+        let is_by_grant =
+            matches!(command, Command::CloseSession(_)) && self.session_ids().is_trusted;
+        let authorize = |grants: &Grants| {
+            if is_by_grant {
+                grants.require_for_all(Level::Operate)
+            } else {
+                command.authorize(grants)
+            }
+        };
+        let author = self.author(authorize)?;
         self.budget.check_state(&self.registry.newest().catalog, &command)?;
         let Some(author) = author else {
             return Ok(self.registry.propose(command, None).await?);
@@ -524,7 +534,7 @@ impl GuardedRegistry {
         // restriction, check again and retry.
         let newest = self.registry.read(Consistency::Stale, Some(outcome.revision)).await;
         newest.map_err(ApiError::of_read)?;
-        let author = self.author(|grants| command.authorize(grants))?;
+        let author = self.author(authorize)?;
         Ok(self.registry.propose(command, author).await?)
     }
 

@@ -724,6 +724,25 @@ async fn a_write_that_was_judged_before_a_revocation_does_nothing_after_it() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_operator_that_loses_its_grant_closes_no_session_by_its_number_afterwards() {
+    let server = secured();
+    server.registry.sign_session_ids();
+    let operator = server.token("operator", "1", &["operate *"]).await;
+    let opened = server.as_admin("POST /v1/sessions", json!({})).await.json();
+    let (number, _) = opened["session"].as_str().and_then(|it| it.split_once('.')).expect("an id");
+    let close = format!("DELETE /v1/sessions/{number}");
+
+    server.registry.delays_next_write.store(true, Ordering::Relaxed);
+    let restrict = async {
+        sleep(Duration::from_millis(10)).await;
+        server.token("operator", "1", &["read *"]).await
+    };
+    let (closed, _) = tokio::join!(server.call_as(&operator, &close, ""), restrict);
+    assert_eq!(closed.problem(), (403, "forbidden".into()));
+    server.as_admin(&format!("GET /v1/sessions/{number}"), Value::Null).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn each_item_of_a_batch_is_judged() {
     let server = secured();
     let token = server.token("a", "1", &["join a-*"]).await;

@@ -65,6 +65,8 @@ pub struct SingleNode {
     pub delayed: Mutex<Option<Command>>,
     /// If set, commands take effect at once, but their callers must wait a moment for the outcome.
     pub answers_slowly: AtomicBool,
+    /// Makes the next write take a second on its way to the log.
+    pub delays_next_write: AtomicBool,
     /// Number of commands that failed.
     pub failed: AtomicU64,
     pub not_ready: AtomicBool,
@@ -263,6 +265,9 @@ impl Store for SingleNode {
         command: Command,
         author: Option<Author>,
     ) -> Result<Outcome, Unavailable> {
+        if self.delays_next_write.swap(false, Ordering::Relaxed) {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
         let outcome = self.append(command, author);
         if self.answers_slowly.load(Ordering::Relaxed) {
             tokio::task::yield_now().await;
