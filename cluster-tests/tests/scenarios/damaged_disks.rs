@@ -11,6 +11,7 @@ use cluster_tests::faults::{copy_folder, files_in, newest_log_file, zero_a_secto
 use cluster_tests::history::{History, Sent};
 use cluster_tests::wait::{holds_throughout, until};
 use cluster_tests::{apply, simulated};
+use serde_json::json;
 
 use crate::{three_nodes, wait_for_reason, wait_until_voter};
 
@@ -80,6 +81,26 @@ async fn a_node_with_a_zeroed_sector_stops_without_a_majority_and_heals_itself_w
     cluster.start(leader, &[]);
     cluster.start(damaged, &[]);
     heals(&mut cluster, damaged, "is damaged").await;
+    history.check(&cluster).await;
+}
+
+#[apply(simulated)]
+async fn a_node_that_began_alone_heals_itself_through_those_that_joined_it() {
+    let mut cluster = three_nodes().nodes(1).start().await;
+    assert_eq!((cluster.join(1), cluster.join(1)), (2, 3));
+    cluster.ready().await;
+    let (client, history) = (cluster.client(), History::new());
+    client.at(1).put("/v1/cluster/voters", &json!({"count": 3})).await.expect("it is set");
+    for id in [2, 3] {
+        wait_until_voter(&client, 1, id).await;
+    }
+    register(&client, 1, &history, "pay").await;
+
+    cluster.kill(1);
+    fs::remove_dir_all(cluster.data_dir(1).join("snapshots")).expect("it is removed");
+    cluster.start(1, &[]);
+    cluster.ready().await;
+    wait_until_voter(&client, 1, 1).await;
     history.check(&cluster).await;
 }
 

@@ -45,6 +45,10 @@ pub struct Identity {
     /// The longest leader lease that this node may have granted lately, in milliseconds. After a
     /// start, the node does not vote for that long.
     pub lease_ms: u64,
+    /// The members at the time when one came that the node would not know without its state. A node
+    /// with an unfit disk looks for a leader among them, too.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub later_members: Option<ClusterList>,
     /// The reason why this disk must not be used any more, see invariant S18.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unfit: Option<String>,
@@ -90,6 +94,7 @@ impl Identity {
             cluster: None,
             log_begun: false,
             lease_ms: 0,
+            later_members: None,
             unfit: None,
             returns_to: None,
         })

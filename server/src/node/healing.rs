@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use openraft::raft::VoteRequest;
+use roster_api::log_limiter::LogLimiter;
 use roster_probes::sometimes;
 use roster_registry::names::NodeId;
 use roster_storage::disk::LogStore;
@@ -23,7 +24,7 @@ use tokio::time::{Instant, sleep};
 
 use super::start_error::StartError;
 use crate::config::ClusterList;
-use crate::disk::identity::FormerCluster;
+use crate::disk::identity::{FormerCluster, Identity};
 use crate::leader::named;
 use crate::raft::bootstrap::{RESTORE_ADVICE, probe_member};
 use crate::raft::candidacy::Candidacy;
@@ -78,9 +79,8 @@ pub async fn heal(node: &LocalNode, loaded: Members, problem: String) -> Result<
                 let why = format!("{problem}. And the cluster has removed or moved this node");
                 return Err(StartError::Removed(why));
             }
-            let list = leader.members.iter().map(|(id, member)| (*id, member.peer.clone()));
             let id = node.identity().cluster_id().to_owned();
-            let former = FormerCluster { id, members: ClusterList(list.collect()) };
+            let former = FormerCluster { id, members: addresses(&leader.members) };
             sometimes!("a node set its damaged disk aside");
             node.record_unfit(&problem)?;
             let folder = node.data.set_aside(&node.identity(), former)?;
@@ -101,9 +101,14 @@ pub async fn heal(node: &LocalNode, loaded: Members, problem: String) -> Result<
 
 /// Returns the nodes that this node knows without its state.
 fn listed_members(node: &LocalNode) -> Members {
-    let at_first = node.identity().cluster.into_iter().flat_map(|cluster| cluster.made_from.0);
-    let listed = at_first.chain(node.cluster_list().0);
+    let Identity { cluster, later_members, .. } = node.identity();
+    let lists = [cluster.map(|it| it.made_from), Some(node.cluster_list()), later_members];
+    let listed = lists.into_iter().flatten().flat_map(|list| list.0);
     listed.map(|(id, peer)| (id, PeerNode { peer, ..PeerNode::default() })).collect()
+}
+
+fn addresses(members: &Members) -> ClusterList {
+    ClusterList(members.iter().map(|(id, member)| (*id, member.peer.clone())).collect())
 }
 
 /// Probes the other members, and returns the answers of those that belong to this node's cluster.
@@ -172,17 +177,17 @@ pub async fn resolve_doubt(
     Ok(())
 }
 
-/// Ends the doubt about this node's log once the log has caught up. And while the node has no
-/// leader, probes the other members: that shows whether it was removed or its disk was replaced
-/// meanwhile, and keeps members with emptied disks from creating a new cluster. Runs until the node
-/// stops.
+/// Ends the doubt about this node's log once the log has caught up, and records new members for
+/// [`heal`]. And while the node has no leader, probes the other members: that shows whether it was
+/// removed or its disk was replaced meanwhile, and keeps members with emptied disks from creating a
+/// new cluster. Runs until the node stops.
 pub async fn watch_disk(
     node: Arc<LocalNode>,
     replica: Arc<Replica>,
     candidacy: Arc<Candidacy>,
     log: LogStore,
 ) {
-    let mut is_in_doubt = log.is_in_doubt();
+    let (mut is_in_doubt, warnings) = (log.is_in_doubt(), LogLimiter::default());
     loop {
         if is_in_doubt && candidacy.has_required_log() {
             let log = log.clone();
@@ -192,9 +197,16 @@ pub async fn watch_disk(
             }
             is_in_doubt = !matches!(ended, Ok(Ok(())));
         }
+        let (members, listed) = (replica.members(), listed_members(&node));
+        if members.keys().any(|id| !listed.contains_key(id))
+            && let Err(error) = node.record_members(addresses(&members))
+        {
+            warnings
+                .warn(format!("cannot record the members of the cluster; trying again: {error}"));
+        }
         if replica.leader_status.leader().is_none() {
-            let has_state = !replica.members().is_empty();
-            let members = if has_state { replica.members() } else { listed_members(&node) };
+            let has_state = !members.is_empty();
+            let members = if has_state { members } else { listed };
             let answers = probe_all(&node, &members).await;
             // Other nodes learn of their removal when a member refuses their calls. One without
             // the state knows no member to call.

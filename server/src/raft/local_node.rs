@@ -221,6 +221,14 @@ impl LocalNode {
         })
     }
 
+    /// Records on disk the present members, for a start without the state.
+    pub fn record_members(&self, members: ClusterList) -> std::io::Result<()> {
+        self.change_identity(|identity| {
+            identity.later_members = Some(members);
+            Ok(())
+        })
+    }
+
     /// Records on disk that this disk must not be used any more, and why.
     pub fn record_unfit(&self, problem: &str) -> std::io::Result<()> {
         self.change_identity(|identity| {
