@@ -19,6 +19,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures::future::join_all;
 use parking_lot::Mutex;
+use reqwest::Method;
 use roster_client::{
     AcquiredLock, Answer, Call, Client, Code, Error, Item, LockSettings, OpenedSession, Options,
     Outcome, Registered, Registration, Revision, SessionSettings, ShardToken, ShardWork,
@@ -243,15 +244,18 @@ impl Clients {
         }
     }
 
-    /// Starts a watch of everything, which no fault of the network affects.
+    /// Starts a watch of everything, which no fault of the network affects. Right after it has seen
+    /// a change, any node is often asked, and must not give an older answer (S2).
     pub fn start_auditor(&mut self) {
         let token =
             self.shared.token_file.as_ref().map(|_| Token::Text(token_text(setup::OPERATOR)));
         let program =
-            Program::new(0, "auditor".into(), &Vec::from_iter(1..=9), token, &self.shared);
+            Rc::new(Program::new(0, "auditor".into(), &Vec::from_iter(1..=9), token, &self.shared));
         let auditor = spawn_local(async move {
+            let on_change =
+                || drop(fastrand::bool().then(|| spawn_local(program.clone().ask_any_node())));
             loop {
-                drop(program.follow(Interest::all(), None).await);
+                drop(program.follow(Interest::all(), None, on_change).await);
                 sleep(WORK_EVERY).await;
             }
         });
@@ -365,13 +369,13 @@ impl Program {
             Job::Administer => self.administer().await,
             Job::CompareViews => self.compare_views().await,
             Job::GiveUp => self.give_up().await,
-            Job::Read => self.read_any().await,
+            Job::Read => self.with_twins(async || self.read_any().await).await,
             Job::WatchPlainly => self.watch_plainly().await,
             Job::Dawdle => self.dawdle().await,
             Job::Drain => self.drain().await,
             Job::Subscribe => self.subscribe().await,
             Job::Revoke => self.revoke().await,
-            Job::Consul => self.use_consul().await,
+            Job::Consul => self.with_twins(async || self.use_consul().await).await,
             Job::Eureka => self.use_eureka().await,
             Job::Sentinel => self.use_sentinel().await,
             Job::Stay(held) => self.stay(held).await,
@@ -383,6 +387,17 @@ impl Program {
             Job::WorkOnShards => self.work_on_shards().await.ok().and(None),
             Job::JoinRing => self.join_ring().await.ok().and(None),
         }
+    }
+
+    /// At times runs a job several times, shortly after each other and with the same random choices.
+    /// So a node gets a question while it still works on the same one.
+    async fn with_twins(&self, job: impl AsyncFn() -> Option<()>) -> Option<()> {
+        let choices = fastrand::u64(..).to_string();
+        let twin = async |_| {
+            sleep(any_ms(0..=50)).await;
+            self.shared.probe.apart(&choices, job()).await
+        };
+        join_all((0..any([1, 1, 4])).map(twin)).await.into_iter().flatten().next()
     }
 
     fn name(&self, job: Job) -> String {
@@ -502,11 +517,19 @@ impl Program {
     /// Watches for a while, from the initial state or from a recent revision.
     async fn watch(&self) -> Result<(), Error> {
         let interest = any([Interest::all(), Interest::app("pay")]);
-        let following = self.follow(interest, self.recent_revision().filter(|_| !one_in(4)));
+        let following =
+            self.follow(interest, self.recent_revision().filter(|_| !one_in(4)), || {
+                self.progressed(Job::Watch)
+            });
         timeout(any_ms(100..=8_000), following).await.unwrap_or(Ok(()))
     }
 
-    async fn follow(&self, interest: Interest, from: Option<u64>) -> Result<(), Error> {
+    async fn follow(
+        &self,
+        interest: Interest,
+        from: Option<u64>,
+        on_change: impl Fn(),
+    ) -> Result<(), Error> {
         let apps = interest.apps.iter().cloned().collect();
         let request =
             WatchRequest { apps, from: from.map(Revision), restart: true, ..Default::default() };
@@ -515,10 +538,20 @@ impl Program {
         loop {
             let item = watch.next().await?;
             self.checker.watched(number, |listener| listener.take_item(&item));
-            if matches!(item, Item::Changed(_) | Item::InitialStateEnd { .. }) {
-                self.progressed(Job::Watch);
+            match item {
+                Item::Changed(event) if !event.more => on_change(),
+                Item::InitialStateEnd { .. } => on_change(),
+                _ => {}
             }
         }
+    }
+
+    /// Asks for something that does not exist, in either way in which nodes confirm their revision.
+    async fn ask_any_node(self: Rc<Self>) {
+        let path = instance("none", "it");
+        let heartbeat = self.request(Method::PUT, format!("{path}/heartbeat"));
+        let request = any([heartbeat.clone(), heartbeat, self.request(Method::GET, path)]);
+        drop(self.call_in_order(&request).await);
     }
 
     async fn hold(&self, job: Job) -> Result<(), Error> {

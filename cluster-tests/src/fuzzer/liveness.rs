@@ -21,6 +21,9 @@ const EVICTED_WITHIN: Duration = Duration::from_secs(1);
 /// The time after a fault in which TCP sends again what was lost.
 const RETRANSMITTED_WITHIN: Duration = Duration::from_secs(2);
 
+/// The time for which a node with a full disk misses the writes of the others.
+const FALLS_BEHIND_FOR: Duration = Duration::from_secs(1);
+
 /// The time in which the clients work without any fault.
 const CALM: Duration = Duration::from_secs(4);
 
@@ -180,6 +183,7 @@ impl Fuzzer {
         })
         .await;
         self.put("/v1/apps/pay/documents/disk", json!(full)).await;
+        self.pass(FALLS_BEHIND_FOR).await;
         self.cluster.disk(full).set_full(false);
         self.until("L4: a node with space has to accept writes", async |it: &Self| {
             write(it, full).await

@@ -73,7 +73,7 @@ impl State {
 
     fn hiccup(&mut self, place: Mark) -> Option<Duration> {
         self.passes += 1;
-        let is_chosen = hash((self.case.seed, place.text)).is_multiple_of(3);
+        let is_chosen = hash((self.case.seed, place.text)).is_multiple_of(2);
         let mut random = fastrand::Rng::with_seed(hash((self.case.seed, self.passes)));
         let span = self.hiccup.mul_f64(random.f64());
         (is_chosen && random.u8(..4) == 0 && !span.is_zero()).then_some(span)
@@ -143,7 +143,7 @@ impl Probe {
         });
     }
 
-    /// Lets tasks stand still at a third of the places, every fourth time, for up to `longest`.
+    /// Lets tasks stand still at half of the places, every fourth time, for up to `longest`.
     pub fn begin_hiccups(&self, longest: Duration) {
         self.0.lock().hiccup = longest;
     }

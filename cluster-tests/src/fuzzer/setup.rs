@@ -91,7 +91,7 @@ impl Setup {
             election_timeout: Duration::from_millis(any([150, 250, 250, 500])),
             shrunk_percent: any([0, 10, 50]),
             lag: Duration::from_millis(any([0, 5, 15])),
-            hiccup: Duration::from_millis(any([0, 30, 150])),
+            hiccup: Duration::from_millis(any([0, 30, 100])),
             begins_calm: fastrand::bool(),
             settings: vec![
                 ("--lease-reads", any(["true", "true", "false"])),
