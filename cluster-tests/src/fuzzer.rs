@@ -185,7 +185,7 @@ impl Fuzzer {
         let has_operation = self.probe.has(&format!("operation{round}"));
         let operation = if has_operation { self.prepare_operation().await } else { None };
         self.faults = Some(Faults::default());
-        self.slow_down();
+        self.slow_down(round);
         let mut operated = None;
         for (fault, pause) in pauses.into_iter().enumerate() {
             if let Some(operation) = operation.as_ref().filter(|_| fault == operates_at) {

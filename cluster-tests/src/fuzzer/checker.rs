@@ -43,7 +43,7 @@ struct Seen {
     /// By term: its leader, and the time at which that began to count TTLs.
     leaders: BTreeMap<u64, Host>,
     leases_opened: BTreeMap<u64, Duration>,
-    /// The highest revision of any answer.
+    /// The highest revision of any answer, or that a node has applied and so could answer with.
     newest: u64,
     /// The times of the restores, in microseconds. Revisions of later clusters are above them.
     restores: Vec<u64>,
@@ -148,7 +148,7 @@ impl Checker {
         Self(Arc::new(Mutex::new(Seen { leader_lease, ..Seen::default() })))
     }
 
-    /// Returns the highest revision that any client has been told.
+    /// Returns the highest revision that any client may have been told.
     pub fn newest(&self) -> u64 {
         self.0.lock().newest
     }
@@ -347,7 +347,7 @@ impl Checker {
 
     /// Records that a job has succeeded.
     pub fn progressed(&self, job: &str) {
-        self.0.lock().progress.insert(job.into(), now());
+        self.0.lock().progress.entry(job.into()).and_modify(|last| *last = now());
     }
 
     /// Makes sure that a job counts for [`Self::idle_since`], even if it never succeeds.

@@ -120,6 +120,7 @@ const GROUPS: &[&[Job]] = &[
     &[Job::WatchPlainly, Job::WriteInstances],
     &[Job::Dawdle],
     &[Job::Drain, Job::Subscribe],
+    &[Job::Drain],
     &[Job::Consul],
     &[Job::Eureka],
     &[Job::Sentinel],

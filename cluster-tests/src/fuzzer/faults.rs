@@ -10,7 +10,6 @@ use simulator::{Host, clocks, log, now};
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::setup::Setup;
 use super::{Fuzzer, any, any_ms, any_short_time, clients, one_in};
 use crate::client::{Client, instance};
 
@@ -60,6 +59,9 @@ pub enum Fault {
 
 /// The longest time for which a task stands still.
 pub const STALL_MS_MAX: u64 = 2_500;
+
+/// The most by which a packet between nodes or a sync is slower in a round, apart from its faults.
+const LAG_MS_MAX: u64 = 15;
 
 pub type DrawFault = fn() -> Fault;
 
@@ -117,12 +119,12 @@ impl Fuzzer {
     }
 
     /// Makes the nodes a little slow until the faults end, so that more is on its way at any moment.
-    pub(super) fn slow_down(&mut self) {
-        let Setup { lag, hiccup, .. } = self.setup;
-        if !hiccup.is_zero() && self.probe.has("hiccups") {
-            self.probe.begin_hiccups(hiccup);
+    pub(super) fn slow_down(&mut self, round: usize) {
+        if self.probe.has(&format!("hiccups{round}")) && !one_in(4) {
+            self.probe.begin_hiccups(Duration::from_millis(any([30, 300])));
         }
-        if !lag.is_zero() && self.probe.has("lag") {
+        if self.probe.has(&format!("lag{round}")) && !one_in(3) {
+            let lag = Duration::from_millis(any([5, LAG_MS_MAX]));
             let nodes = BTreeSet::from_iter(self.members.keys().copied());
             nodes
                 .iter()
@@ -145,7 +147,7 @@ impl Fuzzer {
             }
         } else if !one_in(3) {
             self.clients.surge();
-            sleep((Duration::from_millis(10) + 3 * self.setup.lag).mul_f64(fastrand::f64())).await;
+            sleep(any_ms(0..=any([10, 3 * LAG_MS_MAX]))).await;
         }
         self.inflict(fault, node).await;
         if one_in(3) {

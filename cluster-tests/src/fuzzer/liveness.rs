@@ -24,8 +24,10 @@ const RETRANSMITTED_WITHIN: Duration = Duration::from_secs(2);
 /// The time for which a node with a full disk misses the writes of the others.
 const FALLS_BEHIND_FOR: Duration = Duration::from_secs(1);
 
-/// The time in which the clients work without any fault.
+/// The time in which the clients work without any fault, and the longest for which a task stands still
+/// meanwhile, each second at other places.
 const CALM: Duration = Duration::from_secs(4);
+const CALM_HICCUP: Duration = Duration::from_millis(80);
 
 /// The longest TTL of the clients' sessions, but for those that outlast a run, and the steady ones.
 const SHORT_TTL_MS: u64 = 4_000;
@@ -65,7 +67,11 @@ impl Fuzzer {
             .await;
         }
         self.checker.set_calm(self.broken.is_empty() && !self.has_short_queues());
-        self.pass(CALM).await;
+        for _ in 0..CALM.as_secs() {
+            self.probe.begin_hiccups(CALM_HICCUP);
+            self.pass(Duration::from_secs(1)).await;
+        }
+        self.probe.end_stalls();
     }
 
     /// Such nodes refuse heartbeats all the time, which pauses the TTLs.

@@ -33,9 +33,14 @@ struct State {
     shrunk_percent: u64,
     limits: BTreeMap<&'static str, Option<u8>>,
     stalls: Vec<Stalls>,
-    /// See [`Probe::begin_hiccups`].
-    hiccup: Duration,
-    passes: u64,
+    hiccups: Option<Hiccups>,
+}
+
+/// Holds up tasks at a fifth of the places, every third time, so that other tasks overtake them.
+struct Hiccups {
+    longest: Duration,
+    salt: u64,
+    random: fastrand::Rng,
 }
 
 /// Holds up a third of the places, each of them once.
@@ -72,11 +77,9 @@ impl State {
     }
 
     fn hiccup(&mut self, place: Mark) -> Option<Duration> {
-        self.passes += 1;
-        let is_chosen = hash((self.case.seed, place.text)).is_multiple_of(2);
-        let mut random = fastrand::Rng::with_seed(hash((self.case.seed, self.passes)));
-        let span = self.hiccup.mul_f64(random.f64());
-        (is_chosen && random.u8(..4) == 0 && !span.is_zero()).then_some(span)
+        let Hiccups { longest, salt, random } = self.hiccups.as_mut()?;
+        let is_chosen = hash((*salt, place.text)).is_multiple_of(5);
+        (is_chosen && random.u8(..3) == 0).then(|| longest.mul_f64(random.f64()))
     }
 }
 
@@ -143,15 +146,16 @@ impl Probe {
         });
     }
 
-    /// Lets tasks stand still at half of the places, every fourth time, for up to `longest`.
+    /// Lets tasks of all nodes often stand still at a few places, for up to `longest`.
     pub fn begin_hiccups(&self, longest: Duration) {
-        self.0.lock().hiccup = longest;
+        let (salt, random) = (fastrand::u64(..), fastrand::Rng::with_seed(fastrand::u64(..)));
+        self.0.lock().hiccups = Some(Hiccups { longest, salt, random });
     }
 
     /// Tasks that stand still already do so to the end of their time.
     pub fn end_stalls(&self) {
         let mut state = self.0.lock();
-        (state.stalls, state.hiccup) = Default::default();
+        (state.stalls, state.hiccups) = Default::default();
     }
 }
 

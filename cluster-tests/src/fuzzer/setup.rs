@@ -62,10 +62,6 @@ pub struct Setup {
     pub election_timeout: Duration,
     /// Of a hundred limits in the nodes, this many are 1, 2 or 3.
     pub shrunk_percent: u64,
-    /// In each round, a packet between nodes and a sync take up to this much longer.
-    pub lag: Duration,
-    /// In each round, tasks often stand still at some places, for up to this time.
-    pub hiccup: Duration,
     pub begins_calm: bool,
     settings: Vec<(&'static str, &'static str)>,
 }
@@ -90,8 +86,6 @@ impl Setup {
             security: any([Open, Open, OptionalTokens, RequiredTokens]),
             election_timeout: Duration::from_millis(any([150, 250, 250, 500])),
             shrunk_percent: any([0, 10, 50]),
-            lag: Duration::from_millis(any([0, 5, 15])),
-            hiccup: Duration::from_millis(any([0, 30, 100])),
             begins_calm: fastrand::bool(),
             settings: vec![
                 ("--lease-reads", any(["true", "true", "false"])),

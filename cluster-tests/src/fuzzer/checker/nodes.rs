@@ -160,6 +160,7 @@ impl Seen {
             check_assignments(earlier, catalog, revision, command.as_ref());
         }
         self.log.insert(revision, step);
+        self.newest = self.newest.max(revision);
     }
 
     /// Returns the step on which an entry builds, which is the first state if it begins a cluster.

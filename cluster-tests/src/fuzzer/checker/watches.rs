@@ -101,8 +101,7 @@ impl Checker {
         let [before, after] =
             [revision - 1, revision].map(|it| seen.log[&it].records.get(&instance));
         if before != after {
-            let newest = *seen.log.keys().next_back().expect("an entry");
-            let acknowledged = seen.acknowledged.clone();
+            let (newest, acknowledged) = (seen.newest, seen.acknowledged.clone());
             seen.drains.push(Drain { instance, revision, newest, acknowledged });
         }
     }
@@ -183,8 +182,6 @@ impl Seen {
             last_change = last_change.max((!events.is_empty()).then_some(*revision));
         }
         *checked = upto;
-        // Clients may act on what a watch shows, as on any other answer.
-        self.newest = self.newest.max(last_change.unwrap_or(0));
         // A drain may pass over a subscriber with an older state only if its node has lost the watch.
         for Drain { instance, revision, newest, acknowledged } in &self.drains {
             let lacks = subscriber.as_ref().is_some_and(|it| acknowledged.get(it) < Some(revision));

@@ -46,7 +46,7 @@ impl Program {
                 },
             )
         };
-        match fastrand::u8(..11) {
+        match fastrand::u8(..12) {
             0..=2 => {
                 let path = format!("/v1/apps/{app}/instances");
                 self.read(path, |it| it.kind == "instance" && it.scope == app, instances).await
@@ -86,6 +86,7 @@ impl Program {
             }
             7 => self.read_changes(app).await,
             8 => self.read_history(any([Interest::all(), Interest::app(app)])).await,
+            9 => self.use_consul().await,
             _ => self.read_pages(app).await,
         }
     }
