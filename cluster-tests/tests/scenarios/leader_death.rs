@@ -9,7 +9,7 @@ use cluster_tests::seed::Seed;
 use cluster_tests::wait::until;
 use cluster_tests::{apply, simulated};
 use serde_json::json;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use crate::three_nodes;
 
@@ -136,4 +136,25 @@ async fn a_disk_too_slow_for_elections_is_logged() {
         if logged { Ok(()) } else { Err("not yet".to_owned()) }
     })
     .await;
+}
+
+/// Two nodes get the pre-vote of the slow one, but its vote always comes too late.
+#[apply(simulated)]
+async fn the_only_node_that_can_win_is_elected_although_others_stand_again_and_again() {
+    let mut cluster = three_nodes().nodes(5).set("--election-timeout", "500ms").start().await;
+    let (leader, followers) = cluster.leader_and_followers().await;
+    let (slow, best, others) = (followers[0], followers[3], &followers[1..3]);
+    let apart = |id| cluster.ids().into_iter().map(move |other| (id, other));
+    cluster.network().cut(apart(slow));
+    cluster.client().at(leader).register("pay", "a", "1m").await.expect("registered");
+    cluster.network().cut(apart(slow).chain(others.iter().map(|id| (leader, *id))));
+    let hasty = cluster.client().with_timeout(Duration::from_millis(50));
+    hasty.at(leader).register("pay", "b", "1m").await.expect_err("only two nodes store it");
+
+    cluster.network().cut(apart(best).chain(apart(leader)));
+    cluster.disk(slow).slow_down(Duration::from_secs(1));
+    cluster.kill(leader);
+    sleep(Duration::from_secs(30)).await;
+    cluster.network().cut([]);
+    assert_eq!(cluster.leader_except(&[slow]).await, best);
 }

@@ -341,6 +341,7 @@ async fn lost_entries(
 async fn vote(State(peer): State<Peer>, body: Bytes) -> Answer {
     let (running, request) = (peer.running()?, parse(&body)?);
     running.candidacy.may_vote(&request).map_err(not_serving)?;
+    running.candidacy.notice_candidate(&request);
     let answer = running.replica.raft.vote(request).await.map_err(fatal)?;
     if answer.vote_granted {
         observe!(Observed::Grants(answer.vote));

@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use openraft::async_runtime::{Instant as _, WatchReceiver};
 use openraft::raft::VoteRequest;
+use parking_lot::Mutex;
 use roster_probes::sometimes;
 use roster_registry::names::NodeId;
-use roster_storage::raft_types::{LogId, StoredMembership, TypeConfig};
+use roster_storage::raft_types::{LogId, StoredMembership, TypeConfig, Vote};
 use tokio::time::{Instant, sleep};
 
 use super::rpc::LogEnd;
@@ -48,6 +49,8 @@ pub struct Candidacy {
     abstains_until: Instant,
     /// The last entry of a log that stands in for this node's own, see [`Self::require_log`].
     required_log: OnceLock<Option<LogId>>,
+    /// See [`Self::notice_candidate`].
+    outdone: Mutex<Option<Vote>>,
     is_drained: AtomicBool,
     /// True while the election timer must stay off because this node leads, has recently heard from
     /// a leader, or waits after a failed election. Set by [`Self::control_election_timer`].
@@ -56,8 +59,8 @@ pub struct Candidacy {
 
 impl Candidacy {
     pub fn new(raft: Raft, disk_id: String, abstains_until: Instant) -> Self {
-        let (required_log, is_drained, is_timer_paused) = Default::default();
-        Self { raft, disk_id, abstains_until, required_log, is_drained, is_timer_paused }
+        let (required_log, outdone, is_drained, is_timer_paused) = Default::default();
+        Self { raft, disk_id, abstains_until, required_log, outdone, is_drained, is_timer_paused }
     }
 
     pub fn is_allowed(&self) -> bool {
@@ -89,6 +92,16 @@ impl Candidacy {
             return Err(Abstention::LostEntries);
         }
         Ok(())
+    }
+
+    /// Remembers a candidate whose log is shorter than this node's. openraft refuses it without taking
+    /// its term, and learns that only from its own next pre-vote. If this node then waited as long as
+    /// after an election of its own, it would be a term behind each time, although it may be the only
+    /// one that can win (invariant L5).
+    pub fn notice_candidate(&self, request: &VoteRequest<TypeConfig>) {
+        if request.last_log_id < LogEnd::of(&self.raft).last {
+            *self.outdone.lock() = Some(request.vote);
+        }
     }
 
     /// Makes this node vote as if its log ended with `last`. Can be called once.
@@ -155,6 +168,10 @@ impl Candidacy {
             let timeouts = match failed {
                 0 if vote.committed => SILENT_TIMEOUTS,
                 0 => 0,
+                _ if Some(vote) == *self.outdone.lock() => {
+                    sometimes!("a node learned the term of a candidate with a shorter log");
+                    1
+                }
                 failed => 1 << failed.min(DOUBLINGS_MAX),
             };
             // A drained node leaves the others time to win first.
