@@ -28,7 +28,7 @@ use roster_client::{
 use serde_json::{Value, json};
 use simulator::{Exit, Host, Process, log, now};
 use tokio::sync::Notify;
-use tokio::task::{AbortHandle, spawn_local};
+use tokio::task::spawn_local;
 use tokio::time::{sleep, timeout};
 
 use super::checker::Checker;
@@ -40,9 +40,10 @@ use crate::simulation::addresses;
 use crate::watch::{Interest, Listener};
 use steady::Held;
 
-/// The hosts that faults hit, and that of the steady client.
+/// The hosts that faults hit, and those of the steady client and the auditor.
 pub const HOSTS: [Host; 3] = [101, 102, 103];
 const STEADY_HOST: Host = 104;
+const AUDITOR_HOST: Host = 105;
 
 /// No run has more nodes, counting those that were removed.
 const NODES_MAX: u64 = 16;
@@ -161,7 +162,7 @@ pub struct Clients {
     jobs: BTreeMap<Host, Vec<Vec<Job>>>,
     processes: BTreeMap<Host, Process>,
     starts: usize,
-    auditor: Option<AbortHandle>,
+    auditor: Option<Process>,
 }
 
 impl Clients {
@@ -248,19 +249,15 @@ impl Clients {
     /// Starts a watch of everything, which no fault of the network affects. Right after it has seen
     /// a change, any node is often asked, and must not give an older answer (S2).
     pub fn start_auditor(&mut self) {
-        let token =
-            self.shared.token_file.as_ref().map(|_| Token::Text(token_text(setup::OPERATOR)));
-        let program =
-            Rc::new(Program::new(0, "auditor".into(), &Vec::from_iter(1..=9), token, &self.shared));
-        let auditor = spawn_local(async move {
-            let on_change =
-                || drop(fastrand::bool().then(|| spawn_local(program.clone().ask_any_node())));
-            loop {
-                drop(program.follow(Interest::all(), None, on_change).await);
-                sleep(WORK_EVERY).await;
-            }
-        });
-        self.auditor.replace(auditor.abort_handle()).inspect(AbortHandle::abort);
+        let shared = self.shared.clone();
+        let main = move || {
+            let token =
+                shared.token_file.as_ref().map(|_| Token::Text(token_text(setup::OPERATOR)));
+            let program = Program::new(0, "auditor".into(), &Vec::from_iter(1..=9), token, &shared);
+            shared.probe.apart("auditor", Rc::new(program).audit())
+        };
+        self.auditor.take().into_iter().for_each(Process::kill);
+        self.auditor = Some(simulator::spawn(AUDITOR_HOST, "auditor", main));
     }
 
     /// Lets all jobs that pause go on at once.
@@ -544,6 +541,20 @@ impl Program {
                 Item::InitialStateEnd { .. } => on_change(),
                 _ => {}
             }
+        }
+    }
+
+    async fn audit(self: Rc<Self>) -> Exit {
+        self.checker.expect_progress(&self.name(Job::Watch));
+        let on_change = || {
+            self.progressed(Job::Watch);
+            if fastrand::bool() {
+                spawn_local(self.clone().ask_any_node());
+            }
+        };
+        loop {
+            drop(self.follow(Interest::all(), None, on_change).await);
+            sleep(WORK_EVERY).await;
         }
     }
 
