@@ -517,7 +517,7 @@ impl Program {
         let interest = any([Interest::all(), Interest::app("pay")]);
         let following =
             self.follow(interest, self.recent_revision().filter(|_| !one_in(4)), || {
-                self.progressed(Job::Watch)
+                self.progressed(Job::Watch);
             });
         timeout(any_ms(100..=8_000), following).await.unwrap_or(Ok(()))
     }

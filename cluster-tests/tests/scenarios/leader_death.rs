@@ -151,9 +151,9 @@ async fn the_only_node_that_can_win_is_elected_although_others_stand_again_and_a
     let hasty = cluster.client().with_timeout(Duration::from_millis(50));
     hasty.at(leader).register("pay", "b", "1m").await.expect_err("only two nodes store it");
 
-    cluster.network().cut(apart(best).chain(apart(leader)));
+    cluster.network().cut(apart(best));
     cluster.disk(slow).slow_down(Duration::from_secs(1));
-    cluster.kill(leader);
+    cluster.cut_power(leader);
     sleep(Duration::from_secs(30)).await;
     cluster.network().cut([]);
     assert_eq!(cluster.leader_except(&[slow]).await, best);
