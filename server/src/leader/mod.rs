@@ -807,9 +807,7 @@ mod tests {
                 yield_now().await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(60), waiting)
-            .await
-            .expect("it comes true in time");
+        timeout(Duration::from_secs(60), waiting).await.expect("it comes true in time");
     }
 
     /// Starts a cluster of one node, which leads and is ready to accept heartbeats.
