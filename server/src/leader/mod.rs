@@ -836,8 +836,8 @@ mod tests {
     }
 
     /// Revisions in answers never go back (invariant S2). A heartbeat that is confirmed through
-    /// Raft may be answered with a revision that is committed but not applied yet. A later
-    /// heartbeat that is answered without asking Raft must not get the lower, applied revision.
+    /// Raft waits for a revision that is committed but not applied yet. A later heartbeat, for which
+    /// Raft is not asked, must not be answered with the lower, applied revision meanwhile.
     #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
     async fn heartbeat_answers_never_go_back_to_an_older_revision() {
         let folder = tempfile::tempdir().expect("a folder");
@@ -865,15 +865,20 @@ mod tests {
         // and confirms the next heartbeat through Raft.
         leader.transfers.fetch_add(1, Ordering::AcqRel);
         let heartbeats = [heartbeat];
-        let by_raft = leader.heartbeats(&heartbeats, 1).await.expect("it leads");
-        assert_eq!(by_raft.revision, committed);
+        let mut by_raft = pin!(leader.heartbeats(&heartbeats, 1));
+        tokio::select! {
+            early = &mut by_raft => panic!("it is answered before the write is applied: {early:?}"),
+            () = wait_until(async || leader.reported_commit.highest() >= committed) => {}
+        }
         leader.transfers_ended.fetch_add(1, Ordering::AcqRel);
-        let at_once = leader.heartbeats(&heartbeats, 1).now_or_never().expect("Raft is not asked");
-        let Renewals { revision: at_once, results } = at_once.expect("it leads");
-        assert!(matches!(results.as_slice(), [Ok(_)]), "{results:?}");
-        assert_eq!(at_once, committed);
-        assert!(leader.published.load().revision() < at_once, "it was applied");
+        let mut by_lease = pin!(leader.heartbeats(&heartbeats, 1));
+        assert!(by_lease.as_mut().now_or_never().is_none(), "it is answered from the older state");
         drop(holding);
+        for answer in [by_raft.await, by_lease.await] {
+            let Renewals { revision, results } = answer.expect("it leads");
+            assert!(matches!(results.as_slice(), [Ok(_)]), "{results:?}");
+            assert_eq!(revision, committed);
+        }
         for write in [applied, waiting] {
             let written = write.await.expect("it is answered");
             assert!(matches!(written.as_slice(), [Proposed::Decided(_)]), "{written:?}");
