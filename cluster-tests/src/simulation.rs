@@ -31,7 +31,7 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
 pub(crate) use connections::Connections;
-pub use disk::Disk;
+pub use disk::{Disk, voting_disks};
 pub use simulator::network::HeldRequest;
 
 use crate::cluster::LOG_FILTER;

@@ -14,6 +14,12 @@ pub enum Observed {
     Grants(Vote),
     /// It takes a node for the leader of a term.
     KnowsLeader { leader: NodeId, term: u64 },
+    /// It starts Raft on the disk with this id.
+    UsesDisk(String),
+    /// It stands for election, or would once the leader is silent.
+    Stands,
+    /// It gets an answer from this member.
+    Hears(NodeId),
     /// It leads, and begins to count the TTLs of all sessions.
     OpensLeases { term: u64 },
     /// It sends the writes of its clients to the leader, which may be itself.

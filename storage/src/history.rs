@@ -408,7 +408,7 @@ impl History {
                 ));
                 continue;
             }
-            if filling.raw_bytes() + scratch.len() > self.sizes.block_bytes
+            if filling.raw_bytes() + scratch.len() > limit!(self.sizes.block_bytes)
                 && filling.raw_bytes() > 0
             {
                 let end = filling.upto();
@@ -475,7 +475,7 @@ impl History {
         pending.lost.clear();
         pending.filling_grew = false;
         if let Some(filling) = &mut pending.filling
-            && filling.raw_bytes() >= self.sizes.growing_bytes
+            && filling.raw_bytes() >= limit!(self.sizes.growing_bytes)
         {
             filling.start_after(filling.upto());
         }

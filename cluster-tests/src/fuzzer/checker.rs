@@ -36,6 +36,11 @@ struct Seen {
     /// The agreed order, by revision. That of a restored cluster follows.
     log: BTreeMap<u64, Step>,
     disks: BTreeMap<Host, Disk>,
+    /// The id of each node's disk, and those of all disks that a membership has made a voter.
+    disk_ids: BTreeMap<Host, String>,
+    voting_disks: BTreeSet<String>,
+    /// By caller and called node: the times from which and until which answers have kept coming.
+    contacts: BTreeMap<(Host, Host), (Duration, Duration)>,
     /// The last revision that each node has applied since its start.
     applied: BTreeMap<Host, u64>,
     /// The nodes that have stopped because they cannot heal their disk.
@@ -92,6 +97,8 @@ struct Lease {
     relied_on: Duration,
     /// True if its client sends heartbeats to a majority of the nodes, all the time.
     is_steady: bool,
+    /// The only node to which its client sends heartbeats, all the time.
+    loyal_to: Option<Host>,
     /// The time of its eviction, and its TTL then.
     evicted: Option<(Duration, Duration)>,
 }
@@ -175,6 +182,7 @@ impl Checker {
         seen.restores.push(since_1970.as_micros() as u64);
         seen.backup = Some((backup, grace));
         seen.leaders.clear();
+        seen.voting_disks.clear();
     }
 
     /// Checks the revision of an answer. `known` is [`Self::newest`] from before its request.
@@ -326,6 +334,11 @@ impl Checker {
     /// Records that a session gets heartbeats through a majority of the nodes from now on.
     pub fn is_steady(&self, session: u64) {
         self.promise(session, |lease| lease.is_steady = true);
+    }
+
+    /// Records that one node gets heartbeats for a session from now on, and did so at this time.
+    pub fn is_loyal(&self, session: u64, node: Host, sent: Duration) {
+        self.promise(session, |lease| (lease.loyal_to, lease.renewed) = (Some(node), Some(sent)));
     }
 
     /// Acts as a store that checks fencing tokens. A client calls this only while it is sure to be

@@ -96,6 +96,7 @@ enum Job {
     Eureka,
     Sentinel,
     Stay(Held),
+    StayLoyal,
     GiveUp,
 }
 
@@ -189,7 +190,7 @@ impl Clients {
             }
         }));
         let revoke = (setup.has_tokens() && !one_in(3)).then_some(Job::Revoke);
-        let steady = [Job::Stay(Held::Lock), Job::Stay(Held::Shards), Job::GiveUp];
+        let steady = [Job::Stay(Held::Lock), Job::Stay(Held::Shards), Job::StayLoyal, Job::GiveUp];
         jobs.insert(STEADY_HOST, vec![steady.into_iter().chain(revoke).collect()]);
         let pause_ms_max = PAUSE_MS_PER_JOB * jobs.values().flatten().flatten().count() as u64;
         let is_kept = |job: &Job| probe.has(format!("{job:?}").split('(').next().expect("a name"));
@@ -377,6 +378,7 @@ impl Program {
             Job::Eureka => self.use_eureka().await,
             Job::Sentinel => self.use_sentinel().await,
             Job::Stay(held) => self.stay(held).await,
+            Job::StayLoyal => self.stay_loyal().await,
             Job::KeepAlive => self.keep_alive().await.ok().and(None),
             Job::FallSilent => self.fall_silent().await.ok().and(None),
             Job::Watch => self.watch().await.ok().and(None),

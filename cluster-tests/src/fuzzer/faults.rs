@@ -28,6 +28,8 @@ pub enum Fault {
     Link(Impairment),
     /// Impairs the routes between a random half of all nodes and clients, and the rest.
     Split(Impairment),
+    /// Refuses the connections that a node opens to other nodes, but not theirs to it.
+    Firewall,
     Reset,
     /// Holds up requests of the clients to a node, which gets them when the clients have given up.
     HoldRequests,
@@ -73,6 +75,7 @@ pub const KINDS: &[DrawFault] = &[
     || Fault::Link(any_impairment()),
     || Fault::Split(any_impairment()),
     || Fault::Split(any_impairment()),
+    || Fault::Firewall,
     || Fault::Reset,
     || Fault::HoldRequests,
     || Fault::HoldRequests,
@@ -165,6 +168,8 @@ impl Fuzzer {
                 cut,
                 cut,
                 slow,
+                Fault::Firewall,
+                Fault::Firewall,
                 Fault::Kill,
                 Fault::Pause,
                 Fault::PowerFailure,
@@ -191,6 +196,11 @@ impl Fuzzer {
             Fault::Split(impairment) => {
                 let (these, those) = all.iter().partition(|_| fastrand::bool());
                 self.impair(impairment, these, those);
+            }
+            Fault::Firewall => {
+                others.iter().for_each(|other| reset(node, *other));
+                let is_refused = move |from, to| from == node && others.contains(&to);
+                self.faults().impaired.push(impair(Impairment::Refusal, is_refused));
             }
             Fault::Reset => {
                 all.iter().filter(|_| fastrand::bool()).for_each(|host| reset(node, *host));

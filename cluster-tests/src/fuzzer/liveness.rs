@@ -1,5 +1,6 @@
 //! What has to work once the faults have ended: the invariants L1 to L5.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -8,9 +9,9 @@ use roster_wire::cluster::ClusterView;
 use serde_json::json;
 use simulator::{log, now};
 
-use super::Fuzzer;
 use super::faults::STALL_MS_MAX;
 use super::setup::STEADY;
+use super::{Fuzzer, one_in};
 use crate::client::instance;
 use crate::watch::{Form, Stream};
 
@@ -100,6 +101,25 @@ impl Fuzzer {
         self.clients.kill_all();
         self.until("L1: what nobody renews has to end", async |it: &Self| {
             it.checker.model().any_ending_within(SHORT_TTL_MS).map_or(Ok(()), Err)
+        })
+        .await;
+        self.end_self_preservation().await;
+    }
+
+    /// The suspects go at once if their apps or the operator no longer want them kept (L2).
+    async fn end_self_preservation(&mut self) {
+        let model = self.checker.model();
+        if one_in(3) {
+            self.put("/v1/cluster/evictions", json!({"scope": "all", "mode": "allow"})).await;
+        } else {
+            for app in BTreeSet::from_iter(model.suspects().map(|key| &key.app)) {
+                self.put(&format!("/v1/apps/{app}"), json!({"self_preservation": false})).await;
+            }
+        }
+        self.until("L2: suspects that are not to be kept have to end", async |it: &Self| {
+            let now = it.checker.model();
+            let left = model.suspects().find(|key| now.suspects().any(|it| it == *key));
+            left.map_or(Ok(()), |key| Err(format!("{key:?} is left")))
         })
         .await;
     }

@@ -315,6 +315,12 @@ impl Model {
             .or(overrides.next().map(|(key, it)| format!("{key:?}, {it:?}")))
     }
 
+    /// Returns the instances whose sessions have expired, and are kept.
+    pub fn suspects(&self) -> impl Iterator<Item = &Key> {
+        let all = self.instances.iter();
+        all.filter(|(_, it)| self.sessions[&it.session].is_suspect).map(|(key, _)| key)
+    }
+
     // Apps.
 
     fn app(&self, name: &str) -> Result<&App, Code> {

@@ -14,7 +14,7 @@ use std::{fs, io};
 use parking_lot::Mutex;
 use roster_storage::disk::{Ack, DiskError, Log, LogMarks, LogOptions, Repair};
 use roster_storage::history::{Batch, Pairs, Store, StoreError};
-use roster_storage::raft_types::{Entry, EntryPayload, LogId, Vote};
+use roster_storage::raft_types::{Entry, EntryPayload, LogId, StoredMembership, Vote};
 use roster_storage::volume::Volume;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
@@ -95,6 +95,15 @@ impl Disk {
         self.0.lock().logs.iter().any(|log| log.lock().ever_synced.contains(&id))
     }
 
+    /// Returns the ids of the disks that vote by any membership in the log.
+    pub fn voting_disks(&self) -> Vec<String> {
+        let of_entry = |entry: &Entry| match &entry.payload {
+            EntryPayload::Membership(it) => voting_disks(&StoredMembership::new(None, it.clone())),
+            EntryPayload::Normal(_) | EntryPayload::Blank => Vec::new(),
+        };
+        self.with_log(|log| log.current.entries.values().flat_map(of_entry).collect())
+    }
+
     fn with_log<T>(&self, act: impl FnOnce(&mut LogState) -> T) -> T {
         act(&mut self.0.lock().logs.last().expect("the node has a log").lock())
     }
@@ -126,6 +135,11 @@ impl Disk {
     pub fn condemn_log(&self) {
         self.0.lock().logs.last().inspect(|log| log.lock().is_condemned = true);
     }
+}
+
+pub fn voting_disks(stored: &StoredMembership) -> Vec<String> {
+    let members = stored.membership();
+    members.voter_ids().filter_map(|id| Some(members.get_node(&id)?.disk_id.clone())).collect()
 }
 
 /// Returns the item whose number is in `folder`. Adds one if there is none.

@@ -8,13 +8,14 @@ use std::time::Duration;
 use openraft::async_runtime::{Instant as _, WatchReceiver};
 use openraft::raft::VoteRequest;
 use parking_lot::Mutex;
-use roster_probes::sometimes;
+use roster_probes::{observe, sometimes};
 use roster_registry::names::NodeId;
 use roster_storage::raft_types::{LogId, StoredMembership, TypeConfig, Vote};
 use tokio::time::{Instant, sleep};
 
 use super::rpc::LogEnd;
 use super::{Raft, known_leader};
+use crate::observed::Observed;
 
 /// Number of election timeouts for which a leader may be silent before this node enables openraft's
 /// election timer. If the timer were always on, it would replace a leader whose heartbeats are two
@@ -59,12 +60,17 @@ pub struct Candidacy {
 
 impl Candidacy {
     pub fn new(raft: Raft, disk_id: String, abstains_until: Instant) -> Self {
+        observe!(Observed::UsesDisk(disk_id.clone()));
         let (required_log, outdone, is_drained, is_timer_paused) = Default::default();
         Self { raft, disk_id, abstains_until, required_log, outdone, is_drained, is_timer_paused }
     }
 
     pub fn is_allowed(&self) -> bool {
-        self.is_voter() && Instant::now() >= self.abstains_until && self.has_required_log()
+        if !self.is_voter() || Instant::now() < self.abstains_until || !self.has_required_log() {
+            return false;
+        }
+        observe!(Observed::Stands);
+        true
     }
 
     /// Returns whether this node votes, or did until a change that may not be committed. Such a

@@ -25,6 +25,7 @@ use openraft::raft::{
 };
 use parking_lot::Mutex;
 use roster_api::log_limiter::LogLimiter;
+use roster_probes::observe;
 use roster_registry::names::{NodeId, Revision};
 use roster_storage::disk::SnapshotFile;
 use roster_storage::raft_types::{LogId, PeerNode, TypeConfig, Vote, alias};
@@ -36,6 +37,7 @@ use tokio::time::timeout;
 use super::link::{CallError, Link, Protocol};
 use super::peers::{Peers, Purpose};
 use super::rpc::{Append, LogEnd, SnapshotHead, path};
+use crate::observed::Observed;
 
 /// Minimum time limit for a peer to append a batch of entries. openraft suggests its much shorter
 /// heartbeat interval, but timing out and sending the batch again does not help a peer with a slow
@@ -233,6 +235,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        observe!(Observed::Stands);
         Self::call(&self.elections, RPCTypes::Vote, path::PRE_VOTE, &rpc, option.soft_ttl()).await
     }
 

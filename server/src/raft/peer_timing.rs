@@ -14,10 +14,12 @@ use std::time::Duration;
 
 use http::{HeaderMap, HeaderName};
 use parking_lot::Mutex;
+use roster_probes::observe;
 use roster_registry::names::NodeId;
 use tokio::time::{Instant, sleep};
 
 use super::rpc::header;
+use crate::observed::Observed;
 
 /// Time after which a write counts as held up, unless the election timeout is longer.
 const LATE_AFTER: Duration = Duration::from_millis(500);
@@ -150,6 +152,7 @@ impl PeerTiming {
         let Some((lease_ms, clock_ms)) = lease_ms.zip(number(answer, &header::CLOCK_MS)) else {
             return;
         };
+        observe!(Observed::Hears(member));
         let is_stalled = answer.contains_key(header::STALLED);
         let mut reports = self.reports.lock();
         reports.insert(member, Report { lease_ms, clock_ms, is_stalled, received: Instant::now() });

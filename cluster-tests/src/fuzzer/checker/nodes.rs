@@ -2,6 +2,7 @@
 
 use std::any::Any;
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,7 +19,13 @@ use simulator::{Host, log, now};
 
 use super::{Checker, Seen, Step, shortest, translate};
 use crate::fuzzer::model::{Entry, Limits, Model, Reply, Write, difference};
-use crate::simulation::{Disk, Unfit};
+use crate::simulation::{Disk, Unfit, voting_disks};
+
+/// The longest time between two answers of a node that a leader is in contact with.
+const CONTACT_GAP_MAX: Duration = Duration::from_millis(400);
+
+/// The time for which a node that does not serve heartbeats keeps sessions from expiring (rule 5).
+const EXCUSED_FOR: Duration = Duration::from_secs(60);
 
 impl Checker {
     /// Takes what the running process shows with `observe!`.
@@ -32,6 +39,7 @@ impl Checker {
             seen.disks.insert(node, disk.clone());
             seen.unfit.remove(&node);
             seen.applied.remove(&node);
+            seen.contacts.retain(|(_, called), _| *called != node);
         } else if event.is::<Unfit>() {
             seen.unfit.insert(node);
         }
@@ -62,6 +70,22 @@ impl Seen {
             Observed::KnowsLeader { leader, term } => {
                 let first = *self.leaders.entry(term).or_insert(leader);
                 assert_eq!(first, leader, "S14: node {node} knows a second leader of term {term}");
+            }
+            Observed::UsesDisk(ref id) => drop(self.disk_ids.insert(node, id.clone())),
+            // The first voters are known once their cluster has an entry.
+            Observed::Stands if self.voting_disks.is_empty() => {}
+            Observed::Stands => {
+                let id = &self.disk_ids[&node];
+                if !self.voting_disks.contains(id) {
+                    self.voting_disks.extend(disk.voting_disks());
+                }
+                let is_voter = self.voting_disks.contains(id);
+                assert!(is_voter, "S14: node {node} stands for election, but {id} has never voted");
+            }
+            Observed::Hears(called) => {
+                let (since, last) = self.contacts.entry((node, called)).or_insert((now(), now()));
+                *since = if now() > *last + CONTACT_GAP_MAX { now() } else { *since };
+                *last = now();
             }
             Observed::OpensLeases { term } => drop(self.leases_opened.insert(term, now())),
             Observed::PassesOn(ref commands) => commands.iter().for_each(|it| self.passes_on(it)),
@@ -106,6 +130,8 @@ impl Seen {
             stored >= majority,
             "S7: node {node} applies revision {revision}, which only {stored} disks have"
         );
+
+        self.voting_disks.extend(voting_disks(&state.membership));
 
         let before = self.step_before(revision, catalog).clone();
         let mut step = Step { applied: Some((id, catalog.clone())), time: now(), ..before.clone() };
@@ -171,6 +197,8 @@ impl Seen {
                 (limit!(SESSION_ATTACHMENTS_MAX), limit!(LOCK_REQUESTS_MAX));
             let model = match self.backup {
                 Some((backup, grace)) => {
+                    let first = *self.log.keys().next().expect("there was a cluster");
+                    check_renumbered(catalog, first..began_after);
                     let grace_ms = grace.map(|it| it.as_millis() as u64);
                     self.log[&backup].model.restored(began_after, grace_ms)
                 }
@@ -212,7 +240,28 @@ impl Seen {
             let lease = self.leases.entry(*number).or_default();
             lease.evicted = Some((now(), ttl));
             lease.check(*number);
+            if let Some((node, renewed)) = lease.loyal_to.zip(lease.renewed) {
+                let (leader, counts_from) = (self.leaders[&entry.term], renewed.max(opened));
+                let contact = self.contacts.get(&(leader, node));
+                let is_in_contact = contact.is_some_and(|(since, last)| {
+                    *since <= counts_from && now() <= *last + CONTACT_GAP_MAX
+                });
+                assert!(
+                    !(node == leader || is_in_contact) || now() > renewed + EXCUSED_FOR,
+                    "rule 5: {evicted}, although its client has kept calling node {node}"
+                );
+            }
         }
+    }
+}
+
+/// Checks that a restored state has no revision, session, epoch or token of an earlier cluster (S15).
+/// These are microseconds since 1970, so no other number in a record comes near them.
+fn check_renumbered(catalog: &Catalog, earlier: Range<u64>) {
+    for record in catalog.records().map(|it| format!("{it:?}")) {
+        let mut numbers = record.split(|c: char| !c.is_ascii_digit()).flat_map(str::parse::<u64>);
+        let old = numbers.find(|number| earlier.contains(number));
+        assert_eq!(old, None, "S15: a number of an earlier cluster is in {record}");
     }
 }
 

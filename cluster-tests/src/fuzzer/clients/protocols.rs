@@ -46,7 +46,7 @@ impl Program {
     /// Sends a heartbeat, whose success promises the instance a whole TTL (S4).
     async fn renew_as(&self, key: Key, request: &Request) -> Option<()> {
         let (known, sent) = (self.checker.newest(), now());
-        let answer = self.call(request).await.ok()?;
+        let answer = self.call_in_order(request).await.ok()?;
         // Sentinel's refusals have the status 200.
         let is_accepted = !answer.text.contains(r#""success":false"#);
         is_accepted.then(|| self.checker.renewed_instance(&key, (known, answer.revision), sent))
@@ -63,11 +63,11 @@ impl Program {
 
     pub(super) async fn use_eureka(&self) -> Option<()> {
         let (id, apps) = (fastrand::u8(..4).to_string(), "/eureka/apps/EUREKA");
-        let request = match fastrand::u8(..8) {
+        let request = match fastrand::u8(..11) {
             0 | 1 => self.request(Method::POST, apps).json(json!({"instance": {
                 "instanceId": id, "app": "EUREKA", "hostName": "host", "ipAddr": "192.0.2.1",
                 "status": any(["UP", "UP", "STARTING"]), "port": {"$": 1, "@enabled": "true"},
-                "dataCenterInfo": {"name": "MyOwn"}, "leaseInfo": {"durationInSecs": 2},
+                "vipAddress": "vip", "dataCenterInfo": {"name": "MyOwn"}, "leaseInfo": {"durationInSecs": 2},
                 "lastDirtyTimestamp": now().as_millis().to_string(),
             }})),
             2 | 3 => {
@@ -79,16 +79,19 @@ impl Program {
                 format!("{apps}/{id}/status?value={}", any(["UP", "OUT_OF_SERVICE"])),
             ),
             5 => self.request(Method::DELETE, format!("{apps}/{id}")),
+            6 => self.request(Method::DELETE, format!("{apps}/{id}/status?value=UP")),
+            7 => self.request(Method::PUT, format!("{apps}/{id}/metadata?zone={}", any([1, 2]))),
             _ => {
+                let path = any([apps, "/eureka/apps", "/eureka/vips/vip"]);
                 let ids = |list: &Value| {
-                    texts(&list["application"]["instance"], |it| {
-                        it["instanceId"].as_str().map(String::from)
-                    })
+                    let mut all = list["applications"]["application"].as_array().into_iter().flatten();
+                    let app = all.find(|it| it["name"] == "EUREKA").unwrap_or(&list["application"]);
+                    texts(&app["instance"], |it| it["instanceId"].as_str().map(String::from))
                 };
-                return self.list_ids("EUREKA", self.request(Method::GET, apps), ids).await;
+                return self.list_ids("EUREKA", self.request(Method::GET, path), ids).await;
             }
         };
-        self.call(&request).await.ok().map(drop)
+        self.call_in_order(&request).await.ok().map(drop)
     }
 
     pub(super) async fn use_sentinel(&self) -> Option<()> {

@@ -11,7 +11,7 @@ use super::plain::Request;
 use super::writes::{any_key, any_lock};
 use super::{Job, Program};
 use crate::client::{Answer, instance};
-use crate::fuzzer::model::{Record, Records, is_serving};
+use crate::fuzzer::model::{Lock, Record, Records, is_serving};
 use crate::fuzzer::setup::{FICKLE, PLAIN};
 use crate::fuzzer::{any, any_ms, one_in};
 use crate::watch::{Form, Interest, Line, Listener, Stream};
@@ -46,7 +46,7 @@ impl Program {
                 },
             )
         };
-        match fastrand::u8(..12) {
+        match fastrand::u8(..14) {
             0..=2 => {
                 let path = format!("/v1/apps/{app}/instances");
                 self.read(path, |it| it.kind == "instance" && it.scope == app, instances).await
@@ -85,8 +85,11 @@ impl Program {
                 Some(())
             }
             7 => self.read_changes(app).await,
-            8 => self.read_history(any([Interest::all(), Interest::app(app)])).await,
-            9 => self.use_consul().await,
+            8 | 9 => {
+                self.read_history(any([Interest::all(), Interest::app(any([app, &lock]))])).await
+            }
+            10 => self.check_lock(any_lock()).await,
+            11 => self.use_consul().await,
             _ => self.read_pages(app).await,
         }
     }
@@ -138,9 +141,24 @@ impl Program {
         ))
     }
 
+    /// Asks whether a fencing token is held, as a store would.
+    async fn check_lock(&self, lock: Lock) -> Option<()> {
+        let model = self.checker.model();
+        let known = model.locks.get(&lock).and_then(fastrand::choice).and_then(|it| it.token);
+        let token = known.unwrap_or(model.revision);
+        let path = format!("/v1/locks/{}/check?fencing_token={token}", lock.name);
+        sleep(any_ms(0..=100)).await;
+        let answer = self.call_in_order(&self.request(Method::GET, &path)).await.ok()?;
+        let (records, held) =
+            (self.checker.records(answer.revision)?, format!("{:?}", Some(token)));
+        let holds = records.iter().any(|(it, text)| it.scope == lock.name && *text == held);
+        assert_eq!(answer.json()["holds"], holds, "S12: {path} at revision {}", answer.revision);
+        Some(())
+    }
+
     /// Returns a revision of the last moments.
     pub(super) fn recent_revision(&self) -> Option<u64> {
-        self.checker.newest().checked_sub(fastrand::u64(1..=any([5, 200])))
+        self.checker.newest().checked_sub(fastrand::u64(1..=any([5, 200, 500])))
     }
 
     async fn read_changes(&self, app: &str) -> Option<()> {

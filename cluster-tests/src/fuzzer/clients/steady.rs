@@ -1,6 +1,8 @@
 //! A client that behaves: it sends its heartbeats to a majority of the nodes, and no fault hits it. So
 //! its session must not be evicted, and the checker's rules then keep its instance, lock and shards.
+//! Further sessions use one node each, and must stay while the leader is in contact with that.
 
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -30,14 +32,13 @@ pub enum Held {
 impl Program {
     /// Returns when its cluster has been replaced by a backup.
     pub(super) async fn stay(self: &Rc<Self>, held: Held) -> Option<()> {
-        let open = self.request(Method::POST, "/v1/sessions").json(json!({"ttl": TTL}));
-        let opened =
-            self.call_in_order(&Request { patience: super::PATIENCE, ..open }).await.ok()?.json();
-        let session = session_number(opened["session"].as_str().expect("a session"));
+        let session = self.open_session(super::PATIENCE).await?;
         self.checker.is_steady(session);
         let beating = async {
             while self.checker.generation(session) == self.checker.generation(u64::MAX) {
-                self.send_heartbeats(session);
+                let nodes = self.shared.nodes.lock().clone();
+                let reached = nodes.into_iter().filter(|it| Some(*it) != self.shared.unreached);
+                reached.for_each(|node| self.send_heartbeat(session, node));
                 sleep(HEARTBEAT_EVERY).await;
             }
         };
@@ -47,20 +48,39 @@ impl Program {
         }
     }
 
-    fn send_heartbeats(self: &Rc<Self>, session: u64) {
-        let nodes = self.shared.nodes.lock().clone();
-        for node in nodes.into_iter().filter(|node| Some(*node) != self.shared.unreached) {
-            let (program, sent) = (self.clone(), now());
-            let request = self
-                .request(Method::PUT, format!("/v1/sessions/{session}/heartbeat"))
-                .at(node)
-                .patient();
-            spawn_local(async move {
-                if program.call_in_order(&request).await.is_ok() {
-                    program.checker.renewed(session, sent);
-                }
-            });
+    /// Opens a session for each node, and renews it only there for as long as it lasts.
+    pub(super) async fn stay_loyal(self: &Rc<Self>) -> Option<()> {
+        let mut sessions = BTreeMap::new();
+        loop {
+            let (nodes, model) = (self.shared.nodes.lock().clone(), self.checker.model());
+            sessions.retain(|_, session| model.sessions.contains_key(session));
+            sessions.iter().for_each(|(node, session)| self.send_heartbeat(*session, *node));
+            let (sent, mut missing) = (now(), nodes.iter().filter(|it| !sessions.contains_key(it)));
+            if let Some(&node) = missing.next()
+                && let Some(session) = self.open_session(HEARTBEAT_EVERY).await
+            {
+                self.checker.is_loyal(session, node, sent);
+                sessions.insert(node, session);
+            }
+            self.progressed(Job::StayLoyal);
+            sleep((sent + HEARTBEAT_EVERY).saturating_sub(now())).await;
         }
+    }
+
+    async fn open_session(&self, patience: Duration) -> Option<u64> {
+        let open = self.request(Method::POST, "/v1/sessions").json(json!({"ttl": TTL}));
+        let opened = self.call_in_order(&Request { patience, ..open }).await.ok()?.json();
+        Some(session_number(opened["session"].as_str().expect("a session")))
+    }
+
+    fn send_heartbeat(self: &Rc<Self>, session: u64, node: u64) {
+        let (program, sent) = (self.clone(), now());
+        let request = self.request(Method::PUT, format!("/v1/sessions/{session}/heartbeat"));
+        spawn_local(async move {
+            if program.call_in_order(&request.at(node).patient()).await.is_ok() {
+                program.checker.renewed(session, sent);
+            }
+        });
     }
 
     /// Sends a write to each node, and soon closes the connections of those that have no answer.
@@ -70,7 +90,8 @@ impl Program {
             let record = json!({"ip": "192.0.2.1", "ttl": "1m", "metadata": {"write": name}});
             let request = self.request(Method::PUT, instance("hasty", "it")).json(record).at(node);
             self.checker.sends(&name);
-            let result = self.call(&Request { patience: any_ms(1..=400), ..request }).await;
+            let result =
+                self.call_in_order(&Request { patience: any_ms(1..=400), ..request }).await;
             result.inspect_err(|_| self.checker.gave_up(&name)).ok().map(drop)
         };
         let nodes = self.shared.nodes.lock().clone();

@@ -1,8 +1,6 @@
 //! Random writes of all kinds to a few names that all clients share. The model says what they must
 //! answer.
 
-use std::collections::BTreeSet;
-
 use futures::future::join_all;
 use reqwest::Method;
 use roster_client::new_idempotency_key;
@@ -134,9 +132,7 @@ impl Draw {
             }),
             12 | 13 => self.deregistration(key, self.unchanged(revision)),
             14 | 15 => {
-                // A node splits a batch that has a key twice.
-                let keys =
-                    BTreeSet::from_iter((0..fastrand::u8(..4)).map(|_| any_key()).chain([key]));
+                let keys = (0..fastrand::u8(..5)).map(|_| any_key()).chain([key]);
                 let item = |key| {
                     if fastrand::bool() {
                         Write::Register(self.registration(key))
@@ -144,7 +140,7 @@ impl Draw {
                         self.deregistration(key, Condition::Any)
                     }
                 };
-                Write::Batch(keys.into_iter().map(item).collect())
+                Write::Batch(keys.map(item).collect())
             }
             16 => {
                 let expires_in_ms = mostly(any([1_000, 2_000]));
@@ -215,7 +211,7 @@ impl Program {
                 | Write::Release { .. }
                 | Write::Leave { .. }
         );
-        if !takes_key || !one_in(3) {
+        if !takes_key || fastrand::bool() {
             let (known, sent) = (self.checker.newest(), now());
             if let (_, Ok(Reply::Holds(token))) = self.attempt(&write, &request, known).await? {
                 self.checker.was_woken(&request.path, sent, token);
@@ -224,7 +220,7 @@ impl Program {
         }
         let key = new_idempotency_key();
         let request = request.header("idempotency-key", &key);
-        let first = self.attempt(&write, &request, self.checker.newest()).await.map(|it| it.0);
+        let first = self.attempt(&write, &request, self.checker.newest()).await;
         sleep(any_ms(0..=100)).await;
         if one_in(5) {
             let other = self.draw().open_session();
@@ -234,12 +230,13 @@ impl Program {
             };
             return self.attempt(&other, &request, 0).await.map(drop);
         }
-        let (second, _) = self.attempt(&write, &request, 0).await?;
-        let is_same_cluster =
-            |first: &u64| self.checker.generation(*first) == self.checker.generation(second);
+        let second = self.attempt(&write, &request, 0).await?;
+        let is_same_cluster = |first: &&(u64, _)| {
+            self.checker.generation(first.0) == self.checker.generation(second.0)
+        };
         assert!(
-            first.filter(is_same_cluster).is_none_or(|first| first == second),
-            "S13: {write:?} got revision {first:?}, then {second}"
+            first.as_ref().filter(is_same_cluster).is_none_or(|first| *first == second),
+            "S13: {write:?} got {first:?}, then {second:?}"
         );
         Some(())
     }
@@ -247,18 +244,28 @@ impl Program {
     /// Sends a write. If the state decides its answer, checks that, and returns it with its revision,
     /// which must be at least `known`.
     async fn attempt(&self, write: &Write, request: &Request, known: u64) -> Option<(u64, Answer)> {
-        self.checker.sends(&write.name());
+        let entries = write.entries();
+        entries.iter().for_each(|entry| self.checker.sends(&entry.name()));
         let result = self.call(request).await;
         // A waiter that has left the queue again has had no lasting effect.
         if matches!(result, Err(CallError::NotApplied(_)))
             && !matches!(write, Write::Acquire { .. })
         {
             let why = "S1: its error said that it had no effect";
-            self.checker.must_not_be_applied(&write.name(), why);
+            entries.iter().for_each(|entry| self.checker.must_not_be_applied(&entry.name(), why));
         }
         let (revision, answer) = (request.revision_of(&result)?, answer_to(write, &result));
         self.checker.answered(&request.path, known, revision);
-        self.checker.wrote(write, request.token, revision, &answer);
+        match (&entries[..], &answer) {
+            ([_, .., last @ Write::Batch(items)], Ok(Reply::Each(all))) => {
+                // An entry after the first may have failed in any way in which a request can.
+                let is_by_state = |code: &Code| matches!(code.status().as_u16(), 404 | 409);
+                all.iter().flatten().all(is_by_state).then_some(())?;
+                let own = Reply::Each(all[all.len() - items.len()..].to_vec());
+                self.checker.wrote(last, request.token, revision, &Ok(own));
+            }
+            _ => self.checker.wrote(write, request.token, revision, &answer),
+        }
         Some((revision, answer))
     }
 

@@ -1,7 +1,7 @@
 //! The model's input and output. The checker makes them from log entries, and the clients from
 //! their requests, so that both can be compared.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use roster_wire::error::Code;
@@ -191,6 +191,23 @@ impl Write {
             _ => None,
         };
         mark.cloned().unwrap_or_else(|| format!("{self:?}"))
+    }
+
+    /// Returns the entries that a node makes of this write. None of them has an instance twice.
+    pub fn entries(&self) -> Vec<Self> {
+        let Self::Batch(items) = self else { return vec![self.clone()] };
+        let (mut entries, mut keys) = (vec![Vec::new()], BTreeSet::new());
+        for item in items {
+            let (Self::Register(Register { key, .. }) | Self::Deregister { key, .. }) = item else {
+                unreachable!("a batch has no {item:?}")
+            };
+            if !keys.insert(key) {
+                keys = [key].into();
+                entries.push(Vec::new());
+            }
+            entries.last_mut().expect("there is one").push(item.clone());
+        }
+        entries.into_iter().map(Self::Batch).collect()
     }
 }
 
