@@ -41,6 +41,8 @@ struct Seen {
     voting_disks: BTreeSet<String>,
     /// By caller and called node: the times from which and until which answers have kept coming.
     contacts: BTreeMap<(Host, Host), (Duration, Duration)>,
+    /// By node: the time at which a heartbeat was sent that is the last known to have got through it.
+    passed: BTreeMap<Host, Duration>,
     /// The last revision that each node has applied since its start.
     applied: BTreeMap<Host, u64>,
     /// The nodes that have stopped because they cannot heal their disk.
@@ -316,6 +318,8 @@ impl Checker {
     /// Records that a heartbeat which was sent at this time is acknowledged.
     pub fn renewed(&self, session: u64, sent: Duration) {
         self.promise(session, |lease| lease.renewed = lease.renewed.max(Some(sent)));
+        let seen = &mut *self.0.lock();
+        seen.passed.extend(seen.leases[&session].loyal_to.map(|node| (node, sent)));
     }
 
     /// The same for a heartbeat that names only an instance, if that has had one session from the

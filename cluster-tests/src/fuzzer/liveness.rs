@@ -10,6 +10,7 @@ use serde_json::json;
 use simulator::{log, now};
 
 use super::faults::STALL_MS_MAX;
+use super::model::{Condition, Write};
 use super::setup::STEADY;
 use super::{Fuzzer, one_in};
 use crate::client::instance;
@@ -113,7 +114,13 @@ impl Fuzzer {
             self.put("/v1/cluster/evictions", json!({"scope": "all", "mode": "allow"})).await;
         } else {
             for app in BTreeSet::from_iter(model.suspects().map(|key| &key.app)) {
-                self.put(&format!("/v1/apps/{app}"), json!({"self_preservation": false})).await;
+                let write = Write::PutApp { app: app.clone(), condition: Condition::Any };
+                let (path, body) = (format!("/v1/apps/{app}"), json!({"self_preservation": false}));
+                self.until("L5: a policy has to be changed", async |it: &Self| {
+                    it.checker.sends(&write.name());
+                    it.client().at(it.any_member()).put(&path, &body).await
+                })
+                .await;
             }
         }
         self.until("L2: suspects that are not to be kept have to end", async |it: &Self| {

@@ -5,6 +5,9 @@ use std::time::Duration;
 
 use cluster_tests::cluster::READY_WITHIN;
 use cluster_tests::wait::{holds_throughout, until};
+use cluster_tests::{apply, simulated};
+use simulator::network::{Impairment, impair, reset};
+use tokio::time::sleep;
 
 use crate::three_nodes;
 
@@ -31,4 +34,31 @@ async fn nobody_expires_while_the_client_threads_of_the_leader_or_of_a_follower_
         other => Err(format!("{other:?}")),
     })
     .await;
+}
+
+#[apply(simulated)]
+async fn a_follower_that_cannot_call_the_leader_pauses_the_ttls_for_one_minute_only() {
+    let cluster = three_nodes().start().await;
+    let (client, (leader, followers)) = (cluster.client(), cluster.leader_and_followers().await);
+    let (witness, walled) = (client.at(leader), followers[0]);
+    let count = async || witness.list("pay").await.expect("listed").1.len();
+    let own = witness.register("pay", "a", "8s").await.expect("registered");
+    let _firewall = impair(Impairment::Refusal, move |from, to| (from, to) == (walled, leader));
+    reset(walled, leader);
+    let call_for = async |span, pause| {
+        let calling = async {
+            loop {
+                let sent = client.at(walled).heartbeat("pay", "a", own.incarnation).await;
+                sent.expect_err("it does not get through");
+                sleep(pause).await;
+            }
+        };
+        let _ = tokio::time::timeout(span, calling).await;
+    };
+
+    call_for(Duration::from_secs(50), Duration::ZERO).await;
+    assert_eq!(count().await, 1, "it has expired although its heartbeats kept coming");
+    // Even between these calls, the node has a moment without a refusal.
+    call_for(Duration::from_secs(10) + TTL, Duration::from_secs(1)).await;
+    assert_eq!(count().await, 0, "the node keeps it from expiring for more than a minute");
 }

@@ -59,11 +59,14 @@ impl HeartbeatQueue {
         request_timeout: Duration,
         clients: &Handle,
     ) -> Self {
-        let router = forward.router.clone();
+        let (router, of_batches) = (forward.router.clone(), timing.clone());
         let _on_client_runtime = clients.enter();
         let batcher = Batcher::start(HEARTBEATS, move |heartbeats: Vec<_>, deadline| {
-            let router = router.clone();
-            async move { split(router.renew(&heartbeats, deadline).await, heartbeats.len()) }
+            let (router, timing) = (router.clone(), of_batches.clone());
+            async move {
+                let answer = router.renew(&heartbeats, deadline).await;
+                split(answer.inspect(|_| timing.heartbeats_passed()), heartbeats.len())
+            }
         });
         let timeout = request_timeout.min(HEARTBEAT_TIMEOUT_MAX);
         Self { batcher, calls: CallCounter::default(), timing, timeout }

@@ -33,8 +33,9 @@ const PULSE_EVERY: Duration = Duration::from_millis(100);
 /// Time without a pulse after which the client threads count as stalled.
 const STALLED_AFTER: Duration = Duration::from_millis(300);
 
-/// Time for which a refused heartbeat suppresses the pulse.
-const REFUSAL_LASTS: Duration = Duration::from_secs(1);
+/// Time for which a refused heartbeat suppresses the pulse. Heartbeats are refused in batches, so it
+/// is longer than one of those waits for the leader.
+const REFUSAL_LASTS: Duration = Duration::from_secs(3);
 
 /// Time after which a stalled follower counts as one that is down, and no longer keeps all sessions
 /// from expiring. Its clients have had time to turn to another node.
@@ -53,6 +54,8 @@ pub struct PeerTiming {
     pulse_ms: AtomicU64,
     /// The time before which there is no pulse, on this node's clock.
     refusing_until_ms: AtomicU64,
+    /// The time of the first refusal since a heartbeat has got through, or `u64::MAX`.
+    refusing_since_ms: AtomicU64,
 }
 
 /// The headers of a member's last answer.
@@ -73,6 +76,7 @@ impl PeerTiming {
             shortest_lease_ms: AtomicU64::new(millis(election_timeout)),
             pulse_ms: AtomicU64::new(0),
             refusing_until_ms: AtomicU64::new(0),
+            refusing_since_ms: AtomicU64::new(u64::MAX),
         }
     }
 
@@ -90,13 +94,20 @@ impl PeerTiming {
     /// Records that a heartbeat did not get through to the leader. For its sender, that is the same
     /// as if the client threads were stalled.
     pub fn heartbeat_refused(&self) {
-        let until = self.started.elapsed() + REFUSAL_LASTS;
-        self.refusing_until_ms.store(millis(until), Ordering::Relaxed);
+        let now_ms = millis(self.started.elapsed());
+        self.refusing_since_ms.fetch_min(now_ms, Ordering::Relaxed);
+        self.refusing_until_ms.store(now_ms + millis(REFUSAL_LASTS), Ordering::Relaxed);
     }
 
-    fn since_pulse(&self) -> Duration {
-        let pulse = Duration::from_millis(self.pulse_ms.load(Ordering::Relaxed));
-        self.started.elapsed().saturating_sub(pulse)
+    /// Records that a batch of heartbeats has got through to the leader.
+    pub fn heartbeats_passed(&self) {
+        self.refusing_since_ms.store(u64::MAX, Ordering::Relaxed);
+    }
+
+    fn since(&self, time_ms: &AtomicU64) -> Duration {
+        self.started
+            .elapsed()
+            .saturating_sub(Duration::from_millis(time_ms.load(Ordering::Relaxed)))
     }
 
     /// Returns whether the client threads of this node are stalled, or those of a member that has
@@ -104,7 +115,7 @@ impl PeerTiming {
     pub fn is_any_node_stalled(&self) -> bool {
         let is_stalled =
             |report: &Report| report.is_stalled && report.received.elapsed() < self.late_after();
-        self.since_pulse() > STALLED_AFTER || self.reports.lock().values().any(is_stalled)
+        self.since(&self.pulse_ms) > STALLED_AFTER || self.reports.lock().values().any(is_stalled)
     }
 
     /// Returns the time at which this process started the node.
@@ -140,7 +151,10 @@ impl PeerTiming {
     pub fn report(&self, answer: &mut HeaderMap) {
         answer.insert(header::LEASE_MS, millis(self.own_lease).into());
         answer.insert(header::CLOCK_MS, millis(self.started.elapsed()).into());
-        if (STALLED_AFTER..STALL_REPORTED_MAX).contains(&self.since_pulse()) {
+        // A pulse between two rare refusals does not begin a new minute.
+        if (STALLED_AFTER..STALL_REPORTED_MAX).contains(&self.since(&self.pulse_ms))
+            && self.since(&self.refusing_since_ms) < STALL_REPORTED_MAX
+        {
             answer.insert(header::STALLED, 1.into());
         }
     }

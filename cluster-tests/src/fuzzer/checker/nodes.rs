@@ -246,8 +246,9 @@ impl Seen {
                 let is_in_contact = contact.is_some_and(|(since, last)| {
                     *since <= counts_from && now() <= *last + CONTACT_GAP_MAX
                 });
+                let passed = self.passed.get(&node).copied().unwrap_or_default();
                 assert!(
-                    !(node == leader || is_in_contact) || now() > renewed + EXCUSED_FOR,
+                    !(node == leader || is_in_contact) || now() > passed + EXCUSED_FOR,
                     "rule 5: {evicted}, although its client has kept calling node {node}"
                 );
             }
