@@ -207,7 +207,8 @@ impl Client {
     /// Returns a copy without open connections.
     #[must_use]
     pub fn reconnected(&self) -> Self {
-        Self::with((*self.endpoints).clone(), self.credentials.clone())
+        let Self { http, simulated, .. } = Self::with(BTreeMap::new(), self.credentials.clone());
+        Self { http, simulated, ..self.clone() }
     }
 
     /// Returns a copy with another request timeout.

@@ -173,6 +173,7 @@ impl Fuzzer {
             }
         }
         self.check_liveness().await;
+        self.clients.audit_history().await;
         self.checker.check_initial_states();
     }
 

@@ -261,6 +261,17 @@ impl Clients {
         self.auditor = Some(simulator::spawn(AUDITOR_HOST, "auditor", main));
     }
 
+    /// Reads the history of each app and lock from both ends, at any node (S10).
+    pub async fn audit_history(&self) {
+        let nodes = self.shared.nodes.lock().clone();
+        let program = Program::new(0, "auditor".into(), &nodes, None, &self.shared);
+        for name in self.shared.checker.names_in_events() {
+            for order in ["asc", "desc"] {
+                program.read_history(Interest::app(&name), order, 0, 1_000).await;
+            }
+        }
+    }
+
     /// Lets all jobs that pause go on at once.
     pub fn surge(&self) {
         self.shared.surge.notify_waiters();

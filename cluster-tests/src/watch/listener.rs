@@ -28,12 +28,16 @@ impl Interest {
     }
 
     pub fn wants(&self, event: &Value) -> bool {
-        let among = |set: &BTreeSet<String>, name: &str| {
-            set.is_empty() || event[name].as_str().is_some_and(|value| set.contains(value))
+        let among = |set: &BTreeSet<String>, value: Option<&str>| {
+            set.is_empty() || value.is_some_and(|value| set.contains(value))
         };
-        // Locks belong to no app: the filter by app matches their names instead.
+        among(&self.apps, Self::name_in(event)) && among(&self.kinds, event["kind"].as_str())
+    }
+
+    /// Locks belong to no app: the filter by app matches their names instead.
+    pub fn name_in(event: &Value) -> Option<&str> {
         let of = if event["kind"] == "lock" || event["kind"] == "election" { "id" } else { "app" };
-        among(&self.apps, of) && among(&self.kinds, "kind")
+        event[of].as_str()
     }
 
     /// Returns the filter as query parameters, each with a leading `&`.

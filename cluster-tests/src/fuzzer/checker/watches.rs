@@ -82,6 +82,12 @@ impl Checker {
         }
     }
 
+    /// Returns the apps and locks of which watches have got events.
+    pub fn names_in_events(&self) -> BTreeSet<String> {
+        let seen = self.0.lock();
+        seen.events.values().flatten().filter_map(Interest::name_in).map(str::to_owned).collect()
+    }
+
     /// Records that a watch is open as the subscriber with this name.
     pub fn subscribed(&self, watch: usize, name: &str) {
         self.0.lock().watches[watch].subscriber = Some(name.into());

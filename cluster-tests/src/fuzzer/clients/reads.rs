@@ -86,7 +86,8 @@ impl Program {
             }
             7 => self.read_changes(app).await,
             8 | 9 => {
-                self.read_history(any([Interest::all(), Interest::app(any([app, &lock]))])).await
+                let interest = any([Interest::all(), Interest::app(any([app, &lock]))]);
+                self.read_history(interest, "asc", self.recent_revision()?, any([5, 100])).await
             }
             10 => self.check_lock(any_lock()).await,
             11 => self.use_consul().await,
@@ -176,19 +177,32 @@ impl Program {
         Some(())
     }
 
-    async fn read_history(&self, interest: Interest) -> Option<()> {
-        let (since, limit) = (self.recent_revision()?, any([5, 100]));
-        let path = format!("/v1/events?order=asc&since={since}&limit={limit}{}", interest.query());
+    /// Reads a page of the history after the revision `since`.
+    pub(super) async fn read_history(
+        &self,
+        interest: Interest,
+        order: &str,
+        since: u64,
+        limit: u32,
+    ) -> Option<()> {
+        let path =
+            format!("/v1/events?order={order}&since={since}&limit={limit}{}", interest.query());
         let answer = self.call_in_order(&self.request(Method::GET, &path)).await.ok()?;
         let page = answer.json();
         let mut events = Vec::from_iter(views(&page, "events").cloned());
         events.iter_mut().filter_map(Value::as_object_mut).for_each(|it| drop(it.remove("more")));
         let number = |it: &Value| it.as_u64().expect("a revision");
         // A page may end within a revision.
-        let last = events.last().map_or(since, |it| number(&it["revision"]) - 1);
-        let upto = if page["next_cursor"].is_null() { answer.revision } else { last };
+        let (mut first, mut last) = (since + 1, answer.revision);
+        if !page["next_cursor"].is_null() {
+            let cut = number(&events.last()?["revision"]);
+            (first, last) = if order == "asc" { (first, cut - 1) } else { (cut + 1, last) };
+        }
+        if order == "desc" {
+            events.reverse();
+        }
         for range in views(&page, "covered") {
-            let revisions = number(&range[0]).max(since + 1)..=number(&range[1]).min(upto);
+            let revisions = number(&range[0]).max(first)..=number(&range[1]).min(last);
             self.checker.read_history(&path, &interest, revisions, &events);
         }
         Some(())
