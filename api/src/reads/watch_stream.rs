@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use roster_probes::{limit, may_stall};
+use roster_probes::{limit, may_stall, sometimes};
 use roster_registry::catalog::{App, Catalog};
 use roster_registry::events::{Address, Change, Event, EventFilter, InstanceState, Kind, Kinds};
 use roster_registry::eviction::Scope;
@@ -18,7 +18,7 @@ use roster_registry::names::{
     AppName, DocumentName, InstanceId, InstanceKey, LockKey, Revision, ShardId, ShardSetName,
     TokenName,
 };
-use roster_wire::query::ReadParams;
+use roster_wire::query::{Consistency, ReadParams};
 use smol_str::SmolStr;
 use tokio::time::Instant;
 
@@ -92,6 +92,8 @@ pub(crate) struct WatchStream {
     phase: Phase,
     bookmark_every: Duration,
     bookmark_due: Instant,
+    /// True if the node had no leader at the last bookmark.
+    was_leaderless: bool,
     subscription: Option<Subscription>,
 }
 
@@ -199,8 +201,16 @@ impl WatchStream {
         let bookmark_every = BOOKMARK_EVERY - BOOKMARK_STEP * step;
         let bookmark_due = Instant::now() + bookmark_every;
         let options = Arc::new(options);
-        let stream =
-            Self { api, options, frames, phase, bookmark_every, bookmark_due, subscription };
+        let stream = Self {
+            api,
+            options,
+            frames,
+            phase,
+            bookmark_every,
+            bookmark_due,
+            was_leaderless: false,
+            subscription,
+        };
         Ok((stream, revision))
     }
 
@@ -339,7 +349,15 @@ impl WatchStream {
         }
     }
 
+    /// Writes a bookmark. If the node has no leader for the second time in a row, the others may be
+    /// going on without it, so the watch ends instead, unless it has asked for stale data.
     fn bookmark(&mut self, revision: Revision) {
+        let is_leaderless = self.options.reading.consistency != Consistency::Stale
+            && self.api.registry.leader().is_none();
+        if replace(&mut self.was_leaderless, is_leaderless) && is_leaderless {
+            sometimes!("a node without a leader sent a watcher away");
+            return self.end(&Mark::Bye(revision));
+        }
         self.frames.mark(&Mark::Bookmark(revision));
         self.bookmark_due = Instant::now() + self.bookmark_every;
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use cluster_tests::client::{CallError, Client};
 use cluster_tests::cluster::{Cluster, Plan};
 use cluster_tests::wait::{holds_throughout, until};
+use cluster_tests::watch::{Form, Line, Stream};
 use cluster_tests::{apply, simulated};
 use futures::future::select_ok;
 use tokio::time::sleep;
@@ -36,6 +37,26 @@ async fn a_leader_that_is_cut_off_from_a_majority_is_replaced() {
             write_anywhere(&cluster.client()).await
         })
         .await;
+    }
+}
+
+#[apply(simulated)]
+async fn a_node_that_is_cut_off_sends_its_watchers_away_unless_they_want_stale_data() {
+    let cluster = three_nodes().start().await;
+    let (client, (leader, followers)) = (cluster.client(), cluster.leader_and_followers().await);
+    let from = client.at(leader).register("pay", "a", "10m").await.expect("registered").incarnation;
+    let open = async |consistency| {
+        let query = format!("app=pay&from={from}&consistency={consistency}");
+        Stream::open(&client.at(followers[0]), &query, Form::Lines).await.expect("it begins")
+    };
+    let (mut usual, mut stale) = (open("linearizable").await, open("stale").await);
+    cluster.network().cut([(followers[0], leader), (followers[0], followers[1])]);
+    client.at(leader).register("pay", "missed", "10m").await.expect("registered");
+
+    assert!(matches!(usual.next().await, Ok(Line::Bookmark(_))), "an election ends no watch");
+    assert!(matches!(usual.next().await, Ok(Line::Bye(revision)) if revision == from.0));
+    for _ in 0..3 {
+        assert!(matches!(stale.next().await, Ok(Line::Bookmark(_))));
     }
 }
 
