@@ -131,6 +131,7 @@ impl Plan {
             nodes: Vec::new(),
             network,
             credentials: None,
+            token: None,
         };
         for _ in 0..cluster.plan.nodes {
             cluster.prepare_node(None);
@@ -162,6 +163,8 @@ pub struct Cluster {
     network: Option<Network>,
     /// Credentials of the clients; `None` if the nodes require neither TLS nor a token.
     credentials: Option<Credentials>,
+    /// The token of simulated clients, which have no TLS.
+    token: Option<String>,
 }
 
 struct Node {
@@ -192,7 +195,7 @@ impl Cluster {
 
     pub fn client(&self) -> Client {
         let endpoints = self.nodes.iter().map(|node| (node.id, node.api)).collect();
-        Client::with(endpoints, self.credentials.clone())
+        Client::with(endpoints, self.credentials.clone()).with_token(self.token.clone())
     }
 
     /// Makes the clients of this cluster use TLS and a token.
@@ -247,6 +250,15 @@ impl Cluster {
         let request = socket.put("http://localhost/v1/tokens/ops").json(&body);
         let response = request.send().await.expect("an answer");
         assert!(response.status().is_success(), "{:?}", response.text().await);
+    }
+
+    /// Creates [`TOKEN`] at simulated nodes that still allow unauthenticated requests, and makes the
+    /// clients of this cluster send it.
+    pub async fn use_token(&mut self) {
+        let body = json!({"grants": ["admin *"], "sha256": TOKEN_SHA256});
+        self.client().at(1).put("/v1/tokens/ops", &body).await.expect("created");
+        self.converged().await;
+        self.token = Some(TOKEN.into());
     }
 
     pub fn api(&self, id: u64) -> SocketAddr {

@@ -8,13 +8,16 @@ mod disk;
 
 use std::any::Any;
 use std::fmt;
+use std::fs;
 use std::io::{self, Write};
 use std::net::SocketAddr;
+use std::os::unix::fs::PermissionsExt;
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use clap::Parser;
 use parking_lot::Mutex;
+use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, PKCS_ED25519};
 use roster_probes::observe;
 use roster_probes::simulation::{Mark, Probe, Stall, install, marks};
 use roster_server::config::Settings;
@@ -77,6 +80,28 @@ impl Write for ProcessOutput {
 /// Returns the addresses of a node's API and of its peer port.
 pub(crate) fn addresses(id: u64) -> [SocketAddr; 2] {
     [7400, 7500].map(|port| network::address(id, port))
+}
+
+/// Returns a folder for `--certs`. It has one certificate for all nodes, which is valid whatever
+/// their clocks say.
+pub fn certificates() -> String {
+    let folder = simulator::folder().join("certs");
+    if !folder.exists() {
+        let new_key = || KeyPair::generate_for(&PKCS_ED25519).expect("a key");
+        let (ca_key, key, mut ca) = (new_key(), new_key(), CertificateParams::default());
+        ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        let ca_pem = ca.self_signed(&ca_key).expect("it is signed").pem();
+        let node = CertificateParams::new(["node.roster".to_owned()]).expect("a name");
+        let pem = node.signed_by(&key, &Issuer::new(ca, ca_key)).expect("it is signed").pem();
+        fs::create_dir(&folder).expect("a folder");
+        for (name, text) in [("ca.crt", ca_pem), ("tls.crt", pem), ("tls.key", key.serialize_pem())]
+        {
+            fs::write(folder.join(name), text).expect("it is written");
+            fs::set_permissions(folder.join(name), PermissionsExt::from_mode(0o600))
+                .expect("its own");
+        }
+    }
+    folder.display().to_string()
 }
 
 /// The main function of a node: `roster serve`, on one runtime instead of three.

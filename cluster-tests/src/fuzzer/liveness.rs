@@ -12,7 +12,7 @@ use simulator::{log, now};
 use super::faults::STALL_MS_MAX;
 use super::model::{Condition, Write};
 use super::setup::STEADY;
-use super::{Fuzzer, one_in};
+use super::{ASKS_FOR, Fuzzer, one_in};
 use crate::client::instance;
 use crate::watch::{Form, Stream};
 
@@ -184,7 +184,9 @@ impl Fuzzer {
             "L2: only {} of {MASS} silent instances are left",
             left.len()
         );
-        let view: ClusterView = at.get("/v1/cluster").await.expect("an answer").parse();
+        // The node waits a second for a member that is cut off.
+        let status = at.request(Method::GET, "/v1/cluster").timeout(2 * ASKS_FOR);
+        let view: ClusterView = at.send(status).await.expect("L5: a node has a status").parse();
         let has_alarm = view.alarms.iter().any(|alarm| alarm.code == "self-preservation");
         assert!(has_alarm, "L2: there is no alarm: {:?}", view.alarms);
     }

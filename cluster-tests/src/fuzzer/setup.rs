@@ -1,18 +1,16 @@
 //! The cluster of a run.
 
-use std::fs;
-use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use humantime::format_duration;
-use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, PKCS_ED25519};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use simulator::clocks::set_drift;
 
 use super::any;
 use crate::cluster::Plan;
+use crate::simulation::certificates;
 
 /// The most that a monotonic clock may gain or lose, in parts per million (ARCHITECTURE.md).
 pub const DRIFT_PPM_MAX: i64 = 1_000;
@@ -74,7 +72,7 @@ impl Setup {
             set_drift(host.into(), any([-DRIFT_PPM_MAX, 0, DRIFT_PPM_MAX]));
         }
         let voters = any([3, 3, 5]);
-        let setup = Self {
+        Self {
             shape: match fastrand::u8(..10) {
                 0 => Shape::Crowd,
                 1 | 2 => Shape::BrokenMinority,
@@ -100,11 +98,7 @@ impl Setup {
                 ("--sentinel-ttl", "2s"),
                 ("--eureka", "true"),
             ],
-        };
-        if setup.has_tokens() {
-            write_certificates(&certificates());
         }
-        setup
     }
 
     pub fn has_tokens(&self) -> bool {
@@ -115,7 +109,7 @@ impl Setup {
         let mut plan = Plan::new("").nodes(nodes);
         plan = plan.set("--election-timeout", format_duration(self.election_timeout));
         if self.has_tokens() {
-            plan = plan.set("--certs", certificates().display());
+            plan = plan.set("--certs", certificates());
         }
         if self.security == Security::OptionalTokens {
             plan = plan.set("--allow-unauthenticated", true);
@@ -147,23 +141,4 @@ pub fn token_body(name: &str) -> Value {
         json!({})
     };
     json!({"grants": [grant], "quotas": quotas, "sha256": format!("{:x}", Sha256::digest(token_text(name)))})
-}
-
-fn certificates() -> PathBuf {
-    simulator::folder().join("certs")
-}
-
-/// Writes one certificate for all nodes, which is valid whatever their clocks say.
-fn write_certificates(folder: &Path) {
-    let new_key = || KeyPair::generate_for(&PKCS_ED25519).expect("a key");
-    let (ca_key, key, mut ca) = (new_key(), new_key(), CertificateParams::default());
-    ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let ca_pem = ca.self_signed(&ca_key).expect("it is signed").pem();
-    let node = CertificateParams::new(["node.roster".to_owned()]).expect("a name");
-    let pem = node.signed_by(&key, &Issuer::new(ca, ca_key)).expect("it is signed").pem();
-    fs::create_dir(folder).expect("a folder");
-    for (name, text) in [("ca.crt", ca_pem), ("tls.crt", pem), ("tls.key", key.serialize_pem())] {
-        fs::write(folder.join(name), text).expect("it is written");
-        fs::set_permissions(folder.join(name), PermissionsExt::from_mode(0o600)).expect("its own");
-    }
 }

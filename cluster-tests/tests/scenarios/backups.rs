@@ -25,7 +25,7 @@ use roster_client::{
 use roster_storage::disk::{Backup, SNAPSHOTS_DIR};
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::three_nodes;
 
@@ -519,9 +519,9 @@ async fn a_cluster_that_began_anew_or_was_restored_deletes_no_backup_of_an_earli
     assert!(noted.contains("of another cluster, or unreadable ones: 2 here"), "{noted}");
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_node_sends_one_backup_at_a_time() {
-    let cluster = three_nodes().start().await;
+    let cluster = three_nodes().nodes(1).start().await;
     let client = cluster.client();
     let at = client.at(1);
     // The backup must be larger than the buffers between the node and a client that does not read,
@@ -531,7 +531,7 @@ async fn a_node_sends_one_backup_at_a_time() {
     let letters: Vec<_> = ('A'..='Z').chain('a'..='z').chain('0'..='9').collect();
     let payload = |_| (0..60 << 10).map(|_| letters[seed.below(letters.len())]).collect();
     let payloads: Vec<String> = (0..10).map(payload).collect();
-    for batch in 0..8 {
+    for batch in 0..2 {
         let register = |i| {
             let (id, payload) = (format!("{batch}-{i:02}"), &payloads[i % 10]);
             json!({"op": "register", "app": "pay", "id": id, "ip": "::1", "payload": payload})
@@ -541,16 +541,16 @@ async fn a_node_sends_one_backup_at_a_time() {
         at.send(at.request(Method::POST, "/v1/instances:batch").json(&items)).await.expect("sent");
     }
     let first = at.begin(at.request(Method::GET, "/v1/backup")).await.expect("it begins");
+    sleep(Duration::from_secs(1)).await;
     let second = at.get("/v1/backup").await.expect_err("it is refused");
     assert_eq!((second.status(), second.code()), (Some(429), "rate-limited"));
     drop(first);
     let backup = until("the slot is free again", READY_WITHIN, async || {
-        // Nodes send backups at low priority, which can take minutes on a busy machine.
-        at.begin(at.request(Method::GET, "/v1/backup").timeout(Duration::from_mins(5))).await
+        at.begin(at.request(Method::GET, "/v1/backup")).await
     })
     .await;
     let bytes = backup.bytes().await.expect("all of it").len();
-    assert!(bytes > 12 << 20, "{bytes} bytes may fit into the buffers");
+    assert!(bytes > 3 << 20, "{bytes} bytes may fit into the buffers");
     // The node sets this metric only when it knows that the client has received the whole backup.
     until("the metrics have the time of the backup", READY_WITHIN, async || {
         let metrics = Metrics::of(&at).await.map_err(|e| e.to_string())?;

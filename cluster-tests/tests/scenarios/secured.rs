@@ -17,7 +17,9 @@ use cluster_tests::load::{Load, Shape};
 use cluster_tests::metrics::Metrics;
 use cluster_tests::ports;
 use cluster_tests::seed::Seed;
+use cluster_tests::simulation::certificates;
 use cluster_tests::wait::until;
+use cluster_tests::{apply, simulated};
 use rcgen::{
     BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     date_time_ymd,
@@ -56,10 +58,10 @@ fn install(cluster: &Cluster, from: &Path, cas: &str, live: &Path) {
 }
 
 /// Restarts all nodes, one after another.
-async fn restart_all(cluster: &mut Cluster, live: &Path, more: &[&str]) {
+async fn restart_all(cluster: &mut Cluster, more: &[&str]) {
     for id in cluster.ids() {
         cluster.stop(id).await;
-        cluster.start(id, &[&["--certs", &certs(live, id)], more].concat());
+        cluster.start(id, more);
         cluster.ready().await;
     }
 }
@@ -72,17 +74,15 @@ async fn wait_for_log(cluster: &Cluster, id: u64, line: &str, count: usize) {
     .await;
 }
 
-/// Sends heartbeats to all nodes, each over a new connection, until `stop` is set. Panics if a
-/// heartbeat fails.
-fn heartbeats_over_new_connections(cluster: &Cluster, stop: Arc<AtomicBool>) -> JoinHandle<()> {
+/// Asks all nodes for their status, each time over a new connection, until `stop` is set. Panics if
+/// a request fails. It needs no leader, which a busy machine may lose at any time.
+fn requests_over_new_connections(cluster: &Cluster, stop: Arc<AtomicBool>) -> JoinHandle<()> {
     let client = cluster.client();
     tokio::spawn(async move {
-        let one = client.at(1).register("new", "one", "1m").await.expect("registered");
         while !stop.load(Ordering::Relaxed) {
             let client = client.reconnected();
             for id in client.ids() {
-                let renewed = client.at(id).heartbeat("new", "one", one.incarnation).await;
-                renewed.unwrap_or_else(|e| panic!("node {id}: {e}"));
+                client.at(id).node().await.unwrap_or_else(|e| panic!("node {id}: {e}"));
             }
         }
     })
@@ -101,33 +101,45 @@ fn load(client: &Client, history: &History, app: &str) -> Load {
     Load::start(client, history, &shape, &mut Seed::from_env("secured"))
 }
 
-#[tokio::test]
-async fn an_open_cluster_is_secured_and_gets_new_certificates_and_cas_under_load() {
+#[apply(simulated)]
+async fn an_open_cluster_is_secured_node_by_node_under_load() {
     let mut cluster = three_nodes().start().await;
+    let history = History::new();
+    let open = load(&cluster.client(), &history, "open");
+    restart_all(&mut cluster, &["--certs", &certificates(), "--allow-unauthenticated"]).await;
+    cluster.use_token().await;
+    let secured = load(&cluster.client(), &history, "secured");
+    open.stop().await;
+    restart_all(&mut cluster, &["--certs", &certificates()]).await;
+    secured.stop().await;
+    history.check(&cluster).await;
+    let refused = cluster.client().with_token(None).at(1).get("/v1/apps").await;
+    assert_eq!(refused.expect_err("it has no token").status(), Some(401));
+}
+
+#[tokio::test]
+async fn nodes_get_new_certificates_and_cas_while_clients_connect() {
+    let mut cluster = three_nodes().prepare();
     let (old, new) = (cluster.create_certificates("a", &[]), cluster.create_certificates("b", &[]));
     let ca_of = |folder: &Path| fs::read_to_string(folder.join("ca.crt")).expect("a CA");
     let (old_ca, new_ca) = (ca_of(&old), ca_of(&new));
     let both_cas = format!("{old_ca}{new_ca}");
     let live = old.with_file_name("live");
     install(&cluster, &old, &old_ca, &live);
-
-    let history = History::new();
-    let open = load(&cluster.client(), &history, "open");
-    restart_all(&mut cluster, &live, &["--allow-unauthenticated"]).await;
+    // Such nodes serve clients with and without TLS at one port.
+    for id in cluster.ids() {
+        cluster.start(id, &["--certs", &certs(&live, id), "--allow-unauthenticated"]);
+    }
+    cluster.ready().await;
     cluster.create_token(1).await;
     let ca_file = live.join("clients-ca.crt");
     fs::write(&ca_file, &both_cas).expect("it is written");
     cluster.use_credentials(Credentials { ca_file, token: TOKEN.into() });
     // Waits until all nodes know the token: `leader` needs an answer from each of them.
     cluster.leader().await;
-    let secured = load(&cluster.client(), &history, "secured");
-    open.stop().await;
-    restart_all(&mut cluster, &live, &[]).await;
-    secured.stop().await;
-    history.check(&cluster).await;
 
     let stop = Arc::new(AtomicBool::new(false));
-    let heartbeats = heartbeats_over_new_connections(&cluster, stop.clone());
+    let requests = requests_over_new_connections(&cluster, stop.clone());
     cluster.create_certificates("a", &["--replace"]);
     let steps = [(&old, &old_ca), (&old, &both_cas), (&new, &both_cas), (&new, &new_ca)];
     for (count, (from, cas)) in (1..).zip(steps) {
@@ -142,7 +154,7 @@ async fn an_open_cluster_is_secured_and_gets_new_certificates_and_cas_under_load
     let mut alarms = status["alarms"].as_array().expect("a list").iter();
     assert!(alarms.any(|alarm| alarm["code"] == "certificate-unused"), "{status}");
     stop.store(true, Ordering::Relaxed);
-    heartbeats.await.expect("no heartbeat failed");
+    requests.await.expect("no request failed");
 
     // Existing connections between the nodes still use the old certificates. Restart a node to
     // check that the nodes can also open new connections to each other.

@@ -8,16 +8,18 @@ use cluster_tests::client::{CallError, CallResult, Client, Credentials, NodeClie
 use cluster_tests::cluster::{Cluster, READY_WITHIN, TOKEN};
 use cluster_tests::faults::files_in;
 use cluster_tests::metrics::Metrics;
+use cluster_tests::simulation::certificates;
 use cluster_tests::wait::until;
 use cluster_tests::watch::{Form, Line, Stream};
+use cluster_tests::{apply, simulated};
 use futures::future::join_all;
 use reqwest::Method;
-use roster_server::runtime::process::raise_file_limit;
 use roster_storage::disk::Backup;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::time::timeout;
 
+use super::restart_all;
 use crate::three_nodes;
 
 /// An API token named `ci`. The next two constants are the start of its secret, and its SHA-256.
@@ -135,25 +137,25 @@ fn add_files(folder: &Path, sources: &mut Vec<(String, String)>) {
     }
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn no_watch_gets_a_change_after_the_revocation_of_its_token() {
-    raise_file_limit();
-    let folder = TempDir::new().expect("a folder");
-    let (cluster, client) = secured_node(folder.path(), "info").await;
-    let admin = cluster.client();
+    let mut cluster = three_nodes().nodes(1).set("--certs", certificates()).prepare();
+    cluster.start(1, &["--allow-unauthenticated"]);
+    cluster.ready().await;
+    cluster.use_token().await;
+    restart_all(&mut cluster, &[]).await;
+    let (admin, client) = (cluster.client(), cluster.client().with_token(Some(CI.into())));
+    let token = json!({"grants": ["join pay"], "sha256": CI_SHA256});
+    admin.at(1).put("/v1/tokens/ci", &token).await.expect("created");
     admin.at(1).register("pay", "first", "10m").await.expect("registered");
-    let mut watches = Vec::new();
-    // An HTTP/2 connection carries a limited number of concurrent requests, so use a new connection
-    // for every 100 watches.
-    for _ in 0..WATCHES / 100 {
-        let client = client.reconnected();
-        for _ in 0..100 {
-            let watch = Stream::open(&client.at(1), "app=pay&kind=instance", Form::Lines).await;
-            let mut watch = watch.expect("it begins");
-            while !matches!(watch.next().await.expect("a line"), Line::Event(_)) {}
-            watches.push(last_revision(watch));
-        }
-    }
+    let ci = client.at(1);
+    let watches = join_all((0..WATCHES).map(async |_| {
+        let watch = Stream::open(&ci, "app=pay&kind=instance", Form::Lines).await;
+        let mut watch = watch.expect("it begins");
+        while !matches!(watch.next().await.expect("a line"), Line::InitialStateEnd(_)) {}
+        watch
+    }))
+    .await;
     let write = async |ids: std::ops::Range<u32>| {
         for id in ids {
             admin.at(1).register("pay", &id.to_string(), "10m").await?;
@@ -166,7 +168,7 @@ async fn no_watch_gets_a_change_after_the_revocation_of_its_token() {
         let revoked = admin.delete("/v1/tokens/ci").await?;
         write(6..9).await.map(|()| revoked.revision)
     };
-    let watches = timeout(READY_WITHIN, join_all(watches));
+    let watches = timeout(READY_WITHIN, join_all(watches.into_iter().map(last_revision)));
     let (written, revoked, last) = tokio::join!(write(3..6), revoke, watches);
     let revoked = written.and(revoked).expect("all writes succeed");
     let last = last.expect("all watches end").into_iter().max().expect("there are watches");
