@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use cluster_tests::client::{CallError, CallResult, Client, Credentials, NodeClient, instance};
+use cluster_tests::client::{CallResult, Client, Credentials, NodeClient, instance};
 use cluster_tests::cluster::{Cluster, READY_WITHIN, TOKEN};
 use cluster_tests::faults::files_in;
 use cluster_tests::metrics::Metrics;
@@ -17,7 +17,7 @@ use reqwest::Method;
 use roster_storage::disk::Backup;
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::restart_all;
 use crate::three_nodes;
@@ -156,23 +156,21 @@ async fn no_watch_gets_a_change_after_the_revocation_of_its_token() {
         watch
     }))
     .await;
-    let write = async |ids: std::ops::Range<u32>| {
-        for id in ids {
-            admin.at(1).register("pay", &id.to_string(), "10m").await?;
-        }
-        Ok::<_, CallError>(())
-    };
-    write(0..3).await.expect("registered");
     let admin = admin.at(1);
-    let revoke = async {
-        let revoked = admin.delete("/v1/tokens/ci").await?;
-        write(6..9).await.map(|()| revoked.revision)
+    let register = async |id| admin.register("pay", id, "10m").await.expect("registered");
+    let writes = async {
+        let before = register("before").await.incarnation.0;
+        // The watches have this change by then, and wait for the next one.
+        sleep(Duration::from_secs(1)).await;
+        let revoked = admin.delete("/v1/tokens/ci").await.expect("revoked").revision;
+        register("after").await;
+        before..=revoked
     };
-    let watches = timeout(READY_WITHIN, join_all(watches.into_iter().map(last_revision)));
-    let (written, revoked, last) = tokio::join!(write(3..6), revoke, watches);
-    let revoked = written.and(revoked).expect("all writes succeed");
-    let last = last.expect("all watches end").into_iter().max().expect("there are watches");
-    assert!(last <= revoked, "a watch got revision {last}, the token was revoked at {revoked}");
+    let ends = timeout(READY_WITHIN, join_all(watches.into_iter().map(last_revision)));
+    let (allowed, ends) = tokio::join!(writes, ends);
+    for last in ends.expect("all watches end") {
+        assert!(allowed.contains(&last), "a watch ended at revision {last}, not in {allowed:?}");
+    }
 }
 
 const ACQUIRE: &str = "/v1/locks/pay/acquire";
