@@ -39,7 +39,9 @@ impl Program {
         let (action, field) = any([("override", "state"), ("health", "status")]);
         let request = self.request(Method::PUT, format!("{path}/{action}?wait=7s")).patient();
         let answer = self.call_in_order(&request.json(json!({field: "draining"}))).await.ok();
-        let complete = answer.filter(|it| it.json()["drain"]["complete"] == true);
+        let drain = answer.as_ref().map(|it| it.json()["drain"].take()).unwrap_or_default();
+        log(format!("the drain of {path}: {drain}"));
+        let complete = answer.filter(|_| drain["complete"] == true);
         if let Some(answer) = &complete {
             self.checker.drained(Record::new("instance", &app, id), answer.revision);
             serve().await;
@@ -48,7 +50,8 @@ impl Program {
         following.abort();
         self.checker.acknowledged(&newcomer, u64::MAX);
         drop(self.call(&self.request(Method::DELETE, format!("/v1/subscribers/{newcomer}"))).await);
-        (complete.is_some() || self.shared.has_broken_nodes).then_some(())
+        (complete.is_some() || self.shared.has_broken_nodes || lacks_only_refused_watches(&drain))
+            .then_some(())
     }
 
     pub(super) async fn subscribe(self: &Rc<Self>) -> Option<()> {
@@ -93,4 +96,15 @@ impl Program {
         let request = self.request(Method::PUT, format!("/v1/subscribers/{name}"));
         drop(self.call(&request.json(json!({"revision": revision}))).await);
     }
+}
+
+/// A watch that is refused as `compacted` lacks the change, and is expected back. In a crowd, there
+/// is always one.
+fn lacks_only_refused_watches(drain: &Value) -> bool {
+    let is_refused =
+        |it: &Value| it["connected"] == false && it["id"].is_null() && it["revision"].is_null();
+    drain["unanswered_nodes"] == json!([])
+        && drain["lacking"]
+            .as_array()
+            .is_some_and(|all| !all.is_empty() && all.iter().all(is_refused))
 }
