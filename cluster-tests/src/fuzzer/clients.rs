@@ -393,7 +393,10 @@ impl Program {
             Job::KeepAlive => self.keep_alive().await.ok().and(None),
             Job::FallSilent => self.fall_silent().await.ok().and(None),
             Job::Watch => self.watch().await.ok().and(None),
-            Job::Lock | Job::Lead => self.hold(job).await.ok().and(None),
+            // If a lock has no room in its queue, chance decides who gets it.
+            Job::Lock | Job::Lead => {
+                self.hold(job).await.err()?.is(Code::RateLimited).then_some(())
+            }
             Job::LockImpatiently(_) => self.lock_impatiently(job).await.ok().and(None),
             Job::WorkOnShards => self.work_on_shards().await.ok().and(None),
             Job::JoinRing => self.join_ring().await.ok().and(None),
