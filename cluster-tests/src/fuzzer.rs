@@ -87,7 +87,8 @@ pub fn run(case: &Case) -> Outcome {
     let probe = Probe::new(case.clone());
     let own = probe.clone();
     let main = || own.clone().apart("fuzzer", async { Fuzzer::start(own).await.run().await });
-    let run = simulator::run(case.seed, main);
+    let mut run = simulator::run(case.seed, main);
+    run.failure = run.failure.map(|it| it.replacen("assertion `left == right` failed: ", "", 1));
     Outcome { run, parts: probe.parts(), reached: probe.reached() }
 }
 

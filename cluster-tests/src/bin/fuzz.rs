@@ -90,8 +90,8 @@ fn main() -> ExitCode {
         }
     });
     let Totals { passed, failed, simulated, reached } = totals.into_inner();
-    let has_marks =
-        (passed + failed == 1 && !arguments.marks) || report_marks(&reached, &arguments);
+    let wants_marks = passed + failed > 1 || arguments.marks || arguments.require_marks;
+    let has_marks = !wants_marks || report_marks(&reached, &arguments);
     let (simulated, took) = (simulated.as_secs(), began.elapsed().as_secs_f64());
     println!("{passed} seeds passed, {failed} failed; {simulated} s simulated in {took:.1} s");
     if failed == 0 && has_marks { ExitCode::SUCCESS } else { ExitCode::FAILURE }
