@@ -149,6 +149,7 @@ struct Shared {
     /// The node that the steady client does not reach.
     unreached: Option<u64>,
     has_broken_nodes: bool,
+    is_crowd: bool,
     /// The longest pause between two runs of a job.
     pause_ms_max: u64,
     /// Ends the pauses of all jobs.
@@ -202,6 +203,7 @@ impl Clients {
             nodes: Mutex::default(),
             unreached,
             has_broken_nodes,
+            is_crowd: setup.shape == Shape::Crowd,
             pause_ms_max,
             surge: Notify::new(),
             checker,
@@ -395,7 +397,8 @@ impl Program {
             Job::Watch => self.watch().await.ok().and(None),
             // If a lock has no room in its queue, chance decides who gets it.
             Job::Lock | Job::Lead => {
-                self.hold(job).await.err()?.is(Code::RateLimited).then_some(())
+                let is_full = self.hold(job).await.err()?.is(Code::RateLimited);
+                (is_full && self.shared.probe.has_shrunk("LOCK_REQUESTS_MAX")).then_some(())
             }
             Job::LockImpatiently(_) => self.lock_impatiently(job).await.ok().and(None),
             Job::WorkOnShards => self.work_on_shards().await.ok().and(None),

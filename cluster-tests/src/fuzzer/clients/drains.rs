@@ -50,8 +50,8 @@ impl Program {
         following.abort();
         self.checker.acknowledged(&newcomer, u64::MAX);
         drop(self.call(&self.request(Method::DELETE, format!("/v1/subscribers/{newcomer}"))).await);
-        (complete.is_some() || self.shared.has_broken_nodes || lacks_only_refused_watches(&drain))
-            .then_some(())
+        let is_crowded_out = self.shared.is_crowd && lacks_only_refused_watches(&drain);
+        (complete.is_some() || self.shared.has_broken_nodes || is_crowded_out).then_some(())
     }
 
     pub(super) async fn subscribe(self: &Rc<Self>) -> Option<()> {
