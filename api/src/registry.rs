@@ -154,6 +154,11 @@ pub trait Health: Send + Sync {
     /// Returns the leader, if this node knows one that has a majority.
     fn leader(&self) -> Option<NodeId>;
 
+    /// Returns whether this node has such a leader, and gets its entries.
+    fn is_in_touch(&self) -> bool {
+        self.leader().is_some()
+    }
+
     /// Returns this node's own status. Works without a leader.
     fn node(&self) -> NodeStatus;
 

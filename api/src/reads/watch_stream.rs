@@ -74,6 +74,11 @@ pub(crate) struct WatchOptions {
 }
 
 impl WatchOptions {
+    /// Returns whether the others may be going on without this node, and the watcher minds that.
+    fn may_miss_changes(&self, api: &Api) -> bool {
+        self.reading.consistency != Consistency::Stale && !api.registry.is_in_touch()
+    }
+
     /// Returns whether an event is an assignment in the shard set that the watch is for. Returns
     /// true for all events if the watch is not restricted to a set.
     fn is_of_set(&self, event: &Event) -> bool {
@@ -92,8 +97,8 @@ pub(crate) struct WatchStream {
     phase: Phase,
     bookmark_every: Duration,
     bookmark_due: Instant,
-    /// True if the node had no leader at the last bookmark.
-    was_leaderless: bool,
+    /// True if the node was out of touch with the leader at the last bookmark.
+    was_out_of_touch: bool,
     subscription: Option<Subscription>,
 }
 
@@ -187,6 +192,10 @@ impl WatchStream {
         let (phase, revision) = match options.from {
             None => begin_initial_state(&api, &options, &mut frames).await?,
             Some(from) => {
+                // This waits for an election, and otherwise makes the client turn to another node.
+                if options.may_miss_changes(&api) {
+                    api.read(&options.interest, options.reading).await?;
+                }
                 match api.registry.follow(options.interest.clone(), from, options.max_wait).await? {
                     Ok(feed) => (Phase::Changes(ChangeStream::new(feed, from)), from),
                     Err(SubscribeError::Compacted { restart_from }) if options.restart => {
@@ -208,7 +217,7 @@ impl WatchStream {
             phase,
             bookmark_every,
             bookmark_due,
-            was_leaderless: false,
+            was_out_of_touch: false,
             subscription,
         };
         Ok((stream, revision))
@@ -229,6 +238,7 @@ impl WatchStream {
                 Phase::Changes(_) => self.follow().await,
             }
         }
+        sometimes!("a watch ended with its token's grant");
         self.frames = Frames::new(self.options.format);
         self.end(&Mark::Forbidden);
         Some(self.frames.take())
@@ -349,13 +359,11 @@ impl WatchStream {
         }
     }
 
-    /// Writes a bookmark. If the node has no leader for the second time in a row, the others may be
-    /// going on without it, so the watch ends instead, unless it has asked for stale data.
+    /// Writes a bookmark, or ends the watch if it may miss changes for the second time in a row.
     fn bookmark(&mut self, revision: Revision) {
-        let is_leaderless = self.options.reading.consistency != Consistency::Stale
-            && self.api.registry.leader().is_none();
-        if replace(&mut self.was_leaderless, is_leaderless) && is_leaderless {
-            sometimes!("a node without a leader sent a watcher away");
+        let is_out_of_touch = self.options.may_miss_changes(&self.api);
+        if replace(&mut self.was_out_of_touch, is_out_of_touch) && is_out_of_touch {
+            sometimes!("a node that was out of touch sent a watcher away");
             return self.end(&Mark::Bye(revision));
         }
         self.frames.mark(&Mark::Bookmark(revision));

@@ -9,6 +9,7 @@ use cluster_tests::wait::{holds_throughout, until};
 use cluster_tests::watch::{Form, Line, Stream};
 use cluster_tests::{apply, simulated};
 use futures::future::select_ok;
+use simulator::network::{Impairment, impair, reset};
 use tokio::time::sleep;
 
 use crate::three_nodes;
@@ -47,9 +48,10 @@ async fn a_node_that_is_cut_off_sends_its_watchers_away_unless_they_want_stale_d
     let from = client.at(leader).register("pay", "a", "10m").await.expect("registered").incarnation;
     let open = async |consistency| {
         let query = format!("app=pay&from={from}&consistency={consistency}");
-        Stream::open(&client.at(followers[0]), &query, Form::Lines).await.expect("it begins")
+        Stream::open(&client.at(followers[0]), &query, Form::Lines).await
     };
-    let (mut usual, mut stale) = (open("linearizable").await, open("stale").await);
+    let mut usual = open("linearizable").await.expect("it begins");
+    let mut stale = open("stale").await.expect("it begins");
     cluster.network().cut([(followers[0], leader), (followers[0], followers[1])]);
     client.at(leader).register("pay", "missed", "10m").await.expect("registered");
 
@@ -58,6 +60,25 @@ async fn a_node_that_is_cut_off_sends_its_watchers_away_unless_they_want_stale_d
     for _ in 0..3 {
         assert!(matches!(stale.next().await, Ok(Line::Bookmark(_))));
     }
+    assert_eq!(open("linearizable").await.err().expect("it is not resumed").code(), "no-leader");
+    open("stale").await.expect("it is resumed");
+}
+
+#[apply(simulated)]
+async fn a_node_that_reaches_the_leader_but_gets_no_entries_sends_its_watchers_away() {
+    let cluster = three_nodes().start().await;
+    let (client, (leader, followers)) = (cluster.client(), cluster.leader_and_followers().await);
+    let from = client.at(leader).register("pay", "a", "10m").await.expect("registered").incarnation;
+    let (walled, query) = (followers[0], format!("app=pay&from={from}"));
+    let open = async || Stream::open(&client.at(walled), &query, Form::Lines).await;
+    let mut watch = open().await.expect("it begins");
+    let _firewall = impair(Impairment::Refusal, move |from, to| (from, to) == (leader, walled));
+    reset(leader, walled);
+    client.at(leader).register("pay", "missed", "10m").await.expect("registered");
+
+    assert!(matches!(watch.next().await, Ok(Line::Bookmark(_))));
+    assert!(matches!(watch.next().await, Ok(Line::Bye(revision)) if revision == from.0));
+    assert!(open().await.is_err());
 }
 
 #[apply(simulated)]

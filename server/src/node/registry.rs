@@ -301,6 +301,10 @@ impl Health for Node {
         self.running()?.replica.leader_status.leader()
     }
 
+    fn is_in_touch(&self) -> bool {
+        self.leader().is_some() && self.running().is_some_and(|it| it.replica.caught_up().is_ok())
+    }
+
     fn is_ready(&self) -> bool {
         self.checks().iter().all(|check| check.result.is_ok())
     }
