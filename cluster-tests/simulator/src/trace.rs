@@ -35,12 +35,13 @@ impl Trace {
     }
 
     /// Returns the lines that may explain a failure: the last ones, and before them those that have
-    /// a name or a long number of its `message`, and those of the main process.
+    /// a name or a long number of its `message`, and those of the main process and of any that it names.
+    /// If it says that something is so "since 1.5s", also the same kinds of lines up to just after then.
     pub fn about(&self, message: &str) -> String {
         let words = message.split(|c: char| !c.is_alphanumeric() && !"/-_.:".contains(c));
         let is_subject = |word: &&str| {
             (word.len() > 2 && word.contains('/'))
-                || (word.len() > 9 && word.parse::<u64>().is_ok())
+                || (word.len() > 9 && word.chars().all(|c| c.is_ascii_hexdigit()))
         };
         let subjects =
             Vec::from_iter(words.map(|word| word.trim_end_matches(['.', ':'])).filter(is_subject));
@@ -54,12 +55,21 @@ impl Trace {
                 .any(|it| line.contains(it))
         };
         let is_main = |line: &str| line.split_whitespace().nth(1) == Some(crate::MAIN_NAME);
-        let last = |wanted: &dyn Fn(&str) -> bool| {
-            let lines = self.lines.iter().enumerate().rev().filter(|(_, line)| wanted(line));
-            Vec::from_iter(lines.take(LINES_SHOWN))
+        let is_named = |line: &str| {
+            let name = Vec::from_iter(line.split_whitespace().skip(1).take(2)).join(" ");
+            message.contains(&name)
         };
-        let shown =
-            BTreeMap::from_iter([last(&|_| true), last(&is_about), last(&is_main)].concat());
+        let seconds = |text: &str| text.trim_start().split(['s', ' ']).next()?.parse::<f64>().ok();
+        let moments = message.split("since ").skip(1).filter_map(seconds);
+        let mut shown = BTreeMap::new();
+        for moment in moments.chain([f64::MAX]) {
+            let end = self.lines.partition_point(|line| seconds(line) <= Some(moment));
+            let lines = self.lines.iter().enumerate().take(end + LINES_SHOWN / 3).rev();
+            for wanted in [&|_: &str| true, &is_about as &dyn Fn(&str) -> bool, &is_main, &is_named]
+            {
+                shown.extend(lines.clone().filter(|(_, line)| wanted(line)).take(LINES_SHOWN));
+            }
+        }
         Vec::from_iter(shown.values().map(|line| format!("{line:.LINE_CHARS_MAX$}"))).join("\n")
     }
 }
@@ -74,4 +84,21 @@ pub fn log(line: impl fmt::Display) {
         let seconds = simulation.now.as_secs_f64();
         simulation.trace.lines.push(format!("{seconds:8.3} {:<9} {line}", process.name));
     });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failure_shows_the_moment_and_the_process_that_it_names() {
+        let line = |second: u32| {
+            let name = if second == 500 { "node 3" } else { "node 1" };
+            format!("{second:4}.000 {name:<9} step {second}.")
+        };
+        let trace = Trace { lines: (0..1_000).map(line).collect(), ..Trace::default() };
+        let shown = trace.about("L5: node 3 has been idle since 100.5s");
+        let has = |second| shown.contains(&line(second));
+        assert_eq!([99, 101, 300, 500, 999].map(has), [true, true, false, true, true]);
+    }
 }
