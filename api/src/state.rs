@@ -10,6 +10,7 @@ use futures::future::BoxFuture;
 use http::request::Parts;
 use http::{Extensions, HeaderMap, StatusCode};
 use parking_lot::Mutex;
+use roster_probes::sometimes;
 use roster_registry::command::Operation;
 use roster_registry::names::Revision;
 use roster_registry::version::Version;
@@ -96,6 +97,7 @@ impl ApiState {
             // token may be valid, so answer `not-ready`, which clients retry, instead of 401.
             let is_behind =
                 refused.status() == StatusCode::UNAUTHORIZED && !self.registry.is_ready();
+            sometimes!(is_behind, "a node that was not ready did not know a token");
             let why = "this node is not ready, and may not know this token yet; use another one";
             if is_behind { ApiError::not_ready(why).in_place_of(refused) } else { refused }
         })?;
@@ -179,7 +181,10 @@ impl Api {
     ) -> Result<Arc<Version>, ApiError> {
         match timeout(LEADER_WAIT, self.read(subject.clone(), LINEARIZABLE_READ)).await {
             Ok(Ok(version)) => Ok(version),
-            Ok(Err(_)) | Err(_) => self.read(subject, STALE_READ).await,
+            Ok(Err(_)) | Err(_) => {
+                sometimes!("a client of another registry got a stale answer");
+                self.read(subject, STALE_READ).await
+            }
         }
     }
 }

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
-use roster_probes::sometimes;
+use roster_probes::{limit, sometimes};
 use roster_registry::access::Readable;
 use roster_registry::names::{AppName, InstanceId, NodeId, Revision, TokenName};
 use roster_wire::subscriber::SubscriberView;
@@ -389,7 +389,7 @@ impl Table {
         let Some(entry) = self.entries.get_mut(&number) else { return };
         let subscriber = &entry.subscriber;
         let used = self.absent_bytes.entry(subscriber.token.clone()).or_default();
-        if *used >= ABSENT_BYTES_MAX {
+        if *used >= limit!(ABSENT_BYTES_MAX) {
             return self.remove(number);
         }
         *used += subscriber.bytes();

@@ -42,6 +42,9 @@ pub use shrink::shrink;
 /// The number of rounds in the safety phase; a crowd has half as many.
 const ROUNDS: usize = 6;
 
+/// The faults of a few rounds outlast the steady client's TTL, and two bookmarks of a watch.
+const LONG_ROUND_MS: RangeInclusive<u64> = 9_000..=20_000;
+
 /// Time limit for all that has to happen when there are no faults.
 const RECOVERS_WITHIN: Duration = Duration::from_secs(60);
 
@@ -73,6 +76,8 @@ pub struct Outcome {
     pub run: Run,
     /// The rounds, faults, operations, jobs and small limits that the run has had, by name.
     pub parts: Vec<String>,
+    /// The parts that were to be left out, and that the run has not come to.
+    pub unmet: Vec<String>,
     pub reached: BTreeSet<Mark>,
 }
 
@@ -89,7 +94,7 @@ pub fn run(case: &Case) -> Outcome {
     let main = || own.clone().apart("fuzzer", async { Fuzzer::start(own).await.run().await });
     let mut run = simulator::run(case.seed, main);
     run.failure = run.failure.map(|it| it.replacen("assertion `left == right` failed: ", "", 1));
-    Outcome { run, parts: probe.parts(), reached: probe.reached() }
+    Outcome { run, parts: probe.parts(), unmet: probe.unmet(), reached: probe.reached() }
 }
 
 struct Fuzzer {
@@ -180,7 +185,8 @@ impl Fuzzer {
 
     async fn round(&mut self, round: usize, faults_max: usize) {
         let pauses = Vec::from_iter((0..fastrand::usize(1..=faults_max)).map(|_| any_short_time()));
-        let (before, after, elects) = (any_ms(0..=1_500), any_ms(0..=4_000), fastrand::bool());
+        let after = any_ms(if one_in(20) { LONG_ROUND_MS } else { 0..=4_000 });
+        let (before, elects) = (any_ms(0..=1_500), fastrand::bool());
         let (operates_at, head_start) =
             (fastrand::usize(..pauses.len()), any_ms(0..=any([0, 10, 100])));
         self.pass(before).await;
@@ -241,12 +247,15 @@ impl Fuzzer {
     ) -> T {
         let limit =
             if self.broken.is_empty() { RECOVERS_WITHIN } else { RECOVERS_BESIDE_BROKEN_WITHIN };
-        let end = now() + limit;
+        let began = now();
         loop {
             self.supervise();
             match probe(self).await {
                 Ok(found) => return found,
-                Err(why) => assert!(now() < end, "{what} within {limit:?}, but: {why}"),
+                Err(why) => assert!(
+                    now() < began + limit,
+                    "{what} within {limit:?} since {began:?}, but: {why}"
+                ),
             }
             sleep(TICK).await;
         }

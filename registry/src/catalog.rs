@@ -33,6 +33,8 @@ pub use builder::{CatalogBuilder, HashedRecords};
 pub use restore::{Restore, Restorer};
 pub use store::Inconsistent;
 
+use roster_probes::limit;
+
 use crate::access::{Access, Author, LOCAL, SessionKey};
 use crate::command::{Command, LEVEL, Outcome, Refusal, ReleasedBy, Reply};
 use crate::events::{Address, Event};
@@ -269,7 +271,7 @@ impl Catalog {
     fn advance(&mut self, at: At, with_events: bool, events: &mut Vec<Event>) {
         self.clock.cluster_ms = self.clock.cluster_ms.max(at.stamp.cluster_ms);
         self.clock.wall_ms = at.stamp.wall_ms;
-        for _ in 0..TIMERS_PER_ENTRY_MAX {
+        for _ in 0..limit!(TIMERS_PER_ENTRY_MAX) {
             match self.due.get_min() {
                 Some((when, timer))
                     if *when <= self.clock.cluster_ms && (with_events || !timer.has_events()) => {}

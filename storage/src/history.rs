@@ -49,7 +49,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::{Mutex, RwLock};
-use roster_probes::limit;
+use roster_probes::{limit, sometimes};
 
 use crate::volume::Volume;
 use block::{Block, Builder, Checked};
@@ -498,11 +498,12 @@ impl History {
         let stays = coming_from.or(coverage.rows().next_back().map(|row| row.from));
         let coming_bytes: u64 = coming.iter().map(|block| block.row.bytes).sum();
         let mut bytes = coverage.bytes() + coming_bytes;
-        let least_bytes = coverage.bytes().saturating_sub(TRIM_BYTES_MAX);
+        let least_bytes = coverage.bytes().saturating_sub(limit!(TRIM_BYTES_MAX));
         let oldest = || coverage.rows().take_while(|row| Some(row.from) != stays);
         // A block with a wrong time expires together with the next block that has a right one.
         let plausible = oldest().filter(|row| row.newest_ms <= now_ms.saturating_add(AHEAD_MS_MAX));
-        let expired = plausible.take_while(|row| row.newest_ms < cutoff_ms).take(TRIM_BLOCKS_MAX);
+        let expired =
+            plausible.take_while(|row| row.newest_ms < cutoff_ms).take(limit!(TRIM_BLOCKS_MAX));
         let last_expired = expired.last().map(|row| row.from);
         let removable = oldest().take_while(|row| {
             let is_beyond = bytes > self.limits.bytes_max || Some(row.from) <= last_expired;
@@ -510,7 +511,7 @@ impl History {
             bytes -= if is_removable { row.bytes } else { 0 };
             is_removable
         });
-        removable.take(TRIM_BLOCKS_MAX).cloned().collect()
+        removable.take(limit!(TRIM_BLOCKS_MAX)).cloned().collect()
     }
 
     /// Writes the blocks, their rows and all deletions in a single sled batch (`sled_store.rs` explains
@@ -529,6 +530,7 @@ impl History {
         }
         let mut expired_gaps = Vec::new();
         if let Some(last) = removed.last() {
+            sometimes!("old blocks left the history");
             // Starts at revision 0, so that it also removes leftover data of older blocks that have
             // lost their index row.
             self.remove(&mut batch, Revision(0)..=last.first())?;
@@ -651,7 +653,10 @@ impl History {
             let row = match self.following(upto) {
                 Lookup::Covered(row) => row,
                 Lookup::End => break,
-                Lookup::Missing(_) if upto > revision => break,
+                Lookup::Missing(_) if upto > revision => {
+                    sometimes!("a read of the history stopped in front of a gap");
+                    break;
+                }
                 Lookup::Missing(gap) => return Err(gap),
             };
             if may_touch(&marks, &row) {
@@ -666,10 +671,12 @@ impl History {
                 let room = count.max(1) - visible.len();
                 visible.extend(wanted.by_ref().take(room).cloned());
                 if wanted.next().is_some() {
+                    sometimes!("a read of the history ended within a block");
                     upto = visible.last().map_or(upto, |last| last.at.revision);
                     return Ok((visible, upto));
                 }
             }
+            sometimes!(!may_touch(&marks, &row), "a read of the history skipped a block");
             upto = row.upto;
         }
         Ok((visible, upto))

@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::RwLock;
+use roster_probes::sometimes;
 use roster_registry::access::Token;
 use roster_registry::catalog::Catalog;
 use roster_registry::command::{Command, Refusal};
@@ -236,6 +237,7 @@ impl Budget {
     }
 
     fn reached(&self, quota: Quota) -> ApiError {
+        sometimes!("a token reached a quota of a node");
         match self.token.as_ref().zip(self.quota(quota)) {
             Some(((token, _), limit)) => {
                 Refusal::QuotaReached { token: token.clone(), quota, limit }.into()

@@ -1,6 +1,7 @@
 //! `/v1/shard-sets/{set}/shards` and `/workers`: assignments of shards to workers, and their
 //! release.
 
+use roster_probes::limit;
 use roster_registry::catalog::{App, Catalog, ShardSet};
 use roster_registry::command::{CoveredApps, Refusal, Release, ReleasedBy};
 use roster_registry::events::Kind;
@@ -423,7 +424,7 @@ fn entries(shards: impl Iterator<Item = (ShardId, Revision)>) -> Vec<Vec<(ShardI
     for item in shards {
         let item_bytes = rmp_serde::to_vec_named(&item).map_or(COMMAND_BYTES_MAX, |b| b.len());
         match entries.last_mut() {
-            Some(entry) if entry.is_empty() || bytes + item_bytes <= COMMAND_BYTES_MAX => {
+            Some(entry) if entry.is_empty() || bytes + item_bytes <= limit!(COMMAND_BYTES_MAX) => {
                 entry.push(item);
             }
             _ => {

@@ -4,6 +4,7 @@
 use std::collections::HashSet;
 use std::iter::repeat_n;
 
+use roster_probes::{limit, sometimes};
 use roster_registry::command::{Batch, BatchItem, Operation, Request};
 use roster_registry::limits::COMMAND_BYTES_MAX;
 use roster_registry::names::{InstanceKey, Revision};
@@ -125,7 +126,7 @@ fn entries(items: Vec<BatchItem>, request: Option<Request>) -> Vec<(usize, Batch
     let (mut keys, mut bytes) = (HashSet::new(), 0);
     for item in items {
         let (key, item_bytes) = (key_of(&item).clone(), item.encoded_bytes_max());
-        let fits = bytes + item_bytes <= COMMAND_BYTES_MAX && !keys.contains(&key);
+        let fits = bytes + item_bytes <= limit!(COMMAND_BYTES_MAX) && !keys.contains(&key);
         match entries.last_mut().filter(|_| fits) {
             Some(entry) => entry.push(item),
             None => {
@@ -137,6 +138,7 @@ fn entries(items: Vec<BatchItem>, request: Option<Request>) -> Vec<(usize, Batch
         keys.insert(key);
         bytes += item_bytes;
     }
+    sometimes!(entries.len() > 1, "a batch was split into several entries");
     let command = |(part, items): (usize, Vec<_>)| {
         let request = request.clone().map(|request| Request { part: part as u32, ..request });
         (items.len(), Batch { items, request })

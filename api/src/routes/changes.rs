@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use roster_probes::limit;
 use roster_registry::events::{Change, EventFilter};
 use roster_registry::names::Revision;
 use roster_wire::event::{Changed, ChangesView};
@@ -128,7 +129,7 @@ async fn collect(
                     revision = change.at.revision;
                 }
                 claims.push(api.registry.budget.claim(Resource::Traffic, new_bytes)?);
-                if changed.len() > CHANGED_MAX {
+                if changed.len() > limit!(CHANGED_MAX) {
                     return Err(ApiError::too_much_changed(after, CHANGED_MAX, revision));
                 }
             }

@@ -440,6 +440,7 @@ impl Drop for QueueEntry {
         }
         let Ok(runtime) = Handle::try_current() else { return };
         let (api, withdrawal) = (self.api.clone(), self.withdrawal(true));
+        sometimes!("a client left without the answer to its lock request");
         let late = self.stage == Stage::Proposed;
         runtime.spawn(async move {
             sleep(RESUMES_WITHIN).await;

@@ -127,6 +127,9 @@ fn run(seed: u64, arguments: &Arguments, totals: &Mutex<Totals>) {
     if arguments.trace {
         println!("{}", outcome.run.trace.lines.join("\n"));
     }
+    if !outcome.unmet.is_empty() {
+        eprintln!("--without: seed {seed} has not come to {}", outcome.unmet.join(", "));
+    }
     let is_first_failure = {
         let mut totals = totals.lock();
         totals.simulated += outcome.run.lasted;

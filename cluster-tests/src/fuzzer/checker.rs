@@ -9,6 +9,7 @@ mod watches;
 mod writes;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -195,10 +196,17 @@ impl Checker {
         seen.newest = seen.newest.max(revision);
     }
 
-    /// Checks that an answer is that of this write at this revision. A node may also answer from the
-    /// state of that revision, if the write would be refused or change nothing.
-    pub fn wrote(&self, write: &Write, token: Option<&str>, revision: u64, answer: &Answer) {
-        let seen = self.0.lock();
+    /// Checks that an answer is that of this write at the last of the revisions `during` its request. A
+    /// node may also answer from the state of that revision, if the write would be refused or change
+    /// nothing.
+    pub fn wrote(
+        &self,
+        write: &Write,
+        token: Option<&str>,
+        during: RangeInclusive<u64>,
+        answer: &Answer,
+    ) {
+        let (seen, revision) = (self.0.lock(), *during.end());
         let step = seen.log.get(&revision);
         let step = step
             .unwrap_or_else(|| panic!("S1: {write:?} got revision {revision}, which no node has"));
@@ -210,11 +218,22 @@ impl Checker {
             (Write::Acquire { lock, by, waits: true, .. }, Ok(Reply::Holds(token))) => {
                 model.request(lock, by).is_some_and(|request| request.token == Some(*token))
             }
-            // Whoever shares the owner can end a wait at any moment, and begin another.
-            (Write::Acquire { waits: true, .. }, Err(_)) => true,
-            // A waiter that gives up is told of the holder at a later revision.
-            (Write::Acquire { .. }, Err(Code::LockHeld)) => {
-                seen.log.range(..revision).any(|(_, it)| it.write == *write && it.answer == *answer)
+            (Write::Acquire { by, .. }, Err(Code::UnknownSession))
+                if !model.sessions.contains_key(&by.session) =>
+            {
+                true
+            }
+            // A waiter that gives up is told of the holder at a later revision. Whoever shares its owner
+            // can end its wait, or take its place.
+            (Write::Acquire { lock, by, .. }, Err(Code::LockHeld)) => {
+                let is_queued = |it: &Step| it.write == *write && it.answer == Ok(Reply::Waits);
+                let steps = seen.log.range(during).map(|(_, it)| it);
+                let has_left = |it: &Step| {
+                    matches!(&it.write, Write::Leave { lock: left, by: who, .. } if (left, who) == (lock, by))
+                        || it.model.request(lock, by).is_none()
+                };
+                steps.clone().any(|it| it.write == *write && it.answer == *answer)
+                    || steps.skip_while(|it| !is_queued(it)).any(has_left)
             }
             (
                 Write::Patch(Patch { key, health: Some(health), .. }),
@@ -241,6 +260,7 @@ impl Checker {
                     repeatable: None,
                     call: 0,
                     write,
+                    postponed: [].into(),
                 };
                 model.clone().apply(&entry).1 == *answer
             }
@@ -372,8 +392,8 @@ impl Checker {
         self.0.lock().progress.entry(job.into()).or_default();
     }
 
-    /// Returns a job that has not succeeded since `time`.
-    pub fn idle_since(&self, time: Duration) -> Option<String> {
-        self.0.lock().progress.iter().find(|(_, last)| **last < time).map(|(job, _)| job.clone())
+    /// Returns a job that has not succeeded since `time`, and the time of its last success.
+    pub fn idle_since(&self, time: Duration) -> Option<(String, Duration)> {
+        self.0.lock().progress.clone().into_iter().find(|(_, last)| *last < time)
     }
 }

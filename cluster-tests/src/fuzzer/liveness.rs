@@ -68,17 +68,12 @@ impl Fuzzer {
             })
             .await;
         }
-        self.checker.set_calm(self.broken.is_empty() && !self.has_short_queues());
+        self.checker.set_calm(self.broken.is_empty() && !self.probe.starves_clients());
         for _ in 0..CALM.as_secs() {
             self.probe.begin_hiccups(CALM_HICCUP);
             self.pass(Duration::from_secs(1)).await;
         }
         self.probe.end_stalls();
-    }
-
-    /// Such nodes refuse heartbeats all the time, which pauses the TTLs.
-    fn has_short_queues(&self) -> bool {
-        self.probe.has_shrunk("waiting_max")
     }
 
     pub(super) async fn check_liveness(&mut self) {
@@ -89,13 +84,14 @@ impl Fuzzer {
         }
         self.pass(RETRANSMITTED_WITHIN.max(Duration::from_millis(STALL_MS_MAX))).await;
         self.calm_down().await;
-        if self.has_short_queues() {
+        if self.probe.starves_clients() {
             return;
         }
         self.check_evictions().await;
         self.check_priority().await;
         self.until("L5: all clients have to work again", async |it: &Self| {
-            it.checker.idle_since(began).map_or(Ok(()), |idle| Err(format!("{idle} does not")))
+            let idle = it.checker.idle_since(began);
+            idle.map_or(Ok(()), |(job, last)| Err(format!("{job} has not since {last:?}")))
         })
         .await;
         self.check_shards().await;
@@ -126,7 +122,9 @@ impl Fuzzer {
         self.until("L2: suspects that are not to be kept have to end", async |it: &Self| {
             let now = it.checker.model();
             let left = model.suspects().find(|key| now.suspects().any(|it| it == *key));
-            left.map_or(Ok(()), |key| Err(format!("{key:?} is left")))
+            left.map_or(Ok(()), |key| {
+                Err(format!("{key:?} of session {} is left", now.instances[key].session))
+            })
         })
         .await;
     }
@@ -179,8 +177,10 @@ impl Fuzzer {
             panic!("L1: the silent instance brief/silent-0 is not evicted: {found}");
         }
         let (_, left) = at.list("mass").await.expect("L5: a read succeeds");
+        // If they began one after the other, half of them have gone before their loss is a mass.
+        let gone = if self.probe.has_shrunk("COMMAND_BYTES_MAX") { MASS / 2 + 2 } else { MASS / 2 };
         assert!(
-            left.len() > MASS / 2,
+            left.len() > MASS - gone,
             "L2: only {} of {MASS} silent instances are left",
             left.len()
         );

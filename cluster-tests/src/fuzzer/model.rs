@@ -1,5 +1,5 @@
-//! A sequential model of apps, instances, sessions, documents, locks, tokens and the quota on
-//! objects. It says what each write in the agreed order must answer, and which records it leaves.
+//! A sequential model of apps, instances, sessions, documents, locks, tokens and their quotas. It
+//! says what each write in the agreed order must answer, and which records it leaves.
 //!
 //! It follows docs/http-api.md, and shares no code with `registry/`. It has no indexes, and looks at
 //! all records whenever that is simpler. Rings and shards are left to the checker's rules.
@@ -17,7 +17,7 @@ use locks::Request;
 pub use locks::{Lock, Owner};
 pub use records::{Record, Records, difference, document_text, instance_text, is_serving};
 pub use writes::{
-    Answer, Author, Condition, Entry, Key, Patch, Register, Repeatable, Reply, Write,
+    Answer, Author, Condition, Entry, Key, Patch, Quotas, Register, Repeatable, Reply, Write,
 };
 
 /// The TTL of a session that names none, and that of a persistent instance.
@@ -42,6 +42,7 @@ pub struct Model {
     pub overrides: OrdMap<Key, Override>,
     pub locks: OrdMap<Lock, Vec<Request>>,
     pub tokens: OrdMap<String, Token>,
+    shard_sets: OrdMap<String, ShardSet>,
     /// The first answers to requests with an idempotency key. No run outlasts them.
     answers: OrdMap<String, (Repeatable, u64, Answer)>,
     limits: Limits,
@@ -55,12 +56,18 @@ pub struct Model {
 pub struct Limits {
     pub session_attachments: usize,
     pub lock_requests: usize,
+    pub keeps_one_answer: bool,
 }
 
 #[derive(Clone, Debug)]
 pub struct App {
     pub revision: u64,
-    has_workers: bool,
+    payer: Payer,
+}
+
+#[derive(Clone, Debug)]
+struct ShardSet {
+    workers: String,
     payer: Payer,
 }
 
@@ -103,7 +110,7 @@ pub struct Token {
     granted: u64,
     pub changed: u64,
     pub has_grants: bool,
-    objects_max: Option<u64>,
+    quotas: Quotas,
 }
 
 impl Model {
@@ -143,12 +150,12 @@ impl Model {
         }
         let (time_ms, overrides) = (self.time_ms, self.overrides.clone());
         let grace_until_ms = Some(time_ms + grace_ms.unwrap_or(self.default_grace_ms()));
-        Self { time_ms, overrides, grace_until_ms, ..new }
+        Self { time_ms, overrides, shard_sets: self.shard_sets.clone(), grace_until_ms, ..new }
     }
 
     /// Returns the time for which somebody may go on to rely on a lock or a shard of this state.
     fn default_grace_ms(&self) -> u64 {
-        let workers = self.instances.iter().filter(|(key, _)| self.apps[&key.app].has_workers);
+        let workers = self.instances.iter().filter(|(key, _)| self.has_workers(&key.app));
         let lockers = self.locks.values().flatten().map(|request| request.by.session);
         let sessions = workers.map(|(_, live)| live.session).chain(lockers);
         let ttls = sessions.map(|number| self.sessions[&number].ttl_ms);
@@ -165,7 +172,9 @@ impl Model {
         // What expires is not to be attributed to a token.
         if entry.author.is_none() {
             let now = self.time_ms;
-            retain(&mut self.overrides, |_, it| it.until_ms.is_none_or(|until| until > now));
+            retain(&mut self.overrides, |key, it| {
+                it.until_ms.is_none_or(|until| until > now) || entry.postponed.contains(key)
+            });
         }
         let answer = self.answer_once(entry);
         self.grant_locks();
@@ -185,6 +194,9 @@ impl Model {
         {
             let is_same = repeatable == Some(first);
             return if is_same { (*revision, answer.clone()) } else { here(Err(Code::KeyReused)) };
+        }
+        if repeatable.is_some() && self.limits.keeps_one_answer && !self.answers.is_empty() {
+            return here(Err(Code::RateLimited));
         }
         let author = entry.author.as_ref().map(|author| author.name.clone());
         if let Err(full) = self.check_quota(&entry.write, &author) {
@@ -285,10 +297,10 @@ impl Model {
             Write::Tick => {
                 self.grace_until_ms = self.grace_until_ms.filter(|until| *until > self.time_ms);
             }
-            &Write::PutToken { ref name, has_grants, objects_max } => {
+            &Write::PutToken { ref name, has_grants, quotas } => {
                 let known = self.tokens.get(name).filter(|it| it.has_grants == has_grants);
                 let granted = known.map_or(revision, |it| it.granted);
-                let token = Token { granted, changed: revision, has_grants, objects_max };
+                let token = Token { granted, changed: revision, has_grants, quotas };
                 self.tokens.insert(name.clone(), token);
                 if !has_grants {
                     self.sessions_of(name).into_iter().for_each(|it| self.empty_session(it));
@@ -298,10 +310,15 @@ impl Model {
                 self.tokens.remove(name).ok_or(Code::UnknownToken)?;
                 self.sessions_of(name).into_iter().for_each(|it| self.end_session(it));
             }
-            Write::PutShardSet { workers } => {
-                self.apps.get_mut(workers).ok_or(Code::UnknownApp)?.has_workers = true;
+            Write::PutShardSet { set, workers } => {
+                self.app(workers)?;
+                let payer = self.shard_sets.get(set).map_or(payer, |it| it.payer.clone());
+                self.shard_sets.insert(set.clone(), ShardSet { workers: workers.clone(), payer });
             }
-            Write::Other => {}
+            Write::DeleteShardSet(set) => {
+                drop(self.shard_sets.remove(set).ok_or(Code::UnknownShardSet)?)
+            }
+            Write::BeyondBytes(_) | Write::Other => {}
         }
         Ok(Reply::Done)
     }
@@ -327,21 +344,23 @@ impl Model {
         self.apps.get(name).ok_or(Code::UnknownApp)
     }
 
+    fn has_workers(&self, app: &str) -> bool {
+        self.shard_sets.values().any(|set| set.workers == app)
+    }
+
     fn may_write_to(&self, app: &str, creates_app: bool) -> Result<(), Code> {
         if creates_app { Ok(()) } else { self.app(app).map(drop) }
     }
 
     fn ensure_app(&mut self, name: &str, author: &Payer) -> &mut App {
-        self.apps.entry(name.into()).or_insert(App {
-            revision: self.revision,
-            has_workers: false,
-            payer: author.clone(),
-        })
+        self.apps
+            .entry(name.into())
+            .or_insert(App { revision: self.revision, payer: author.clone() })
     }
 
     fn delete_app(&mut self, app: &str, cascade: bool, condition: Condition) -> Result<(), Code> {
         condition.check(Some(self.app(app)?.revision), Code::AppExists)?;
-        if self.app(app)?.has_workers {
+        if self.has_workers(app) {
             return Err(Code::AppInUse);
         }
         let keys = self.instances.keys().chain(self.documents.keys());
@@ -508,7 +527,7 @@ impl Model {
         self.remove_requests(|_, request| request.by.session == session);
     }
 
-    // The quota on objects.
+    // Quotas.
 
     fn payer_of(&self, session: u64) -> Payer {
         self.sessions.get(&session)?.payer.clone()
@@ -519,6 +538,7 @@ impl Model {
         let payers = (self.apps.values().map(|it| &it.payer))
             .chain(self.documents.values().map(|it| &it.payer))
             .chain(self.overrides.values().map(|it| &it.payer))
+            .chain(self.shard_sets.values().map(|it| &it.payer))
             .chain(self.attachments().map(|session| &self.sessions[&session].payer))
             .chain(shared);
         payers.filter(|it| *it == payer).count() as u64
@@ -528,7 +548,19 @@ impl Model {
     /// reached its quota.
     fn check_quota(&self, write: &Write, author: &Payer) -> Result<(), Code> {
         let is_new = |payer: Option<&Payer>| (payer != Some(author)).then(|| author.clone());
+        let quotas = |payer: &Payer| Some(self.tokens.get(payer.as_ref()?)?.quotas);
+        let has_few_bytes = |payer: &Payer| quotas(payer).is_some_and(|it| it.has_few_bytes);
         let gaining = match write {
+            Write::BeyondBytes(name) if has_few_bytes(&Some(name.clone())) => {
+                return Err(Code::RateLimited);
+            }
+            Write::PutShardSet { set, .. } if !self.shard_sets.contains_key(set) => {
+                let own = self.shard_sets.values().filter(|it| it.payer == *author).count() as u64;
+                if quotas(author).and_then(|it| it.shard_sets).is_some_and(|most| own >= most) {
+                    return Err(Code::RateLimited);
+                }
+                Some(author.clone())
+            }
             Write::PutApp { app, .. } => (!self.apps.contains_key(app)).then(|| author.clone()),
             Write::OpenSession { .. } => Some(author.clone()),
             Write::PutDocument { key, .. } => is_new(self.documents.get(key).map(|it| &it.payer)),
@@ -543,7 +575,11 @@ impl Model {
             _ => None,
         };
         let is_full = |payer: &Payer| {
-            let most = payer.as_ref().and_then(|name| self.tokens.get(name)?.objects_max);
+            let most = if has_few_bytes(payer) {
+                Some(1)
+            } else {
+                quotas(payer).and_then(|it| it.objects)
+            };
             most.is_some_and(|most| self.objects_of(payer) >= most)
         };
         match gaining {

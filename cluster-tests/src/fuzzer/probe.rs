@@ -17,6 +17,11 @@ use super::checker::Checker;
 /// A mark counts as rare until a node has reached it this often.
 const RARE_UNTIL: u32 = 4;
 
+/// Nodes refuse heartbeats, keyed writes or watches all the time if one of these limits is small, so
+/// few seeds shrink them.
+const STARVING: [&str; 3] = ["waiting_max", "IDEMPOTENCY_BYTES_MAX", "watchers_max"];
+const STARVING_ONE_IN: u64 = 8;
+
 /// Cheap to clone.
 #[derive(Clone)]
 pub struct Probe(Arc<Mutex<State>>);
@@ -26,6 +31,7 @@ struct State {
     case: Case,
     /// The names of the parts that have begun, in that order.
     parts: Vec<String>,
+    left_out: BTreeSet<String>,
     reached: BTreeMap<(Mark, Host), u32>,
     /// The nodes that have reached a rare mark since [`Probe::take_rare`].
     rare: Vec<Host>,
@@ -61,7 +67,9 @@ fn hash(value: impl Hash) -> u64 {
 impl State {
     fn has(&mut self, part: &str) -> bool {
         let is_kept = !self.case.without.contains(part);
-        if is_kept && !self.parts.iter().any(|known| known == part) {
+        if !is_kept {
+            self.left_out.insert(part.into());
+        } else if !self.parts.iter().any(|known| known == part) {
             self.parts.push(part.into());
         }
         is_kept
@@ -132,6 +140,17 @@ impl Probe {
         self.0.lock().parts.iter().any(|part| part == limit)
     }
 
+    /// Returns whether the limits are too small for all clients to work.
+    pub fn starves_clients(&self) -> bool {
+        STARVING.iter().any(|limit| self.has_shrunk(limit))
+    }
+
+    /// Returns the parts that were to be left out, and that the run has not come to.
+    pub fn unmet(&self) -> Vec<String> {
+        let state = self.0.lock();
+        state.case.without.difference(&state.left_out).cloned().collect()
+    }
+
     pub fn take_rare(&self) -> Vec<Host> {
         std::mem::take(&mut self.0.lock().rare)
     }
@@ -179,8 +198,9 @@ impl simulation::Probe for Installed {
         }
         let name = expression.rsplit('.').next()?.trim_end_matches(['(', ')', '?']);
         let drawn = hash((state.case.seed, name));
-        let is_shrunk = drawn % 100 < state.shrunk_percent && state.has(name);
-        let small = is_shrunk.then_some((drawn / 100 % 3 + 1) as u8);
+        let out_of = if STARVING.contains(&name) { 100 * STARVING_ONE_IN } else { 100 };
+        let is_shrunk = drawn % out_of < state.shrunk_percent && state.has(name);
+        let small = is_shrunk.then_some((drawn / out_of % 3 + 1) as u8);
         small.inspect(|small| log(format!("the limit {name} is {small}")));
         *state.limits.entry(expression).or_insert(small)
     }

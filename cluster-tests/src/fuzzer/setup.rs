@@ -4,11 +4,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use humantime::format_duration;
+use roster_registry::quota::Quota;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use simulator::clocks::set_drift;
 
-use super::any;
+use super::{any, one_in};
 use crate::cluster::Plan;
 use crate::simulation::certificates;
 
@@ -18,7 +19,7 @@ pub const DRIFT_PPM_MAX: i64 = 1_000;
 /// No lease of a holder is longer, but that of the steady client, which uses no store.
 pub const RESTORE_GRACE: Duration = Duration::from_secs(3);
 
-/// The tokens of the operator, and of the clients that speak plain HTTP. The small one has a quota
+/// The tokens of the operator, and of the clients that speak plain HTTP. The small one has quotas
 /// and is revoked at times, and the fickle one loses its grants.
 pub const OPERATOR: &str = "operator";
 pub const PLAIN: &str = "plain";
@@ -93,6 +94,7 @@ impl Setup {
                 ("--watch-cache-size", any(["64", "65536"])),
                 ("--watch-cache-mib", any(["1", "64"])),
                 ("--history-mib", any(["0", "512", "512"])),
+                ("--history-retention", any(["5s", "7d", "7d"])),
                 ("--self-preservation-min-instances", any(["1", "10"])),
                 ("--self-preservation-window", any(["3s", "1m"])),
                 ("--sentinel-ttl", "2s"),
@@ -135,10 +137,12 @@ pub fn token_text(name: &str) -> String {
 /// Returns the request that creates the token with this name.
 pub fn token_body(name: &str) -> Value {
     let grant = if name == OPERATOR { "admin *" } else { "operate *" };
-    let quotas = if name == SMALL {
-        json!({"objects": fastrand::u8(1..=3), "watches": 3})
-    } else {
-        json!({})
-    };
+    let mut quotas = json!({});
+    for quota in Quota::ALL.into_iter().filter(|_| name == SMALL) {
+        let is_usual = matches!(quota, Quota::Objects | Quota::ShardSets | Quota::Watches);
+        if is_usual != one_in(5) {
+            quotas[quota.as_str()] = fastrand::u8(1..=3).into();
+        }
+    }
     json!({"grants": [grant], "quotas": quotas, "sha256": format!("{:x}", Sha256::digest(token_text(name)))})
 }

@@ -29,6 +29,7 @@ use roster_api::registry::{
 use roster_api::route::{Routes, routes};
 use roster_api::state::{Api, ApiState};
 use roster_api::subscribers::Protocol;
+use roster_probes::sometimes;
 use roster_registry::access::{Level, Readable};
 use roster_registry::catalog::{App as AppEntry, Catalog, Instance};
 use roster_registry::command::{
@@ -785,7 +786,9 @@ async fn change(
         let Some(command) = command else { return Ok(version.revision()) };
         let outcome = api.registry.propose(command).await?;
         match outcome.result {
-            Err(Refusal::PreconditionFailed { .. } | Refusal::InstanceExists { .. }) => {}
+            Err(Refusal::PreconditionFailed { .. } | Refusal::InstanceExists { .. }) => {
+                sometimes!("a write of Eureka was overtaken, and decided again");
+            }
             _ => return Ok(decided(outcome)?.0),
         }
     }

@@ -29,6 +29,7 @@ use roster_api::registry::{
 };
 use roster_api::route::{Routes, routes};
 use roster_api::state::Api;
+use roster_probes::sometimes;
 use roster_registry::access::Readable;
 use roster_registry::catalog::{App as AppEntry, Instance};
 use roster_registry::command::{
@@ -290,6 +291,7 @@ async fn take_heartbeat(
         // it. A new node that has no state yet cannot compare them, and just reports success.
         Ok(_) => match (&known, live) {
             (Ok(version), Some(live)) if has_restarted => {
+                sometimes!("a machine of Sentinel restarted");
                 begin(api, &machine, machine.restart(version, live)).await?
             }
             (Ok(_), Some(live)) if !machine.is_described_by(live) => {

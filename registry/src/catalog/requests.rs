@@ -3,7 +3,7 @@
 //! `IDEMPOTENCY_MS`, not counting time in which the cluster has no leader. The cached responses are
 //! part of the replicated state, so a retry may go to any node.
 
-use roster_probes::sometimes;
+use roster_probes::{limit, sometimes};
 
 use super::{ApplyResult, At, CachedResponse, Catalog};
 use crate::command::{Outcome, Refusal, Request};
@@ -31,7 +31,8 @@ impl Catalog {
         }
         let token = self.touched.author.clone();
         let own_bytes = token.as_ref().map_or(0, |token| self.usage_of(token).response_bytes);
-        if own_bytes + self.usage().response_bytes >= IDEMPOTENCY_BYTES_MAX {
+        if own_bytes + self.usage().response_bytes >= limit!(IDEMPOTENCY_BYTES_MAX) {
+            sometimes!("there was no room for an idempotency key");
             return here(Err(Refusal::TooManyKeys));
         }
         let outcome = here(decide(self));

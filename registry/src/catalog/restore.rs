@@ -11,6 +11,7 @@
 
 use std::sync::Arc;
 
+use roster_probes::sometimes;
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -49,6 +50,7 @@ impl Catalog {
     /// a timer, it needs a log entry of its own: a fencing token is the revision of one grant.
     pub(super) fn end_grace_if_over(&mut self) -> Reply {
         if self.grace_left_ms() == Some(0) {
+            sometimes!("a grace period ended");
             self.clock.grace_until_ms = None;
             self.touched.locks.extend(self.locks.keys().cloned());
         }
@@ -140,6 +142,7 @@ impl Restorer {
         let grace_ms = grace_ms.unwrap_or_else(|| {
             let ttl_ms = catalog.longest_worker_ttl_ms().unwrap_or(0).max(self.longest_lock_ttl_ms);
             let earlier_grace_ms = catalog.grace_left_ms().unwrap_or(0);
+            sometimes!(ttl_ms > GRACE_MS_MIN, "a lease in a backup lengthened the grace period");
             ttl_ms.max(earlier_grace_ms).max(GRACE_MS_MIN)
         });
         catalog.clock.grace_until_ms =
@@ -216,6 +219,7 @@ impl Restorer {
             }
             Record::LockRequest { value, .. } => {
                 let ttl_ms = self.sessions[self.position(value.by.session)?].1.ttl_ms();
+                sometimes!("a backup had a request for a lock");
                 self.longest_lock_ttl_ms = self.longest_lock_ttl_ms.max(ttl_ms);
                 return None;
             }

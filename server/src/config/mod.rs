@@ -346,7 +346,8 @@ impl Settings {
         Ok(WatchLimits {
             watchers_max: self.max_watchers()? as usize,
             queue_changes_max: limit!(WATCH_QUEUE_CHANGES_MAX),
-            queue_bytes_max: WATCH_QUEUE_BYTES_MAX.min(cache.bytes_max / WATCH_QUEUES_PER_CACHE),
+            queue_bytes_max: limit!(WATCH_QUEUE_BYTES_MAX)
+                .min(cache.bytes_max / WATCH_QUEUES_PER_CACHE),
             cache,
         })
     }

@@ -24,6 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use roster_probes::sometimes;
 use roster_registry::command::LEVEL;
 use roster_registry::names::{NodeId, Revision};
 use roster_storage::disk::Summary;
@@ -268,6 +269,7 @@ async fn create_cluster(node: &LocalNode, answers: &Answers) -> Result<(), Boots
     let config = &node.config;
     let mut callers = answers.values().filter_map(|answer| answer.called_by.as_ref());
     if let Some(CalledBy { node: caller, cluster_id }) = node.called_by().or(callers.next()) {
+        sometimes!("a node that was called as a member created no cluster");
         node.report_refused(format!(
             "the nodes of --cluster have empty disks, but node {caller} calls them as members of \
              cluster {cluster_id}, so they create no new one. If that cluster has a leader, start \
@@ -366,7 +368,10 @@ fn began_after(clocks_ms: impl Iterator<Item = u64>, backup_end: Revision) -> Re
     let now_ms = clocks_ms.fold(wall_ms(), u64::max);
     match Revision(now_ms.saturating_mul(REVISIONS_PER_MS).min(BEGAN_AFTER_MAX)) {
         now if now > backup_end => now,
-        _ => Revision(backup_end.0 + REVISIONS_AFTER_BACKUP),
+        _ => {
+            sometimes!("a backup was ahead of all clocks");
+            Revision(backup_end.0 + REVISIONS_AFTER_BACKUP)
+        }
     }
 }
 
@@ -394,9 +399,14 @@ async fn join(
     let config = &node.config;
     let disk_id = node.identity().disk_id;
     let lost = lost_majority(config.node_id, answer, answers);
+    sometimes!(
+        answer.members.get(&config.node_id).is_some_and(|it| it.disk_id != disk_id),
+        "a node with an empty disk found its id taken"
+    );
     match answer.members.get(&config.node_id) {
         // The next leader may drop that entry, and this node would never ask to be added again.
         Some(member) if member.disk_id == disk_id && !answer.are_members_committed => {
+sometimes!("a new node waited until its membership was committed");
             node.report_waiting(format!("waiting for cluster {cluster_id} to confirm this node"));
         }
         Some(member) if member.disk_id == disk_id => {
@@ -410,6 +420,7 @@ async fn join(
             lost.join(" and of node ")
         )),
         Some(_) | None if node.replaces_disk() => {
+sometimes!("a new disk asked to replace an old one");
             request_membership(node, cluster_id, answers).await;
         }
         None if is_joining(node) => request_membership(node, cluster_id, answers).await,

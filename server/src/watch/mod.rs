@@ -468,7 +468,7 @@ impl Watches {
 
     /// Reserves room for one more watcher. Fails if this node has reached `--max-watchers`.
     pub fn slot(self: &Arc<Self>) -> Result<WatcherSlot, Unavailable> {
-        let max = self.limits.watchers_max;
+        let max = limit!(self.limits.watchers_max);
         let slot = WatcherSlot(self.clone());
         if self.count.fetch_add(1, Ordering::Relaxed) >= max {
             sometimes!("a node had too many watchers");

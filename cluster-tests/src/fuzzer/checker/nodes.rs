@@ -9,7 +9,9 @@ use std::time::Duration;
 use roster_probes::limit;
 use roster_registry::catalog::{Catalog, State};
 use roster_registry::command::Command;
-use roster_registry::limits::{LOCK_REQUESTS_MAX, SESSION_ATTACHMENTS_MAX};
+use roster_registry::limits::{
+    IDEMPOTENCY_BYTES_MAX, LOCK_REQUESTS_MAX, SESSION_ATTACHMENTS_MAX, TIMERS_PER_ENTRY_MAX,
+};
 use roster_registry::names::InstanceKey;
 use roster_server::observed::Observed;
 use roster_storage::disk::Applied;
@@ -158,7 +160,11 @@ impl Seen {
             if changed == Some(true) && answer == Err(Code::Unauthenticated) {
                 (entry.write, entry.repeatable) = (Write::Other, None);
             }
-            let expected = step.model.apply(&entry);
+            if limit!(TIMERS_PER_ENTRY_MAX) < TIMERS_PER_ENTRY_MAX {
+                entry.postponed = translate::overridden(catalog);
+            }
+            let write = translate::within_bytes(&entry.write, &outcome.result);
+            let expected = step.model.apply(&Entry { write, ..entry.clone() });
             assert!(
                 entry.write == Write::Other || expected == (outcome.revision.0, answer.clone()),
                 "S1: revision {revision}, {:?}, has answered {answer:?} at {}, and should have {expected:?}",
@@ -193,8 +199,11 @@ impl Seen {
     fn step_before(&mut self, revision: u64, catalog: &Catalog) -> &Step {
         let began_after = catalog.clock().began_after.0;
         if revision == began_after + 1 {
-            let (session_attachments, lock_requests) =
-                (limit!(SESSION_ATTACHMENTS_MAX), limit!(LOCK_REQUESTS_MAX));
+            let limits = Limits {
+                session_attachments: limit!(SESSION_ATTACHMENTS_MAX),
+                lock_requests: limit!(LOCK_REQUESTS_MAX),
+                keeps_one_answer: limit!(IDEMPOTENCY_BYTES_MAX) < IDEMPOTENCY_BYTES_MAX,
+            };
             let model = match self.backup {
                 Some((backup, grace)) => {
                     let first = *self.log.keys().next().expect("there was a cluster");
@@ -202,7 +211,7 @@ impl Seen {
                     let grace_ms = grace.map(|it| it.as_millis() as u64);
                     self.log[&backup].model.restored(began_after, grace_ms)
                 }
-                None => Model::new(began_after, Limits { session_attachments, lock_requests }),
+                None => Model::new(began_after, limits),
             };
             let (records, write, answer) = (model.records().into(), Write::Other, Ok(Reply::Done));
             self.log.insert(

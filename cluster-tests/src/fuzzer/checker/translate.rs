@@ -1,5 +1,7 @@
 //! Puts the commands, outcomes and records of `registry/` into the terms of the model.
 
+use std::collections::BTreeSet;
+
 use roster_api::error::ApiError;
 use roster_registry::access::Level;
 use roster_registry::catalog::{Catalog, State};
@@ -13,7 +15,7 @@ use roster_storage::raft_types::LogId;
 use roster_wire::error::Code;
 
 use crate::fuzzer::model::{
-    Answer, Author, Condition, Entry, Key, Lock, Owner, Patch, Record, Records, Register,
+    Answer, Author, Condition, Entry, Key, Lock, Owner, Patch, Quotas, Record, Records, Register,
     Repeatable, Reply, Write, document_text, instance_text,
 };
 
@@ -29,6 +31,7 @@ pub fn entry(id: LogId, proposal: &Proposal, command: &Command) -> Entry {
             .map(|it| Repeatable { key: format!("{:?} {}", it.key, it.part), digest: it.digest }),
         call: if let Command::AcquireLock(c) = command { c.request_id } else { 0 },
         write: write(command),
+        postponed: [].into(),
     }
 }
 
@@ -122,12 +125,46 @@ pub fn write(command: &Command) -> Write {
         Command::PutToken(c) => Write::PutToken {
             name: c.name.to_string(),
             has_grants: c.grants.require_for_all(Level::Join).is_ok(),
-            objects_max: c.quotas.get(&Quota::Objects).copied(),
+            quotas: Quotas {
+                objects: c.quotas.get(&Quota::Objects).copied(),
+                shard_sets: c.quotas.get(&Quota::ShardSets).copied(),
+                has_few_bytes: c.quotas.contains_key(&Quota::Bytes),
+            },
         },
         Command::DeleteToken(c) => Write::DeleteToken(c.name.to_string()),
-        Command::PutShardSet(c) => Write::PutShardSet { workers: c.config.workers.to_string() },
+        Command::PutShardSet(c) => {
+            Write::PutShardSet { set: c.set.to_string(), workers: c.config.workers.to_string() }
+        }
+        Command::DeleteShardSet(c) => Write::DeleteShardSet(c.set.to_string()),
         _ => Write::Other,
     }
+}
+
+/// Replaces what a quota on bytes has refused by [`Write::BeyondBytes`].
+pub fn within_bytes(write: &Write, result: &Result<command::Reply, Refusal>) -> Write {
+    let replace = |write: &Write, refusal: Option<&Refusal>| match refusal {
+        Some(Refusal::QuotaReached { token, quota: Quota::Bytes, .. }) => {
+            Write::BeyondBytes(token.to_string())
+        }
+        Some(_) | None => write.clone(),
+    };
+    match (write, result) {
+        (Write::Batch(items), Ok(command::Reply::Batch(each))) if items.len() == each.len() => {
+            Write::Batch(
+                items.iter().zip(each).map(|(item, it)| replace(item, it.as_ref().err())).collect(),
+            )
+        }
+        _ => replace(write, result.as_ref().err()),
+    }
+}
+
+/// Returns the instances that have an override.
+pub fn overridden(catalog: &Catalog) -> BTreeSet<Key> {
+    let keys = catalog.records().filter_map(|record| match record {
+        roster_registry::catalog::Record::Override { key: it, .. } => Some(key(&it)),
+        _ => None,
+    });
+    keys.collect()
 }
 
 fn register(c: &command::Register) -> Write {

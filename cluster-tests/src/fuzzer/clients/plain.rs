@@ -135,9 +135,9 @@ impl Program {
         assert!(is_understood, "the fuzzer's request {method} {path} {body} got {answer}");
         if let Err(error) = &result {
             // A heartbeat also gets `not-ready` while its session is being evicted.
-            let is_heartbeat = path.contains("/heartbeat") || path.starts_with("/registry/machine");
+            let meets_eviction = answer.contains("the session is being opened or closed");
             let is_down = ["no-leader", "read-only", "timeout"].contains(&error.code())
-                || (error.code() == "not-ready" && !is_heartbeat);
+                || (error.code() == "not-ready" && !meets_eviction);
             let has_cause = !(is_down && self.checker.is_calm_since(sent));
             assert!(
                 has_cause && error.status() != Some(500),

@@ -4,6 +4,8 @@
 use futures::future::join_all;
 use reqwest::Method;
 use roster_client::new_idempotency_key;
+use roster_probes::limit;
+use roster_registry::limits::COMMAND_BYTES_MAX;
 use roster_wire::error::Code;
 use serde_json::{Value, json};
 use simulator::now;
@@ -244,7 +246,7 @@ impl Program {
     /// Sends a write. If the state decides its answer, checks that, and returns it with its revision,
     /// which must be at least `known`.
     async fn attempt(&self, write: &Write, request: &Request, known: u64) -> Option<(u64, Answer)> {
-        let entries = write.entries();
+        let entries = write.entries(limit!(COMMAND_BYTES_MAX) < COMMAND_BYTES_MAX);
         entries.iter().for_each(|entry| self.checker.sends(&entry.name()));
         let result = self.call(request).await;
         // A waiter that has left the queue again has had no lasting effect.
@@ -262,9 +264,9 @@ impl Program {
                 let is_by_state = |code: &Code| matches!(code.status().as_u16(), 404 | 409);
                 all.iter().flatten().all(is_by_state).then_some(())?;
                 let own = Reply::Each(all[all.len() - items.len()..].to_vec());
-                self.checker.wrote(last, request.token, revision, &Ok(own));
+                self.checker.wrote(last, request.token, known..=revision, &Ok(own));
             }
-            _ => self.checker.wrote(write, request.token, revision, &answer),
+            _ => self.checker.wrote(write, request.token, known..=revision, &answer),
         }
         Some((revision, answer))
     }
@@ -447,11 +449,12 @@ impl Program {
         self.call_in_order(&self.request(Method::POST, path).json(body)).await.ok().map(drop)
     }
 
-    /// Changes the ring or the shard set of `b`, or the way in which `a` is evicted.
+    /// Changes the ring or the shard sets of `b`, or the way in which `a` is evicted.
     pub(super) async fn administer(&self) -> Option<()> {
         let (ring, set, count) = ("/v1/apps/b/ring", "/v1/shard-sets/b", fastrand::u8(1..=6));
-        let mode = any(["allow", "suspend"]);
-        let request = match fastrand::u8(..8) {
+        let (mode, further) = (any(["allow", "suspend"]), format!("{set}-{}", fastrand::u8(..3)));
+        let kind = fastrand::u8(..11);
+        let request = match kind {
             0 | 1 => self.request(Method::PUT, ring).json(json!({"replicas": count})),
             2 => self.request(Method::DELETE, ring),
             3 => self.request(Method::POST, format!("{ring}/compact")),
@@ -459,11 +462,13 @@ impl Program {
             6 => self
                 .request(Method::PUT, set)
                 .json(json!({"workers": "b", "apps": ["a"], "copies": 2})),
-            _ => self
+            7 => self
                 .request(Method::PUT, "/v1/cluster/evictions")
                 .json(json!({"scope": "app", "app": "a", "mode": mode, "expires": "1s"})),
+            8 => self.request(Method::DELETE, further),
+            _ => self.request(Method::PUT, further).json(json!({"workers": "b", "shards": 1})),
         };
-        let token = self.token(setup::OPERATOR);
+        let token = self.token(if kind < 8 { setup::OPERATOR } else { setup::SMALL });
         self.call_in_order(&Request { token, ..request }).await.ok().map(drop)
     }
 

@@ -20,6 +20,8 @@ pub struct Entry {
     /// The number that a node has given to a request for a lock.
     pub call: u64,
     pub write: Write,
+    /// The overrides that stay even if they are due, because an entry may end only a few.
+    pub postponed: BTreeSet<Key>,
 }
 
 /// A token, with its revision as the node of the request knew it.
@@ -148,14 +150,26 @@ pub enum Write {
         name: String,
         /// The model knows only tokens that may do all that clients try, or none of it.
         has_grants: bool,
-        objects_max: Option<u64>,
+        quotas: Quotas,
     },
     DeleteToken(String),
     PutShardSet {
+        set: String,
         workers: String,
     },
+    DeleteShardSet(String),
+    /// Stands for a write that was refused for the bytes of this token, which the model does not count.
+    BeyondBytes(String),
     /// Changes nothing that the model has.
     Other,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Quotas {
+    pub objects: Option<u64>,
+    pub shard_sets: Option<u64>,
+    /// True if the quota on bytes is less than any object takes.
+    pub has_few_bytes: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -193,15 +207,16 @@ impl Write {
         mark.cloned().unwrap_or_else(|| format!("{self:?}"))
     }
 
-    /// Returns the entries that a node makes of this write. None of them has an instance twice.
-    pub fn entries(&self) -> Vec<Self> {
+    /// Returns the entries that a node makes of this write. None of them has an instance twice,
+    /// and tiny ones have one item.
+    pub fn entries(&self, are_tiny: bool) -> Vec<Self> {
         let Self::Batch(items) = self else { return vec![self.clone()] };
         let (mut entries, mut keys) = (vec![Vec::new()], BTreeSet::new());
         for item in items {
             let (Self::Register(Register { key, .. }) | Self::Deregister { key, .. }) = item else {
                 unreachable!("a batch has no {item:?}")
             };
-            if !keys.insert(key) {
+            if !keys.insert(key) || (are_tiny && keys.len() > 1) {
                 keys = [key].into();
                 entries.push(Vec::new());
             }
