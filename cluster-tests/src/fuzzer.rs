@@ -303,13 +303,17 @@ impl Fuzzer {
         self.supervise();
     }
 
-    /// Waits until all members answer linearizable reads, and as many of them vote as should.
+    /// Waits until all members trust their logs and answer linearizable reads, and as many
+    /// of them vote as should.
     async fn settle(&mut self) {
         self.until("L5: all nodes have to work", async |it: &Self| {
             let client = it.client();
             let describe =
                 |id: u64, answer: CallResult| answer.map_err(|e| format!("node {id}: {e}"));
             for &id in it.members.keys() {
+                if it.cluster.disk(id).has_log_in_doubt() {
+                    return Err(format!("node {id} doubts its log"));
+                }
                 describe(id, client.at(id).get("/v1/apps?limit=1").await)?;
                 let view: ClusterView =
                     describe(id, client.at(id).get("/v1/cluster").await)?.parse();

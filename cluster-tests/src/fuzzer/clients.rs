@@ -593,7 +593,9 @@ impl Program {
         } else {
             self.cluster.lead_unless("boss", &session, &self.who, pending::<Error>()).await?
         };
-        let (end, object) = (now() + any_ms(0..=1_500), format!("{job:?}"));
+        // All who are in the queue must get their turn within their wait.
+        let span = any_ms(0..=if self.shared.is_crowd { 150 } else { 1_500 });
+        let (end, object) = (now() + span, format!("{job:?}"));
         while now() < end && held.lease().is_safe() {
             self.checker.work("S16", &object, held.fencing_token().0, &self.who);
             self.progressed(job);

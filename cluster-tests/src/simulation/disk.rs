@@ -131,6 +131,11 @@ impl Disk {
         });
     }
 
+    /// Returns whether the node would not vote by its log after a restart (S18).
+    pub fn has_log_in_doubt(&self) -> bool {
+        self.0.lock().logs.last().is_some_and(|log| log.lock().is_in_doubt)
+    }
+
     /// Records that the node must never open its present log again (S18).
     pub fn condemn_log(&self) {
         self.0.lock().logs.last().inspect(|log| log.lock().is_condemned = true);
