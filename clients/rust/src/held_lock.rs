@@ -210,7 +210,7 @@ impl Client {
     ) -> Result<HeldLock, E> {
         let (session, fencing_token) = self.keep_session_for(session, stop, acquire).await?;
         let request = WatchRequest { from: Some(fencing_token), restart: true, ..request };
-        Ok(HeldLock { session, fencing_token, watch: self.watch(request), listed: false })
+        Ok(HeldLock { session, fencing_token, watch: self.watch_as(request, true), listed: false })
     }
 }
 

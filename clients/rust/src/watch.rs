@@ -145,8 +145,14 @@ pub struct Watch {
 impl Client {
     /// Creates a watch. Sends nothing before [`Watch::next`] is called.
     pub fn watch(&self, request: WatchRequest) -> Watch {
+        self.watch_as(request, false)
+    }
+
+    /// A watch that counts as `started` never gives up for lack of an answer.
+    pub(super) fn watch_as(&self, request: WatchRequest, started: bool) -> Watch {
         let position = request.from;
-        let connection = WatchConnection::new(self.clone(), request);
+        let mut connection = WatchConnection::new(self.clone(), request);
+        connection.started = started;
         let items = unfold(Some(connection), |connection| async {
             let mut connection = connection?;
             let item = connection.next().await;

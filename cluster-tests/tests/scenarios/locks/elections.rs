@@ -9,6 +9,7 @@ use cluster_tests::watch::{Event, Form, Line, Stream};
 use cluster_tests::{apply, simulated};
 use roster_client::{Client, Error, SessionSettings};
 use simulator::{Exit, Host, Process};
+use tokio::time::{sleep, timeout};
 
 use crate::three_nodes;
 
@@ -29,6 +30,23 @@ fn candidate(cluster: &Cluster, host: Host, value: &'static str) -> Process {
             Exit::Code(1)
         }
     })
+}
+
+#[apply(simulated)]
+async fn a_leader_learns_that_it_was_deposed_although_it_began_to_ask_during_an_outage() {
+    let cluster = three_nodes().start().await;
+    let client = Client::new(&cluster.endpoints(0)).expect("a client");
+    let session = SessionSettings { name: "a".into(), ttl: Some(10 * EVENT_TIMEOUT) };
+    let elected = client.lead_unless("scheduler", &session, "a", pending::<Error>());
+    let mut elected = elected.await.expect("it is elected");
+    cluster.network().cut([(1, 2), (1, 3), (2, 3)]);
+    sleep(EVENT_TIMEOUT).await;
+    timeout(EVENT_TIMEOUT, elected.lost()).await.expect_err("its lease lasts");
+
+    cluster.network().cut([]);
+    let (leader, _) = cluster.leader_and_followers().await;
+    cluster.client().at(leader).delete(PATH).await.expect("it is deposed");
+    timeout(EVENT_TIMEOUT, elected.lost()).await.expect("it learns that");
 }
 
 #[apply(simulated)]
