@@ -400,7 +400,7 @@ impl Mark {
                 (Some(at), Some(at), Some(detail))
             }
             Self::Bye(at) => {
-                let detail = "this node is shutting down, has a full disk or no leader; resume on another one";
+                let detail = "this node is shutting down, has a full disk or is cut off; resume on another one";
                 (Some(at), None, Some(detail))
             }
             Self::Compacted { restart_from } => {

@@ -192,8 +192,9 @@ impl WatchStream {
         let (phase, revision) = match options.from {
             None => begin_initial_state(&api, &options, &mut frames).await?,
             Some(from) => {
-                // This waits for an election, and otherwise makes the client turn to another node.
-                if options.may_miss_changes(&api) {
+                // This waits for an election, and otherwise makes the client turn to another node. An
+                // `EventSource` knows no other one, and would never ask again.
+                if options.format != Format::Sse && options.may_miss_changes(&api) {
                     api.read(&options.interest, options.reading).await?;
                 }
                 match api.registry.follow(options.interest.clone(), from, options.max_wait).await? {

@@ -194,7 +194,7 @@ async fn a_stopping_node_ends_a_watch_with_its_last_revision() {
     register(&server, "pay", "a", BODY).await;
     assert_eq!(short_events(&mut stream, 1).await, ["put instance a r1"]);
     server.registry.log.stop();
-    insta::assert_snapshot!(stream.rest().await, @r#"{"event":"bye","revision":1,"detail":"this node is shutting down, has a full disk or no leader; resume on another one"}"#);
+    insta::assert_snapshot!(stream.rest().await, @r#"{"event":"bye","revision":1,"detail":"this node is shutting down, has a full disk or is cut off; resume on another one"}"#);
 }
 
 #[tokio::test(start_paused = true)]

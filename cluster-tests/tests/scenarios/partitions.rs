@@ -62,6 +62,8 @@ async fn a_node_that_is_cut_off_sends_its_watchers_away_unless_they_want_stale_d
     }
     assert_eq!(open("linearizable").await.err().expect("it is not resumed").code(), "no-leader");
     open("stale").await.expect("it is resumed");
+    let resumed = Stream::open(&client.at(followers[0]), &format!("from={from}"), Form::Sse).await;
+    resumed.expect("an EventSource would not ask again");
 }
 
 #[apply(simulated)]
@@ -72,6 +74,9 @@ async fn a_node_that_reaches_the_leader_but_gets_no_entries_sends_its_watchers_a
     let (walled, query) = (followers[0], format!("app=pay&from={from}"));
     let open = async || Stream::open(&client.at(walled), &query, Form::Lines).await;
     let mut watch = open().await.expect("it begins");
+    for _ in 0..3 {
+        assert!(matches!(watch.next().await, Ok(Line::Bookmark(_))), "a healthy node keeps it");
+    }
     let _firewall = impair(Impairment::Refusal, move |from, to| (from, to) == (leader, walled));
     reset(leader, walled);
     client.at(leader).register("pay", "missed", "10m").await.expect("registered");

@@ -41,7 +41,7 @@ async fn a_revision_that_the_cluster_has_not_reached_is_compacted_at_once() {
     // So it waits for that revision and times out.
     cluster.kill(2);
     cluster.kill(3);
-    let query = format!("from={from}&wait=200ms");
+    let query = format!("from={from}&wait=200ms&consistency=stale");
     let refused = Stream::open(&client.at(1), &query, Form::Lines).await.err();
     let refused = refused.expect("it does not come");
     assert_eq!((refused.status(), refused.code()), (Some(504), "timeout"), "{refused}");
