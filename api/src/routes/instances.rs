@@ -393,7 +393,8 @@ async fn render_app(
 
 /// Returns whether an app's instances can be listed without delaying heartbeats.
 fn is_small(app: &AppEntry) -> bool {
-    app.instances.len() <= limit!(INLINE_ITEMS_MAX) && app.instance_bytes <= INLINE_BYTES_MAX
+    app.instances.len() <= limit!(INLINE_ITEMS_MAX)
+        && app.instance_bytes <= limit!(INLINE_BYTES_MAX)
 }
 
 /// Answers with all instances of an app, using the cache of encoded lists.

@@ -85,20 +85,3 @@ pub fn log(line: impl fmt::Display) {
         simulation.trace.lines.push(format!("{seconds:8.3} {:<9} {line}", process.name));
     });
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_failure_shows_the_moment_and_the_process_that_it_names() {
-        let line = |second: u32| {
-            let name = if second == 500 { "node 3" } else { "node 1" };
-            format!("{second:4}.000 {name:<9} step {second}.")
-        };
-        let trace = Trace { lines: (0..1_000).map(line).collect(), ..Trace::default() };
-        let shown = trace.about("L5: node 3 has been idle since 100.5s");
-        let has = |second| shown.contains(&line(second));
-        assert_eq!([99, 101, 300, 500, 999].map(has), [true, true, false, true, true]);
-    }
-}

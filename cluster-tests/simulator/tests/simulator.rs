@@ -160,3 +160,16 @@ fn traces_differ_if_only_the_times_of_packets_do() {
     assert_eq!(trace(1).difference(&trace(1)), None);
     assert!(trace(1).difference(&trace(2)).is_some());
 }
+
+#[test]
+fn a_failure_shows_the_moment_and_the_process_that_it_names() {
+    let line = |second: u32| {
+        let name = if second == 500 { "node 3" } else { "node 1" };
+        format!("{second:4}.000 {name:<9} step {second}.")
+    };
+    let mut trace = simulator::Trace::default();
+    trace.lines.extend((0..1_000).map(line));
+    let shown = trace.about("L5: node 3 has been idle since 100.5s");
+    let has = |second| shown.contains(&line(second));
+    assert_eq!([99, 101, 300, 500, 999].map(has), [true, true, false, true, true]);
+}

@@ -318,7 +318,7 @@ impl Model {
             Write::DeleteShardSet(set) => {
                 drop(self.shard_sets.remove(set).ok_or(Code::UnknownShardSet)?)
             }
-            Write::BeyondBytes(_) | Write::Other => {}
+            Write::BeyondBytes { .. } | Write::Other => {}
         }
         Ok(Reply::Done)
     }
@@ -551,8 +551,10 @@ impl Model {
         let quotas = |payer: &Payer| Some(self.tokens.get(payer.as_ref()?)?.quotas);
         let has_few_bytes = |payer: &Payer| quotas(payer).is_some_and(|it| it.has_few_bytes);
         let gaining = match write {
-            Write::BeyondBytes(name) if has_few_bytes(&Some(name.clone())) => {
-                return Err(Code::RateLimited);
+            Write::BeyondBytes { token, may_join } => {
+                let payer = Some(token.clone());
+                let is_full = has_few_bytes(&payer) && (*may_join || self.objects_of(&payer) > 0);
+                return if is_full { Err(Code::RateLimited) } else { Ok(()) };
             }
             Write::PutShardSet { set, .. } if !self.shard_sets.contains_key(set) => {
                 let own = self.shard_sets.values().filter(|it| it.payer == *author).count() as u64;

@@ -29,7 +29,7 @@ use roster_api::registry::{
 use roster_api::route::{Routes, routes};
 use roster_api::state::{Api, ApiState};
 use roster_api::subscribers::Protocol;
-use roster_probes::sometimes;
+use roster_probes::{limit, sometimes};
 use roster_registry::access::{Level, Readable};
 use roster_registry::catalog::{App as AppEntry, Catalog, Instance};
 use roster_registry::command::{
@@ -646,7 +646,7 @@ async fn changed(
     };
     let (begun, mut changed, mut bytes) = (Instant::now(), Changed::new(), 0);
     while query.after < query.upto {
-        if begun.elapsed() > HISTORY_TIME_MAX || bytes > HISTORY_BYTES_MAX {
+        if begun.elapsed() > HISTORY_TIME_MAX || bytes > limit!(HISTORY_BYTES_MAX) {
             return Ok(None);
         }
         let step = api.registry.query_history(query.clone()).await?;

@@ -1,6 +1,7 @@
 //! Checks the commands that another node forwards, before the leader appends them. A committed entry
 //! that cannot be stored, read or applied would stop every node, at each start.
 
+use roster_probes::limit;
 use roster_registry::command::{BatchItem, Command, EncodedCommand, Register, UnreadableCommand};
 use roster_registry::limits::{COMMAND_BYTES_MAX, SHARD_COPIES_MAX, TTL_MS_MAX, WEIGHT_MAX};
 use tokio::task::yield_now;
@@ -34,7 +35,7 @@ impl Leader {
         let level = self.published.peek(|version| version.catalog.clock().level);
         let mut bytes = 0;
         for command in &commands {
-            if bytes > BYTES_AT_ONCE {
+            if bytes > limit!(BYTES_AT_ONCE) {
                 bytes = 0;
                 yield_now().await;
             }

@@ -406,7 +406,7 @@ async fn join(
     match answer.members.get(&config.node_id) {
         // The next leader may drop that entry, and this node would never ask to be added again.
         Some(member) if member.disk_id == disk_id && !answer.are_members_committed => {
-sometimes!("a new node waited until its membership was committed");
+            sometimes!("a new node waited until its membership was committed");
             node.report_waiting(format!("waiting for cluster {cluster_id} to confirm this node"));
         }
         Some(member) if member.disk_id == disk_id => {
@@ -420,7 +420,7 @@ sometimes!("a new node waited until its membership was committed");
             lost.join(" and of node ")
         )),
         Some(_) | None if node.replaces_disk() => {
-sometimes!("a new disk asked to replace an old one");
+            sometimes!("a new disk asked to replace an old one");
             request_membership(node, cluster_id, answers).await;
         }
         None if is_joining(node) => request_membership(node, cluster_id, answers).await,

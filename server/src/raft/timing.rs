@@ -40,7 +40,7 @@ pub fn raft_config(config: &Config, members: usize) -> Result<Arc<RaftConfig>, C
         install_snapshot_timeout: ms(SNAPSHOT_TRANSFER),
         // Snapshots are triggered by the maintenance loop, staggered by node.
         snapshot_policy: SnapshotPolicy::Never,
-        max_in_snapshot_log_to_keep: (config.snapshot_every / 5).min(CATCH_UP_ENTRIES_MAX),
+        max_in_snapshot_log_to_keep: (config.snapshot_every / 5).min(limit!(CATCH_UP_ENTRIES_MAX)),
         // openraft purges the log only once this many entries can be removed. The cap at
         // `snapshot_every` lets it purge after each snapshot, even if snapshots are frequent.
         purge_batch_size: config.snapshot_every.min(1_024),

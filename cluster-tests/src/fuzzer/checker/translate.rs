@@ -143,8 +143,9 @@ pub fn write(command: &Command) -> Write {
 /// Replaces what a quota on bytes has refused by [`Write::BeyondBytes`].
 pub fn within_bytes(write: &Write, result: &Result<command::Reply, Refusal>) -> Write {
     let replace = |write: &Write, refusal: Option<&Refusal>| match refusal {
-        Some(Refusal::QuotaReached { token, quota: Quota::Bytes, .. }) => {
-            Write::BeyondBytes(token.to_string())
+        Some(Refusal::QuotaReached { token, quota: Quota::Bytes, .. }) if write.may_grow() => {
+            let may_join = matches!(write, Write::Register(_) | Write::Patch(_));
+            Write::BeyondBytes { token: token.to_string(), may_join }
         }
         Some(_) | None => write.clone(),
     };

@@ -8,7 +8,7 @@ use serde_json::Value;
 use simulator::log;
 
 use super::{PATIENCE, Program};
-use crate::client::{Answer, CallResult, Client};
+use crate::client::{Answer, CallError, CallResult, Client};
 use crate::fuzzer::any;
 use crate::fuzzer::setup::{self, token_text};
 
@@ -133,18 +133,18 @@ impl Program {
             .err()
             .is_none_or(|it| it.status() != Some(400) || DEPEND_ON_STATE.contains(&it.code()));
         assert!(is_understood, "the fuzzer's request {method} {path} {body} got {answer}");
-        if let Err(error) = &result {
-            // A heartbeat also gets `not-ready` while its session is being evicted.
-            let meets_eviction = answer.contains("the session is being opened or closed");
-            let is_down = ["no-leader", "read-only", "timeout"].contains(&error.code())
-                || (error.code() == "not-ready" && !meets_eviction);
-            let has_cause = !(is_down && self.checker.is_calm_since(sent));
-            assert!(
-                has_cause && error.status() != Some(500),
-                "L5: {method} {path} to node {node} at {sent:?} got {answer}"
-            );
-        }
-        result
+        result.inspect_err(|error| {
+            self.check_cause(&format!("{method} {path} to node {node}"), sent, error)
+        })
+    }
+
+    /// Checks that only a fault makes a node say that it cannot work (L5).
+    pub(super) fn check_cause(&self, request: &str, sent: Duration, error: &CallError) {
+        // A heartbeat also gets `not-ready` while its session is being evicted.
+        let meets_eviction = error.to_string().contains("the session is being opened or closed");
+        let is_down = ["no-leader", "read-only", "timeout", "not-ready"].contains(&error.code());
+        let has_cause = meets_eviction || !(is_down && self.checker.is_calm_since(sent));
+        assert!(has_cause && error.status() != Some(500), "L5: {request} at {sent:?} got {error}");
     }
 
     /// Like [`Self::call`], for a request whose answer must be as new as all earlier ones (S2).

@@ -260,7 +260,9 @@ impl Program {
             let who = format!("the watch {query} of {} at node {node}", self.who);
             log(&who);
             let opened = now();
-            let mut stream = Stream::open(&client.at(node), &query, form).await.ok()?;
+            let stream = Stream::open(&client.at(node), &query, form).await;
+            let mut stream =
+                stream.inspect_err(|error| self.check_cause(&who, opened, error)).ok()?;
             let watch = self.checker.add_watch(Listener::new(who, interest.clone(), from), token);
             if is_filtered {
                 self.checker.filtered(watch);

@@ -159,7 +159,11 @@ pub enum Write {
     },
     DeleteShardSet(String),
     /// Stands for a write that was refused for the bytes of this token, which the model does not count.
-    BeyondBytes(String),
+    BeyondBytes {
+        token: String,
+        /// True if it may enlarge a ring, for which even a token without objects needs room.
+        may_join: bool,
+    },
     /// Changes nothing that the model has.
     Other,
 }
@@ -205,6 +209,26 @@ impl Write {
             _ => None,
         };
         mark.cloned().unwrap_or_else(|| format!("{self:?}"))
+    }
+
+    /// Returns whether it may make something larger, so that a quota on bytes may refuse it.
+    pub fn may_grow(&self) -> bool {
+        use Write::{
+            Acquire, OpenSession, Other, Patch, PutApp, PutDocument, PutOverride, PutShardSet,
+            Register,
+        };
+        matches!(
+            self,
+            PutApp { .. }
+                | Register(_)
+                | Patch(_)
+                | PutOverride { .. }
+                | PutDocument { .. }
+                | OpenSession { .. }
+                | Acquire { .. }
+                | PutShardSet { .. }
+                | Other
+        )
     }
 
     /// Returns the entries that a node makes of this write. None of them has an instance twice,
