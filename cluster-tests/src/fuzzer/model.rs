@@ -316,7 +316,7 @@ impl Model {
                 self.shard_sets.insert(set.clone(), ShardSet { workers: workers.clone(), payer });
             }
             Write::DeleteShardSet(set) => {
-                drop(self.shard_sets.remove(set).ok_or(Code::UnknownShardSet)?)
+                self.shard_sets.remove(set).ok_or(Code::UnknownShardSet)?;
             }
             Write::BeyondBytes { .. } | Write::Other => {}
         }

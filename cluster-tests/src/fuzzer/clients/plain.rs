@@ -134,7 +134,7 @@ impl Program {
             .is_none_or(|it| it.status() != Some(400) || DEPEND_ON_STATE.contains(&it.code()));
         assert!(is_understood, "the fuzzer's request {method} {path} {body} got {answer}");
         result.inspect_err(|error| {
-            self.check_cause(&format!("{method} {path} to node {node}"), sent, error)
+            self.check_cause(&format!("{method} {path} to node {node}"), sent, error);
         })
     }
 
