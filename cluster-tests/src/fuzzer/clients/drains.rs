@@ -50,7 +50,10 @@ impl Program {
         following.abort();
         self.checker.acknowledged(&newcomer, u64::MAX);
         drop(self.call(&self.request(Method::DELETE, format!("/v1/subscribers/{newcomer}"))).await);
-        let is_crowded_out = self.shared.is_crowd && lacks_only_refused_watches(&drain);
+        // If nodes forget what absent subscribers had, one of a crowd has always just come back.
+        let is_forgetful = self.shared.probe.has_shrunk("ABSENT_BYTES_MAX");
+        let is_crowded_out =
+            self.shared.is_crowd && (is_forgetful || lacks_only_refused_watches(&drain));
         (complete.is_some() || self.shared.has_broken_nodes || is_crowded_out).then_some(())
     }
 
