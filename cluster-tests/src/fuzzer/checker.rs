@@ -74,6 +74,8 @@ struct Seen {
     resumed: Duration,
     /// The time since which all nodes work, and no fault hits them.
     calm_since: Option<Duration>,
+    /// The time for which a reader of changes may have to wait for the history on disk.
+    waits_for_history: Duration,
     /// The last time at which each job of each client has succeeded.
     progress: BTreeMap<String, Duration>,
 }

@@ -11,7 +11,15 @@ use crate::fuzzer::model::Record;
 /// The time from a change to the answer of a request that waits for it.
 const WOKEN_WITHIN: Duration = Duration::from_secs(1);
 
+/// The further time for a change that has left the watch cache, until the history has it on disk.
+const WRITTEN_WITHIN: Duration = Duration::from_secs(1);
+
 impl Checker {
+    /// Records that changes leave the nodes' watch caches at once.
+    pub fn has_tiny_caches(&self) {
+        self.0.lock().waits_for_history = WRITTEN_WITHIN;
+    }
+
     pub fn set_calm(&self, is_calm: bool) {
         self.0.lock().calm_since = is_calm.then(now);
     }
@@ -41,7 +49,7 @@ impl Checker {
 
 impl Seen {
     fn was_woken(&self, request: &str, sent: Duration, revision: u64) {
-        let due = self.log[&revision].time.max(sent) + WOKEN_WITHIN;
+        let due = self.log[&revision].time.max(sent) + WOKEN_WITHIN + self.waits_for_history;
         assert!(
             now() <= due || !self.is_calm_since(sent),
             "L5: {request} of {sent:?} was not woken by revision {revision}"
