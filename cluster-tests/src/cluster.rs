@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use roster_wire::cluster::{NodeView, Role};
 use rustls::RootCertStore;
-use serde_json::json;
+use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::client::{Client, Credentials, tls_config};
@@ -35,9 +35,14 @@ pub(crate) const LOG_FILTER: &str = "info,roster_server::logging::eviction_log=d
 /// Number of log lines per node shown when a test fails.
 const LINES_SHOWN: usize = 40;
 
-/// The admin token that [`Cluster::create_token`] creates. `TOKEN_SHA256` is its hash.
+/// The admin token that [`Cluster::create_token`] creates.
 pub const TOKEN: &str = "rst_ops_AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
-const TOKEN_SHA256: &str = "92836b13d3175b4ca5d263ddea55e475aa9c355b16a1ecdf3852441617087994";
+
+/// Returns the request that creates [`TOKEN`].
+fn token_body() -> Value {
+    let sha256 = "92836b13d3175b4ca5d263ddea55e475aa9c355b16a1ecdf3852441617087994";
+    json!({"grants": ["admin *"], "sha256": sha256})
+}
 
 /// Maximum number of attempts to start a cluster. Each attempt picks new ports, because another
 /// process can take a free port before the node binds it.
@@ -246,8 +251,7 @@ impl Cluster {
             .unix_socket(self.node(id).data.join("admin.sock"))
             .build()
             .expect("a client");
-        let body = json!({"grants": ["admin *"], "sha256": TOKEN_SHA256});
-        let request = socket.put("http://localhost/v1/tokens/ops").json(&body);
+        let request = socket.put("http://localhost/v1/tokens/ops").json(&token_body());
         let response = request.send().await.expect("an answer");
         assert!(response.status().is_success(), "{:?}", response.text().await);
     }
@@ -255,8 +259,7 @@ impl Cluster {
     /// Creates [`TOKEN`] at simulated nodes that still allow unauthenticated requests, and makes the
     /// clients of this cluster send it.
     pub async fn use_token(&mut self) {
-        let body = json!({"grants": ["admin *"], "sha256": TOKEN_SHA256});
-        self.client().at(1).put("/v1/tokens/ops", &body).await.expect("created");
+        self.client().at(1).put("/v1/tokens/ops", &token_body()).await.expect("created");
         self.converged().await;
         self.token = Some(TOKEN.into());
     }

@@ -35,8 +35,8 @@ impl Trace {
     }
 
     /// Returns the lines that may explain a failure: the last ones, and before them those that have
-    /// a name or a long number of its `message`, and those of the main process and of any that it names.
-    /// If it says that something is so "since 1.5s", also the same kinds of lines up to just after then.
+    /// a name or a long number of its `message`, and those of the main process and of any that it
+    /// names. If it says that something is so "since 1.5s", also such lines up to just after then.
     pub fn about(&self, message: &str) -> String {
         let words = message.split(|c: char| !c.is_alphanumeric() && !"/-_.:".contains(c));
         let is_subject = |word: &&str| {
@@ -59,19 +59,27 @@ impl Trace {
             let name = Vec::from_iter(line.split_whitespace().skip(1).take(2)).join(" ");
             message.contains(&name)
         };
-        let seconds = |text: &str| text.trim_start().split(['s', ' ']).next()?.parse::<f64>().ok();
+        let kinds: [&dyn Fn(&str) -> bool; 4] = [&|_| true, &is_about, &is_main, &is_named];
         let moments = message.split("since ").skip(1).filter_map(seconds);
         let mut shown = BTreeMap::new();
         for moment in moments.chain([f64::MAX]) {
             let end = self.lines.partition_point(|line| seconds(line) <= Some(moment));
             let lines = self.lines.iter().enumerate().take(end + LINES_SHOWN / 3).rev();
-            for wanted in [&|_: &str| true, &is_about as &dyn Fn(&str) -> bool, &is_main, &is_named]
-            {
+            for wanted in kinds {
                 shown.extend(lines.clone().filter(|(_, line)| wanted(line)).take(LINES_SHOWN));
             }
         }
         Vec::from_iter(shown.values().map(|line| format!("{line:.LINE_CHARS_MAX$}"))).join("\n")
     }
+}
+
+/// Returns the time with which a text begins: a number of seconds, or a `Duration` as it is printed.
+fn seconds(text: &str) -> Option<f64> {
+    let text = text.trim_start();
+    let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit() && c != '.')?);
+    let units = [("ms", 1e-3), ("µs", 1e-6), ("ns", 1e-9)];
+    let scale = units.iter().find(|(name, _)| unit.starts_with(name)).map_or(1.0, |it| it.1);
+    Some(number.parse::<f64>().ok()? * scale)
 }
 
 /// Adds a line to the output of the calling process, and to the trace.

@@ -172,4 +172,6 @@ fn a_failure_shows_the_moment_and_the_process_that_it_names() {
     let shown = trace.about("L5: node 3 has been idle since 100.5s");
     let has = |second| shown.contains(&line(second));
     assert_eq!([99, 101, 300, 500, 999].map(has), [true, true, false, true, true]);
+    let early = trace.about("L5: it has been idle since 500ms, since nobody calls it");
+    assert!(early.contains(&line(0)) && !early.contains(&line(500)));
 }

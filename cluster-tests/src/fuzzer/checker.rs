@@ -22,7 +22,8 @@ use simulator::clocks::true_time;
 use simulator::{Host, now};
 
 use super::model::{
-    Answer, Author, Entry, Key, Model, Patch, Record, Records, Reply, Write, difference,
+    Answer, Author, Entry, Key, Lock, Model, Owner, Patch, Record, Records, Reply, Write,
+    difference,
 };
 use super::setup::DRIFT_PPM_MAX;
 use crate::simulation::Disk;
@@ -155,6 +156,28 @@ impl Seen {
     }
 }
 
+impl Seen {
+    /// Returns whether a request for a lock was refused `during` these revisions, or has left the
+    /// queue. A waiter that gives up is told of the holder at a later revision. Whoever shares its
+    /// owner can end its wait, or take its place.
+    fn has_kept_out(
+        &self,
+        request: &Write,
+        lock: &Lock,
+        owner: &Owner,
+        during: RangeInclusive<u64>,
+    ) -> bool {
+        let got = |step: &Step, answer: Answer| step.write == *request && step.answer == answer;
+        let has_left = |step: &Step| match &step.write {
+            Write::Leave { lock: left, by, .. } if (left, by) == (lock, owner) => true,
+            _ => step.model.request(lock, owner).is_none(),
+        };
+        let steps = self.log.range(during).map(|(_, step)| step);
+        steps.clone().any(|step| got(step, Err(Code::LockHeld)))
+            || steps.skip_while(|step| !got(step, Ok(Reply::Waits))).any(has_left)
+    }
+}
+
 impl Checker {
     pub fn new(leader_lease: Duration) -> Self {
         Self(Arc::new(Mutex::new(Seen { leader_lease, ..Seen::default() })))
@@ -225,17 +248,8 @@ impl Checker {
             {
                 true
             }
-            // A waiter that gives up is told of the holder at a later revision. Whoever shares its owner
-            // can end its wait, or take its place.
             (Write::Acquire { lock, by, .. }, Err(Code::LockHeld)) => {
-                let is_queued = |it: &Step| it.write == *write && it.answer == Ok(Reply::Waits);
-                let steps = seen.log.range(during).map(|(_, it)| it);
-                let has_left = |it: &Step| {
-                    matches!(&it.write, Write::Leave { lock: left, by: who, .. } if (left, who) == (lock, by))
-                        || it.model.request(lock, by).is_none()
-                };
-                steps.clone().any(|it| it.write == *write && it.answer == *answer)
-                    || steps.skip_while(|it| !is_queued(it)).any(has_left)
+                seen.has_kept_out(write, lock, by, during)
             }
             (
                 Write::Patch(Patch { key, health: Some(health), .. }),

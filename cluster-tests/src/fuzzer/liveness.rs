@@ -69,7 +69,7 @@ impl Fuzzer {
             .await;
         }
         if self.probe.has_shrunk("watch_cache_size") {
-            self.checker.has_tiny_caches();
+            self.checker.let_readers_wait_for_history();
         }
         self.checker.set_calm(self.broken.is_empty() && !self.probe.starves_clients());
         for _ in 0..CALM.as_secs() {

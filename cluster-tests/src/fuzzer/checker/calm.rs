@@ -15,8 +15,8 @@ const WOKEN_WITHIN: Duration = Duration::from_secs(1);
 const WRITTEN_WITHIN: Duration = Duration::from_secs(1);
 
 impl Checker {
-    /// Records that changes leave the nodes' watch caches at once.
-    pub fn has_tiny_caches(&self) {
+    /// For nodes whose watch caches lose changes at once.
+    pub fn let_readers_wait_for_history(&self) {
         self.0.lock().waits_for_history = WRITTEN_WITHIN;
     }
 

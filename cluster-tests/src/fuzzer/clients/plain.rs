@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use reqwest::Method;
+use roster_api::registry::HeartbeatError;
 use serde_json::Value;
 use simulator::log;
 
@@ -141,7 +142,7 @@ impl Program {
     /// Checks that only a fault makes a node say that it cannot work (L5).
     pub(super) fn check_cause(&self, request: &str, sent: Duration, error: &CallError) {
         // A heartbeat also gets `not-ready` while its session is being evicted.
-        let meets_eviction = error.to_string().contains("the session is being opened or closed");
+        let meets_eviction = error.to_string().contains(&HeartbeatError::Ending.to_string());
         let is_down = ["no-leader", "read-only", "timeout", "not-ready"].contains(&error.code());
         let has_cause = meets_eviction || !(is_down && self.checker.is_calm_since(sent));
         assert!(has_cause && error.status() != Some(500), "L5: {request} at {sent:?} got {error}");

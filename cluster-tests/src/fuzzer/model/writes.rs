@@ -213,21 +213,17 @@ impl Write {
 
     /// Returns whether it may make something larger, so that a quota on bytes may refuse it.
     pub fn may_grow(&self) -> bool {
-        use Write::{
-            Acquire, OpenSession, Other, Patch, PutApp, PutDocument, PutOverride, PutShardSet,
-            Register,
-        };
         matches!(
             self,
-            PutApp { .. }
-                | Register(_)
-                | Patch(_)
-                | PutOverride { .. }
-                | PutDocument { .. }
-                | OpenSession { .. }
-                | Acquire { .. }
-                | PutShardSet { .. }
-                | Other
+            Self::PutApp { .. }
+                | Self::Register(_)
+                | Self::Patch(_)
+                | Self::PutOverride { .. }
+                | Self::PutDocument { .. }
+                | Self::OpenSession { .. }
+                | Self::Acquire { .. }
+                | Self::PutShardSet { .. }
+                | Self::Other
         )
     }
 
