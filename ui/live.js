@@ -69,7 +69,8 @@ export async function watch(filter, from, { signal, onEvents, onCompacted }) {
   };
   while (!signal.aborted) {
     await waitUntilVisible(signal);
-    const end = await readStream({ ...filter, from: position }, signal, deliver);
+    // The page has no other node to turn to, and says itself when this one lacks a leader.
+    const end = await readStream({ ...filter, from: position, consistency: 'stale' }, signal, deliver);
     if (signal.aborted) return;
     // A 403 before any progress means that the caller may read this data but not watch it. Give up on the watch; the
     // page then updates only the parts that it polls.

@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 use tokio::sync::mpsc;
 
-use crate::subscribers::{Question, Report};
+use crate::subscribers::{Asked, Question};
 
 /// A running node, as the API sees it. Every node serves every request, whether it leads or not.
 /// What is not part of [`Node`] needs a grant, so handlers reach it only after a check of their
@@ -154,11 +154,6 @@ pub trait Health: Send + Sync {
     /// Returns the leader, if this node knows one that has a majority.
     fn leader(&self) -> Option<NodeId>;
 
-    /// Returns whether this node has such a leader, and gets its entries.
-    fn is_in_touch(&self) -> bool {
-        self.leader().is_some()
-    }
-
     /// Returns this node's own status. Works without a leader.
     fn node(&self) -> NodeStatus;
 
@@ -189,9 +184,9 @@ pub trait Monitoring: Send + Sync {
     /// Returns the status of all members, after asking each with a short timeout.
     async fn cluster(&self) -> ClusterStatus;
 
-    /// Asks all members about their subscribers, each with a short timeout. The answer of one that
-    /// does not give any is `None`.
-    async fn ask_all(&self, question: Question) -> Vec<(NodeId, Option<Report>)>;
+    /// Asks the nodes that may have subscribers about them, each with a short timeout. The result also
+    /// has the other members.
+    async fn ask_all(&self, question: Question) -> Vec<(NodeId, Asked)>;
 
     /// Returns the recent samples of the cluster's load that this node keeps, oldest first.
     fn samples(&self) -> Vec<Sample>;

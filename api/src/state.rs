@@ -26,7 +26,7 @@ use crate::http::extract::{BodyLimit, LINEARIZABLE_READ, STALE_READ};
 use crate::http::in_flight::InFlight;
 use crate::http::in_use::InUse;
 use crate::http::options::ApiOptions;
-use crate::registry::{Check, CheckName, Consistency, Health, Registry};
+use crate::registry::{Check, CheckName, Consistency, Health, Registry, Unavailable};
 
 /// Maximum wait for a linearizable read before falling back to a stale read. Kept short because
 /// some clients of other registries time out after a few seconds.
@@ -169,6 +169,29 @@ impl Api {
         command: C,
     ) -> Result<(Revision, C::Reply), ApiError> {
         decided(self.registry.propose(command).await?)
+    }
+
+    /// Waits for changes by `work`, but fails if this node is or gets out of touch with the leader: the
+    /// others may be going on without it. A caller that has asked for stale data does not mind that.
+    pub(crate) async fn while_in_touch<T>(
+        &self,
+        consistency: Consistency,
+        work: impl Future<Output = Result<T, ApiError>>,
+    ) -> Result<T, ApiError> {
+        if consistency == Consistency::Stale {
+            return work.await;
+        }
+        let subscribers = &self.options.subscribers;
+        if timeout(LEADER_WAIT, subscribers.until_in_touch(true)).await.is_ok() {
+            tokio::select! {
+                biased;
+                done = work => return done,
+                () = subscribers.until_in_touch(false) => {}
+            }
+        }
+        sometimes!("a node that was out of touch refused to wait for changes");
+        let why = "this node is out of touch with the leader, so it may miss changes";
+        Err(ApiError::of_read(Unavailable::NoLeader(why.into())))
     }
 
     /// Tries a linearizable read, and falls back to a stale read if that fails or takes longer than

@@ -3,31 +3,27 @@
 //!
 //! A subscriber with an id acknowledges, but only when a drain asks it to. So a change costs its
 //! watch one store of a number, and no request.
+//!
+//! ARCHITECTURE.md has the rules of the [`LEASE`].
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::mem::replace;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
-use roster_probes::{limit, sometimes};
+use roster_probes::limit;
 use roster_registry::access::Readable;
 use roster_registry::names::{AppName, InstanceId, NodeId, Revision, TokenName};
-use roster_wire::subscriber::SubscriberView;
+use roster_wire::subscriber::{LEASE, SubscriberView};
 use serde::{Deserialize, Serialize};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-/// Time for which a subscriber without a connection is expected back. It is the longest pause that
-/// Roster's clients make between two attempts.
-const EXPECTED_BACK_WITHIN: Duration = Duration::from_secs(5);
-
-/// Time after which the answer to a long poll counts, if no next request has proved its arrival.
-const ANSWER_COUNTS_AFTER: Duration = Duration::from_secs(1);
-
-/// Time after which a subscriber is asked again for the same acknowledgement.
-const ASK_AGAIN_AFTER: Duration = Duration::from_secs(1);
+/// Time after which no drain waits any longer for a subscriber that does not answer.
+const STALLED_AFTER: Duration = LEASE.saturating_mul(3);
 
 /// Maximum memory of one token's subscribers without a connection, in bytes: enough for 30,000 usual
 /// ones. Further ones are forgotten at once. Those with a connection count as watches.
@@ -49,24 +45,19 @@ pub struct Protocol {
     pub name: &'static str,
     /// Time for which a subscriber without a connection is expected back.
     pub expected_back_within: Duration,
-    /// Time after which an answer counts, if no next request has proved its arrival.
-    pub answer_counts_after: Duration,
+    /// Time that its clients need to act on a change, unless they acknowledge or a policy says otherwise.
+    pub settles_in: Duration,
     /// Tells whether its clients see an app.
     pub shows: fn(&AppName) -> bool,
 }
 
 impl Protocol {
-    pub(crate) const WATCH: Self = Self::waiting("watch");
-    pub(crate) const LONG_POLL: Self = Self::waiting("long-poll");
+    pub(crate) const WATCH: Self = Self::waiting("watch", Duration::ZERO);
+    pub(crate) const LONG_POLL: Self = Self::waiting("long-poll", Duration::from_secs(1));
 
     /// Returns a protocol whose clients always have a request waiting, and see all apps.
-    pub const fn waiting(name: &'static str) -> Self {
-        Self {
-            name,
-            expected_back_within: EXPECTED_BACK_WITHIN,
-            answer_counts_after: ANSWER_COUNTS_AFTER,
-            shows: |_| true,
-        }
+    pub const fn waiting(name: &'static str, settles_in: Duration) -> Self {
+        Self { name, expected_back_within: LEASE, settles_in, shows: |_| true }
     }
 }
 
@@ -126,10 +117,22 @@ pub enum Question {
     /// The subscribers of an app.
     Subscribers(AppName),
     /// Those that lack a revision, who are also asked to acknowledge it. `elsewhere` lacked it on some
-    /// node the last time: they may have moved, or a load balancer has sent their answers elsewhere.
+    /// node the last time, and may have moved since.
     Lacking { app: AppName, revision: Revision, elsewhere: Vec<Name> },
     /// The apps that follow each app.
     Dependencies,
+    /// Passes on an acknowledgement that has come to another node than its watch.
+    Acknowledged(Name, Revision),
+}
+
+/// What became of a [`Question`] to one node.
+#[derive(Debug)]
+pub enum Asked {
+    Answered(Report),
+    /// It gave no answer, and may have subscribers.
+    Silent,
+    /// It has not been in touch with the leader for a lease, so its subscribers have moved.
+    Lapsed,
 }
 
 /// One node's answer to a [`Question`].
@@ -140,6 +143,8 @@ pub struct Report {
     pub(crate) subscribers: Vec<(Option<Name>, SubscriberView)>,
     /// Those of `elsewhere` that have acknowledged the revision at this node.
     pub(crate) acknowledged: Vec<Name>,
+    /// The longest settling time of the app's subscribers that cannot acknowledge, if it has any.
+    pub(crate) settles_in: Option<Duration>,
     /// The number of subscribers, by the app that they follow and the one that they belong to.
     pub(crate) dependencies: BTreeMap<(Option<AppName>, Option<AppName>), usize>,
 }
@@ -148,16 +153,41 @@ pub struct Report {
 #[derive(Clone, Debug)]
 pub struct Subscribers {
     table: Arc<Mutex<Table>>,
-    started: Instant,
+    is_in_touch: watch::Sender<bool>,
 }
 
 impl Default for Subscribers {
     fn default() -> Self {
-        Self { table: Arc::default(), started: Instant::now() }
+        let table = Table { new_until: Some(Instant::now() + LEASE), ..Table::default() };
+        Self { table: Arc::new(table.into()), is_in_touch: watch::Sender::new(true) }
     }
 }
 
 impl Subscribers {
+    /// Records whether this node is in touch with the leader. While it is not, it serves only the
+    /// watches and long polls that have asked for stale data.
+    pub fn set_in_touch(&self, is_in_touch: bool) {
+        self.is_in_touch.send_if_modified(|was| replace(was, is_in_touch) != is_in_touch);
+    }
+
+    /// Waits until this node is in touch with the leader, or until it is not.
+    pub(crate) fn until_in_touch(&self, is_in_touch: bool) -> impl Future<Output = ()> + use<> {
+        let sender = self.is_in_touch.clone();
+        async move { drop(sender.subscribe().wait_for(|is| *is == is_in_touch).await) }
+    }
+
+    /// Records that no earlier process of this node has been in touch with the leader for this long.
+    pub fn were_last_served(&self, ago: Duration) {
+        let mut table = self.table();
+        table.new_until = table.new_until.min(Some(Instant::now() + LEASE.saturating_sub(ago)));
+    }
+
+    /// Returns the number of subscribers that are stalled. Looks at all of them.
+    pub fn stalled(&self) -> usize {
+        let now = Instant::now();
+        self.table().entries.values().filter(|entry| entry.is_stalled(now)).count()
+    }
+
     /// Records a subscriber until some time after the subscription is dropped. It takes the place of
     /// an equal one that is expected back.
     pub(crate) fn subscribe(
@@ -176,36 +206,15 @@ impl Subscribers {
         Subscription { subscribers: self.clone(), number, progress, answered: Revision(0) }
     }
 
-    /// Records an acknowledgement. If the subscriber's watch is at another node, it is kept for a
-    /// drain that asks for it.
-    pub(crate) fn acknowledge(&self, name: Name, revision: Revision) {
-        let mut table = self.table();
-        let numbers = Vec::from_iter(table.numbers_of(&Identity::Named(name.clone())));
-        let mut is_known = false;
-        for number in numbers {
-            let Some(entry) = table.entries.get_mut(&number) else { continue };
-            entry.acknowledged = entry.acknowledged.max(revision);
-            is_known |= entry.absence.is_none();
-            if entry.absence.is_some() && entry.subscriber.followed().next().is_none() {
-                table.remove(number);
-            }
-        }
-        if !is_known {
-            sometimes!("an acknowledgement came to another node than its watch");
-            let (Name { token, id }, follows) = (name, Some(BTreeSet::new()));
-            let (protocol, id) = (Protocol::WATCH.name, Some(id));
-            let subscriber = Subscriber { address: None, protocol, token, id, app: None, follows };
-            let entry =
-                Entry::new(subscriber, Protocol::WATCH, Readable::default(), Arc::default());
-            let number = table.insert(Entry { acknowledged: revision, ..entry });
-            table.expect_back(number, Revision(0));
-        }
+    /// Records an acknowledgement, and returns whether its subscriber is connected to this node.
+    pub(crate) fn acknowledge(&self, name: &Name, revision: Revision) -> bool {
+        self.table().acknowledge(name, revision)
     }
 
     /// Answers a question, as the node `node`.
     pub fn report(&self, node: NodeId, question: &Question) -> Report {
         let (mut table, now) = (self.table(), Instant::now());
-        let is_new = now < self.started + EXPECTED_BACK_WITHIN;
+        let is_new = Some(now) < table.new_until;
         let mut report = Report { is_new, ..Report::default() };
         match question {
             Question::Subscribers(app) => {
@@ -214,8 +223,11 @@ impl Subscribers {
             }
             Question::Lacking { app, revision, elsewhere } => {
                 for number in Vec::from_iter(table.following(app)) {
-                    let entry = table.entries.get_mut(&number);
-                    if let Some(entry) = entry.filter(|entry| entry.known(now) < *revision) {
+                    let Some(entry) = table.entries.get_mut(&number) else { continue };
+                    if entry.subscriber.id.is_none() {
+                        report.settles_in = report.settles_in.max(Some(entry.protocol.settles_in));
+                    }
+                    if entry.known() < *revision {
                         entry.ask(*revision, now);
                         report.subscribers.push(entry.view(node, now));
                     }
@@ -223,19 +235,20 @@ impl Subscribers {
                 let has_acknowledged = |name: &&Name| {
                     let identity = Identity::Named((*name).clone());
                     let mut numbers = table.numbers_of(&identity);
-                    numbers.any(|number| table.entries[&number].acknowledged >= *revision)
+                    numbers.any(|number| table.entries[&number].known() >= *revision)
                 };
                 report.acknowledged = elsewhere.iter().filter(has_acknowledged).cloned().collect();
             }
             Question::Dependencies => {
                 for (to, number) in &table.by_app {
                     let entry = &table.entries[number];
-                    if entry.acknowledged != LEFT && report.dependencies.len() < DEPENDENCIES_MAX {
+                    if entry.known() != LEFT && report.dependencies.len() < DEPENDENCIES_MAX {
                         let edge = (to.clone(), entry.subscriber.app.clone());
                         *report.dependencies.entry(edge).or_default() += 1;
                     }
                 }
             }
+            Question::Acknowledged(name, revision) => drop(table.acknowledge(name, *revision)),
         }
         report
     }
@@ -276,6 +289,9 @@ impl Drop for Subscription {
 #[derive(Debug, Default)]
 pub(crate) struct Progress {
     reached: AtomicU64,
+    /// The highest revisions that the subscriber was asked to acknowledge, and that it has.
+    asked: AtomicU64,
+    acknowledged: AtomicU64,
     /// Tells a watch to ask its subscriber for an acknowledgement.
     pub ask: Notify,
 }
@@ -290,6 +306,11 @@ impl Progress {
     pub fn reached(&self) -> Revision {
         Revision(self.reached.load(Ordering::Relaxed))
     }
+
+    /// Returns whether the subscriber owes an acknowledgement.
+    pub fn is_asked(&self) -> bool {
+        self.asked.load(Ordering::Relaxed) > self.acknowledged.load(Ordering::Relaxed)
+    }
 }
 
 #[derive(Debug)]
@@ -298,15 +319,13 @@ struct Entry {
     protocol: Protocol,
     readable: Readable,
     progress: Arc<Progress>,
-    acknowledged: Revision,
-    /// The revision that it was last asked to acknowledge, and when.
-    asked: Option<(Revision, Instant)>,
+    /// The oldest revision that a drain has found it to lack, and when. It may have got it since.
+    lacked: Option<(Revision, Instant)>,
     absence: Option<Absence>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Absence {
-    since: Instant,
     until: Instant,
     /// The revision of the answer that ended its last request; 0 for none.
     answered: Revision,
@@ -319,27 +338,37 @@ impl Entry {
         readable: Readable,
         progress: Arc<Progress>,
     ) -> Self {
-        let (subscriber, acknowledged) = (Arc::new(subscriber), Revision(0));
-        Self { subscriber, protocol, readable, progress, acknowledged, asked: None, absence: None }
+        let subscriber = Arc::new(subscriber);
+        Self { subscriber, protocol, readable, progress, lacked: None, absence: None }
     }
 
     /// Returns the revision up to which the subscriber is known to have all changes.
-    fn known(&self, now: Instant) -> Revision {
+    fn known(&self) -> Revision {
         if self.subscriber.id.is_some() {
-            return self.acknowledged;
+            return Revision(self.progress.acknowledged.load(Ordering::Relaxed));
         }
-        let counts = |absence: &Absence| now >= absence.since + self.protocol.answer_counts_after;
-        let answered = self.absence.filter(counts).map(|absence| absence.answered);
-        self.progress.reached().max(answered.unwrap_or_default())
+        self.progress.reached().max(self.absence.map(|it| it.answered).unwrap_or_default())
     }
 
-    /// Asks for an acknowledgement, once the watch has sent `revision`.
+    fn lacks_since(&self) -> Option<Instant> {
+        self.lacked.filter(|(revision, _)| self.known() < *revision).map(|(_, since)| since)
+    }
+
+    /// One that is away is not stalled: it is expected back, or forgotten.
+    fn is_stalled(&self, now: Instant) -> bool {
+        self.absence.is_none() && self.lacks_since().is_some_and(|it| now >= it + STALLED_AFTER)
+    }
+
+    /// Records that it lacks `revision`, and asks for an acknowledgement once the watch has sent that.
     fn ask(&mut self, revision: Revision, now: Instant) {
-        let reached = self.progress.reached();
-        let is_due = |(asked, at)| asked < revision || now >= at + ASK_AGAIN_AFTER;
-        if self.subscriber.id.is_some() && reached >= revision && self.asked.is_none_or(is_due) {
-            self.asked = Some((reached, now));
-            self.progress.ask.notify_one();
+        if self.lacks_since().is_none() {
+            self.lacked = Some((revision, now));
+        }
+        let (Progress { asked, ask, .. }, reached) = (&*self.progress, self.progress.reached());
+        let is_new = asked.load(Ordering::Relaxed) < revision.0;
+        if self.subscriber.id.is_some() && reached >= revision && is_new {
+            asked.store(reached.0, Ordering::Relaxed);
+            ask.notify_one();
         }
     }
 
@@ -353,7 +382,8 @@ impl Entry {
             protocol: (*protocol).into(),
             node: node.to_string(),
             connected: self.absence.is_none(),
-            revision: Some(self.known(now)).filter(|known| known.0 > 0),
+            stalled: self.is_stalled(now),
+            revision: Some(self.known()).filter(|known| known.0 > 0),
         };
         (id.clone().map(|id| Name { token: token.clone(), id }), view)
     }
@@ -371,9 +401,21 @@ struct Table {
     /// The absent ones.
     by_deadline: BTreeSet<(Instant, u64)>,
     absent_bytes: BTreeMap<Option<TokenName>, usize>,
+    /// Until then, subscribers of an earlier process of this node may be looking for another one.
+    new_until: Option<Instant>,
 }
 
 impl Table {
+    fn acknowledge(&self, name: &Name, revision: Revision) -> bool {
+        let mut is_connected = false;
+        for number in self.numbers_of(&Identity::Named(name.clone())) {
+            let entry = &self.entries[&number];
+            entry.progress.acknowledged.fetch_max(revision.0, Ordering::Relaxed);
+            is_connected |= entry.absence.is_none();
+        }
+        is_connected
+    }
+
     fn insert(&mut self, entry: Entry) -> u64 {
         self.last_number += 1;
         let number = self.last_number;
@@ -393,11 +435,10 @@ impl Table {
             return self.remove(number);
         }
         *used += subscriber.bytes();
-        let since = Instant::now();
-        let until = since + entry.protocol.expected_back_within;
+        let until = Instant::now() + entry.protocol.expected_back_within;
         self.by_identity.insert((subscriber.identity(), number));
         self.by_deadline.insert((until, number));
-        entry.absence = Some(Absence { since, until, answered });
+        entry.absence = Some(Absence { until, answered });
     }
 
     fn remove(&mut self, number: u64) {
@@ -424,8 +465,8 @@ impl Table {
         let under = |key: Option<AppName>| self.by_app.range((key.clone(), 0)..=(key, u64::MAX));
         let numbers = under(Some(app.clone())).chain(under(None)).map(|(_, number)| *number);
         numbers.filter(|number| {
-            let Entry { protocol, readable, acknowledged, .. } = &self.entries[number];
-            *acknowledged != LEFT && readable.covers(app.as_str()) && (protocol.shows)(app)
+            let entry @ Entry { protocol, readable, .. } = &self.entries[number];
+            entry.known() != LEFT && readable.covers(app.as_str()) && (protocol.shows)(app)
         })
     }
 }

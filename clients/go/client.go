@@ -30,7 +30,7 @@ const (
 	pollWait = 10 * time.Second
 	// A request that a node has held for this long does not count as a failure when it breaks.
 	servedAfter = time.Second
-	// The longest pause between two attempts. Drains expect a subscriber back within it.
+	// The longest pause between two attempts.
 	backoffMax     = 5 * time.Second
 	answerBytesMax = 256 << 20
 )
@@ -131,8 +131,9 @@ type request struct {
 	// The time for which a node may hold the request. It is sent as ?wait=, unless the body has it.
 	wait       time.Duration
 	waitInBody bool
-	// The time for one node to answer, and that for all attempts; 0 for the defaults.
-	attempt, retryFor time.Duration
+	// The time for one node to answer, that for all attempts, and the longest pause between two of
+	// them; 0 for the defaults.
+	attempt, retryFor, pauseMax time.Duration
 }
 
 // path joins segments below /v1.
@@ -218,7 +219,7 @@ func (c *Client) failOver(ctx context.Context, r request, try func(node string, 
 			return reported
 		}
 		pause := max(rand.N(100*time.Millisecond<<rounds), failure.retryAfter)
-		if !sleep(ctx, min(pause, backoffMax, time.Until(giveUp))) {
+		if !sleep(ctx, min(pause, cmp.Or(r.pauseMax, backoffMax), time.Until(giveUp))) {
 			return context.Cause(ctx)
 		}
 	}

@@ -22,8 +22,10 @@ const (
 	cold = 0.1
 	// The longest time for which a call to an instance that is out of service delays a drain.
 	callsEndWithin = 5 * time.Second
-	// Nodes send a line at least every 10 s.
-	watchSilenceMax = 20 * time.Second
+	// Drains pass over a subscriber that no node has served for this long.
+	subscriberLease = 5 * time.Second
+	// Nodes send a subscriber a line every second.
+	watchSilenceMax = 2 * time.Second
 )
 
 // Instances is a cache of the instances of an app that may be called. While no node answers, it keeps
@@ -34,10 +36,14 @@ type Instances struct {
 	list    atomic.Pointer[list]
 	failure atomic.Pointer[Error]
 	stop    context.CancelFunc
+	// The last time at which a node said that the list lacks no change.
+	confirmed atomic.Pointer[time.Time]
 
 	// Only the goroutine of the watch uses these.
 	position uint64
 	former   []*calls
+	// The number of streams in a row that fell silent before they confirmed the list.
+	silences int
 }
 
 // A list never changes. Its channel is closed when there is a newer one.
@@ -57,7 +63,11 @@ type member struct {
 type calls struct {
 	open     atomic.Int64
 	isFormer atomic.Bool
+	// Once it is former, the time until which its calls delay drains.
+	countUntil time.Time
 }
+
+func (c *calls) areOver() bool { return c.open.Load() == 0 || time.Now().After(c.countUntil) }
 
 // Follow keeps the instances of an app in memory, and returns once it has them. The app need not exist
 // yet. ctx limits only this call.
@@ -126,6 +136,10 @@ func (i *Instances) ChooseFunc(accept func(Instance) bool) (instance Instance, d
 	}
 }
 
+// IsOld reports whether no node has confirmed the list for 5 s, so that drains may have passed this
+// cache over. It keeps trying.
+func (i *Instances) IsOld() bool { return time.Since(*i.confirmed.Load()) > subscriberLease }
+
 // Err returns why the list may be outdated, such as a revoked token or an outage; nil while a node
 // sends its changes. The cache keeps trying.
 func (i *Instances) Err() error {
@@ -153,7 +167,7 @@ func (i *Instances) follow(ctx context.Context, failed chan<- error) {
 			case failed <- err:
 			default:
 			}
-			pause += time.Second
+			pause += time.Second / 2
 		}
 	}
 }
@@ -168,10 +182,11 @@ func (i *Instances) watch(ctx context.Context) error {
 		query["from"] = number(i.position)
 	}
 	get := request{method: "GET", path: path("watch"), query: query, header: http.Header{"Accept": {"application/x-ndjson"}}}
+	get.pauseMax = time.Second
 	var read func()
 	err := i.client.failOver(ctx, get, func(node string, _, limit time.Duration) *Error {
 		streaming, cancel := context.WithCancel(ctx)
-		silence := time.AfterFunc(limit, cancel)
+		silence := time.AfterFunc(min(limit, 2*watchSilenceMax), cancel)
 		response, failure := i.client.open(streaming, node, get, 0)
 		if failure != nil {
 			cancel()
@@ -181,10 +196,25 @@ func (i *Instances) watch(ctx context.Context) error {
 			defer response.Body.Close()
 			defer cancel()
 			i.failure.Store(nil)
-			began := time.Now()
-			i.read(ctx, response.Body, func() { silence.Reset(watchSilenceMax) })
-			// Proxies end connections that are silent. If the node is gone, the next attempt shows it.
-			if ctx.Err() == nil && time.Since(began) < servedAfter {
+			began, before := time.Now(), i.confirmed.Load()
+			heard := began
+			isSentAway := i.read(ctx, response.Body, func() bool {
+				// A busy node must get the time to send one initial state or large revision.
+				limit := watchSilenceMax << i.silences
+				// After a pause of this process, the lines in the connection are old.
+				if time.Since(heard) > max(limit, subscriberLease) {
+					cancel()
+				}
+				heard = time.Now()
+				silence.Reset(limit)
+				return streaming.Err() == nil
+			})
+			isSilent := streaming.Err() != nil
+			if isSilent && i.confirmed.Load() == before {
+				i.silences = min(i.silences+1, 4)
+			}
+			// Proxies end connections. If the node is gone, the next attempt shows it.
+			if ctx.Err() == nil && (isSilent || isSentAway || time.Since(began) < servedAfter) {
 				i.client.nodes.leave(node)
 			}
 		}
@@ -206,20 +236,22 @@ type event struct {
 	}
 }
 
-// read applies the events of each revision together, and those of an initial state.
-func (i *Instances) read(ctx context.Context, stream io.Reader, alive func()) {
+// read applies the events of each revision together, and those of an initial state, while heard accepts
+// their lines. It reports whether the node has said that another one must be asked.
+func (i *Instances) read(ctx context.Context, stream io.Reader, heard func() bool) bool {
 	lines := bufio.NewScanner(stream)
 	lines.Buffer(nil, 1<<20)
 	var events []event
-	for alive(); lines.Scan(); alive() {
+	for heard() && lines.Scan() && heard() {
 		var e event
 		if json.Unmarshal(lines.Bytes(), &e) != nil {
-			return
+			return false
 		}
 		switch e.Event {
 		case "compacted", "initial-state-begin":
 			i.position, events = 0, nil
 		case "initial-state-end":
+			i.confirm()
 			i.publish(events, true)
 			i.position, events = e.Revision, nil
 		case "put", "delete":
@@ -228,11 +260,21 @@ func (i *Instances) read(ctx context.Context, stream io.Reader, alive func()) {
 				i.position, events = e.Revision, nil
 			}
 		case "bookmark":
+			i.confirm()
 			i.position = e.Revision
 		case "ack-request":
 			go i.acknowledge(ctx, e.Revision, slices.Clone(i.former))
+		case "bye":
+			return true
 		}
 	}
+	return false
+}
+
+func (i *Instances) confirm() {
+	now := time.Now()
+	i.confirmed.Store(&now)
+	i.silences = 0
 }
 
 func (i *Instances) publish(events []event, isInitial bool) {
@@ -268,17 +310,19 @@ func (i *Instances) publish(events []event, isInitial bool) {
 	for id, member := range known {
 		if members[id].calls != member.calls {
 			member.calls.isFormer.Store(true)
+			member.calls.countUntil = time.Now().Add(callsEndWithin)
 			i.former = append(i.former, member.calls)
 		}
 	}
-	i.former = slices.DeleteFunc(i.former, func(c *calls) bool { return c.open.Load() == 0 })
+	i.former = slices.DeleteFunc(i.former, (*calls).areOver)
 	close(before.changed)
 }
 
 func (i *Instances) acknowledge(ctx context.Context, revision uint64, former []*calls) {
-	isOpen := func(c *calls) bool { return c.open.Load() > 0 }
-	for until := time.Now().Add(callsEndWithin); slices.ContainsFunc(former, isOpen) && time.Now().Before(until); {
-		time.Sleep(5 * time.Millisecond)
+	for _, calls := range former {
+		for !calls.areOver() {
+			time.Sleep(5 * time.Millisecond)
+		}
 	}
 	// The node asks again if this fails.
 	_, _ = i.client.call(ctx, request{method: "PUT", path: path("subscribers", i.id), body: map[string]uint64{"revision": revision}}, nil)

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import os
 import signal
+import subprocess
+import sys
+import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import grpc
@@ -12,6 +15,40 @@ from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from browser import running_browser
 from cluster import Cluster, free_ports, wait_until
 from conftest import Programs, fetch
+
+
+def test_no_call_through_traefik_fails_in_a_rollout_with_default_settings(cluster: Cluster, programs: Programs) -> None:
+    front, *ports = free_ports(5)
+    programs.start(
+        "traefik", f"--entrypoints.web.address=127.0.0.1:{front}", "--global.checknewversion=false",
+        f"--providers.consulcatalog.endpoint.address=127.0.0.1:{cluster.api['1']}", "--providers.consulcatalog.watch",
+    )  # fmt: skip
+    page, answers, is_done = f"http://127.0.0.1:{front}/page", [], threading.Event()
+
+    def start(port: int) -> subprocess.Popen[bytes]:
+        (programs.folder / str(port)).mkdir()
+        programs.file(f"{port}/page", str(port))
+        server = [sys.executable, "-m", "http.server", "--bind=127.0.0.1", f"--directory={port}", port]
+        rule = "--metadata=traefik.http.routers.web.rule=PathPrefix(`/`)"
+        started = programs.roster("run", "web", f"--port={port}", f"--check=http://127.0.0.1:{port}/page", rule, "--", *server)
+        wait_until(f"Traefik calls {port}", lambda: fetch(page) == str(port))
+        return started
+
+    def call() -> None:
+        while not is_done.wait(0.02):
+            answers.append(fetch(page))
+
+    old = start(ports[0])
+    threading.Thread(target=call, daemon=True).start()
+    # Traefik has just applied the start of the new one, so it holds the next change back.
+    for port in ports[1:]:
+        new = start(port)
+        old.terminate()
+        old.wait()
+        old, count = new, len(answers)
+        wait_until("the calls go on", lambda: len(answers) > count + 20)
+    is_done.set()
+    assert answers.count("") == 0, f"of {len(answers)} calls"
 
 
 def test_nginx_leaves_and_returns_everywhere_when_it_is_frozen_killed_and_restarted(cluster: Cluster, programs: Programs) -> None:

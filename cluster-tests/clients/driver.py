@@ -9,6 +9,7 @@ It reads commands, one per line, and answers each with one line: as below, `ok`,
     leave
     follow APP                  begins a cache of instances
     instances                   their ids
+    old                         whether no node has confirmed the cache for a lease
     refused                     whether the cluster refuses the cache
     choose                      begins a call, and answers with the id of its instance
     call-ended
@@ -56,6 +57,9 @@ class Driver:
 
     def instances(self):
         return " ".join(instance["id"] for instance in self.cache.instances)
+
+    def old(self):
+        return self.cache.is_old
 
     def refused(self):
         return self.cache.error is not None

@@ -62,6 +62,18 @@ def test_a_drain_waits_for_calls_and_names_a_subscriber_that_hangs(language: str
     assert not record(cluster, "pay", "a")
 
 
+def test_a_caller_leaves_a_frozen_node_before_a_drain_is_complete(language: str, cluster: Cluster, programs: Programs) -> None:
+    leader = cluster.leader()
+    frozen = next(node for node in NODES if node != leader)
+    service = programs.driver(language, endpoints(cluster, leader)).do("register pay a 80")
+    caller = programs.driver(language, endpoints(cluster, frozen)).do("follow pay")
+    with cluster.frozen(frozen):
+        assert service.ask("drain 30") == "true 0"
+        assert caller.ask("instances") == ""
+        newcomer = programs.driver(language, endpoints(cluster, frozen)).do("follow pay")
+        assert newcomer.ask("instances") == ""
+
+
 def test_instances_are_chosen_by_weight_and_warm_up(language: str, cluster: Cluster, programs: Programs) -> None:
     cluster.register("pay", "light", weight=1)
     cluster.register("pay", "heavy", weight=9)
@@ -105,8 +117,10 @@ def test_all_nodes_are_lost(language: str, cluster: Cluster, programs: Programs)
     cluster.stop()
     client.until("registration", "unsafe")
     client.until("held", "false")
+    client.until("old", "true")
     assert client.ask("choose") == "a"
     cluster.start()
+    client.until("old", "false")
     client.until("registration", "safe")
     cluster.register("pay", "b")
     client.until("instances", "a b")
@@ -136,9 +150,9 @@ def test_one_address_behind_a_proxy_that_ends_silent_connections(language: str, 
         until_queued(cluster, "locks/job", 1)
         programs.driver(language, endpoints(cluster)).begin("lock job 600")
         until_queued(cluster, "locks/job", 2)
-        # The watch and the wait are each ended every 2 s, for longer than any client retries a call.
+        # The wait is ended every 2 s, for longer than any client retries a call.
         silenced = proxy.silenced
-        wait_until("the proxy has ended 16 connections", lambda: proxy.silenced >= silenced + 16)
+        wait_until("the proxy has ended 8 connections", lambda: proxy.silenced >= silenced + 8)
         assert not waiter.has_answered()
         holder.do("release")
         assert int(waiter.answer()) > first, "it has kept its place"

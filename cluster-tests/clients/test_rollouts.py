@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster import TIMEOUT, ApiError, Cluster, free_ports, wait_until
+from cluster import NODES, TIMEOUT, ApiError, Cluster, RelayedCluster, free_ports, running_cluster, wait_until
 from conftest import Programs, endpoints, go, java
 from journal import Journal
 
@@ -119,6 +119,38 @@ def test_spring_boot_services_lose_calls_only_without_the_wait(wait: str, cluste
 def test_ten_grpc_servers_lose_calls_only_without_the_wait(wait: str, cluster: Cluster, programs: Programs) -> None:
     failed = roll_out(cluster, programs, 10, lambda name: [*go("grpc-server"), "-id", name, "-wait", wait], go("grpc-caller"))
     assert bool(failed) == (wait == "0s"), failed[:5]
+
+
+@pytest.mark.parametrize("fault", ["killed", "frozen", "cut off"])
+def test_no_call_fails_while_the_node_of_the_caller_is_broken(fault: str, programs: Programs) -> None:
+    with running_cluster(RelayedCluster) as cluster, contextlib.ExitStack() as broken:
+        leader, calls = cluster.leader(), programs.folder / "calls"
+        node = next(node for node in NODES if node != leader)
+
+        def start(name: str) -> subprocess.Popen[bytes]:
+            started = programs.start([*go("grpc-server"), "-id", name, "-wait", "30s"], endpoints(cluster, leader))
+            wait_until(f"{name} is up", lambda: state(cluster, name) == "up")
+            return started
+
+        def calls_go_on() -> None:
+            before = calls.read_text().count("ok")
+            wait_until("the calls go on", lambda: calls.read_text().count("ok") > before + 20)
+
+        running = [start(f"v0-{number}") for number in range(3)]
+        programs.start(go("grpc-caller"), endpoints(cluster, node), broken.enter_context(open(calls, "a")))
+        calls_go_on()
+        wait_until("all nodes know their subscribers", lambda: not cluster.get("/v1/apps/pay/subscribers")["unanswered_nodes"])
+        if fault == "killed":
+            cluster.kill(node)
+        else:
+            broken.enter_context(cluster.frozen(node) if fault == "frozen" else cluster.cut_off(node))
+        for number, old in enumerate(running):
+            old.terminate()
+            assert old.wait(TIMEOUT) == 0, "its drain is complete"
+            start(f"v1-{number}")
+            calls_go_on()
+        assert cluster.get("/v1/apps/pay/subscribers")["unanswered_nodes"] == [node]
+    assert "failed" not in calls.read_text()
 
 
 def test_a_java_client_of_grpc_loses_no_call(cluster: Cluster, programs: Programs) -> None:

@@ -15,6 +15,7 @@ import signal
 import socket
 import subprocess
 import tempfile
+import threading
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -245,6 +246,70 @@ class SecuredCluster(Cluster):
         connection.sock = socket.socket(socket.AF_UNIX)
         connection.sock.connect(str(self._folder / f"node-{node}" / "admin.sock"))
         return connection
+
+
+class RelayedCluster(Cluster):
+    """Nodes that call each other through relays, which can cut one off while its clients still reach it."""
+
+    def __init__(self, roster: str, folder: Path) -> None:
+        super().__init__(roster, folder)
+        self._cut_off: str | None = None
+        self._listeners: list[socket.socket] = []
+        self.stop()
+        for node, port, hidden in zip(NODES, itertools.count(self._peer), free_ports(len(NODES))):
+            command = self._commands[node]
+            command[command.index("--peer-listen") + 1] = f"127.0.0.1:{hidden}"
+            self._listeners.append(socket.create_server(("127.0.0.1", port)))
+            threading.Thread(target=self._accept, args=(self._listeners[-1], node, hidden), daemon=True).start()
+        self.start()
+
+    @contextlib.contextmanager
+    def cut_off(self, node: str) -> Iterator[None]:
+        """Holds up all that this node and the others send to each other."""
+        pid, self._cut_off = self._running.pop(node), node
+        try:
+            yield
+        finally:
+            self._running[node], self._cut_off = pid, None
+
+    def close(self) -> None:
+        super().close()
+        for listener in self._listeners:
+            listener.shutdown(socket.SHUT_RDWR)
+            listener.close()
+
+    def _accept(self, listener: socket.socket, node: str, hidden: int) -> None:
+        with contextlib.suppress(OSError):
+            while True:
+                threading.Thread(target=self._connect_to, args=(listener.accept()[0], node, hidden), daemon=True).start()
+
+    def _connect_to(self, caller: socket.socket, node: str, hidden: int) -> None:
+        with contextlib.suppress(OSError), caller, socket.create_connection(("127.0.0.1", hidden)) as called:
+            ends = (node, self._node_at(caller.getpeername()[1]))
+            threading.Thread(target=self._relay, args=(called, caller, ends), daemon=True).start()
+            self._relay(caller, called, ends)
+
+    def _relay(self, source: socket.socket, target: socket.socket, ends: tuple[str, str]) -> None:
+        with contextlib.suppress(OSError):
+            target.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            while data := source.recv(65_536):
+                while self._cut_off in ends:
+                    time.sleep(0.05)
+                target.sendall(data)
+        with contextlib.suppress(OSError):
+            target.shutdown(socket.SHUT_RDWR)
+
+    def _node_at(self, port: int) -> str:
+        """Returns the node whose connection comes from this port."""
+        rows = [line.split() for line in Path("/proc/net/tcp").read_text().splitlines()]
+        sockets = {f"socket:[{row[9]}]" for row in rows if row[1].endswith(f":{port:04X}")}
+        for node, pid in list(self._running.items()):
+            for file in Path(f"/proc/{pid}/fd").iterdir():
+                with contextlib.suppress(OSError):
+                    if os.readlink(file) in sockets:
+                        return node
+        # The node that is cut off does not count as running.
+        return self._cut_off or ""
 
 
 def listen(port: int) -> socket.socket | None:

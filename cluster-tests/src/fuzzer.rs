@@ -42,7 +42,7 @@ pub use shrink::shrink;
 /// The number of rounds in the safety phase; a crowd has half as many.
 const ROUNDS: usize = 6;
 
-/// The faults of a few rounds outlast the steady client's TTL, and two bookmarks of a watch.
+/// The faults of a few rounds outlast the steady client's TTL, and the lease of subscribers.
 const LONG_ROUND_MS: RangeInclusive<u64> = 9_000..=20_000;
 
 /// Time limit for all that has to happen when there are no faults.
@@ -144,6 +144,7 @@ impl Fuzzer {
         for app in ["pay", "workers", "ring", setup::STEADY] {
             fuzzer.put(&format!("/v1/apps/{app}"), json!({})).await;
         }
+        fuzzer.put(&format!("/v1/apps/{}", setup::CALLED), setup::settling()).await;
         fuzzer.put("/v1/apps/ring/ring", json!({})).await;
         fuzzer
             .put("/v1/shard-sets/poll", json!({"workers": "workers", "apps": ["pay", "a"]}))
@@ -185,7 +186,8 @@ impl Fuzzer {
 
     async fn round(&mut self, round: usize, faults_max: usize) {
         let pauses = Vec::from_iter((0..fastrand::usize(1..=faults_max)).map(|_| any_short_time()));
-        let after = any_ms(if one_in(20) { LONG_ROUND_MS } else { 0..=4_000 });
+        let is_long = one_in(if self.setup.has_callers { 6 } else { 20 });
+        let after = any_ms(if is_long { LONG_ROUND_MS } else { 0..=4_000 });
         let (before, elects) = (any_ms(0..=1_500), fastrand::bool());
         let (operates_at, head_start) =
             (fastrand::usize(..pauses.len()), any_ms(0..=any([0, 10, 100])));

@@ -261,6 +261,9 @@ pub struct AppPolicy {
     /// Milliseconds in which clients raise the weight of an instance that has come into service.
     #[serde(default)]
     pub warm_up_ms: Option<u64>,
+    /// Milliseconds that a drain gives subscribers which cannot acknowledge to act on it.
+    #[serde(default)]
+    pub settle_ms: Option<u64>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -142,6 +142,9 @@ pub const APPS_WITH_METRICS_MAX: usize = 200;
 /// Maximum warm-up of an app's instances, in milliseconds. Error if exceeded: `invalid-warm_up`.
 pub const WARM_UP_MS_MAX: u64 = 60 * 60 * 1000;
 
+/// Maximum settling time of an app's subscribers, in milliseconds. Error if exceeded: `invalid-settle`.
+pub const SETTLE_MS_MAX: u64 = 10 * 60 * 1000;
+
 // Limits of shard sets.
 
 /// Maximum number of static shards in a set. Error if exceeded: `invalid-shards`.

@@ -199,6 +199,7 @@ function figures(app) {
     figure('Deleted when empty', app.remove_when_empty_after ? `after ${app.remove_when_empty_after}` : 'never'),
     app.self_preservation === null ? null : figure('Self-preservation', app.self_preservation ? 'on' : 'off'),
     app.warm_up ? figure('Warm-up', app.warm_up) : null,
+    app.settle ? figure('Settling time', app.settle) : null,
     figure('More', [
       link(`#/events?app=${encodeURIComponent(app.app)}`, 'Events'), ' ',
       link(route('subscribers', app.app), 'Subscribers'), ' ',

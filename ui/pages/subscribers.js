@@ -26,7 +26,7 @@ const COLUMNS = [
   { head: 'App', kind: 'wide', sort: (it) => it.app ?? '', cell: (it) => (it.app === null ? orDash(null) : link(route('subscribers', it.app), name(it.app))) },
   { head: 'Name', kind: 'wide minor wide-only', cell: (it) => orDash(it.id) },
   { head: 'Address', sort: (it) => it.address ?? '', cell: (it) => orDash(it.address) },
-  { head: 'Protocol', sort: (it) => it.protocol, cell: (it) => [it.protocol, it.connected ? null : el('span', { class: 'quiet' }, ', expected back')] },
+  { head: 'Protocol', sort: (it) => it.protocol, cell: (it) => [it.protocol, it.stalled ? ', stalled' : null, it.connected ? null : el('span', { class: 'quiet' }, ', expected back')] },
   { head: 'Token', kind: 'minor wide-only', cell: (it) => orDash(it.token) },
   { head: 'Node', kind: 'number minor', sort: (it) => it.node, cell: (it) => it.node },
   { head: 'Known to have', kind: 'number minor wide-only', quiet: true, cell: (it) => (it.revision === null ? orDash(null) : showRevision(it.revision)) },

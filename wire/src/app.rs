@@ -46,6 +46,10 @@ pub struct PolicyBody {
     /// to the whole; at most 1h.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub warm_up: Option<Millis>,
+    /// Time that a drain gives subscribers which cannot acknowledge to act on it; at most 10m. If left
+    /// out, 4s for clients of Consul, 1s for long polls, and none for others.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub settle: Option<Millis>,
 }
 
 /// An app with its policy and the number of its instances.
@@ -71,6 +75,9 @@ pub struct AppView {
     /// Absent if the app's instances need no warm-up.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub warm_up: Option<Millis>,
+    /// Absent if each protocol's own settling time applies.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub settle: Option<Millis>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub counts: Option<CountsView>,
     #[cfg_attr(feature = "openapi", schema(value_type = u64))]
@@ -95,6 +102,7 @@ impl AppView {
             metrics: policy.metrics,
             self_preservation: policy.self_preservation,
             warm_up: policy.warm_up_ms.map(Millis),
+            settle: policy.settle_ms.map(Millis),
             counts: counts.map(CountsView::from),
             revision,
         }

@@ -1,9 +1,22 @@
 //! Subscribers: the clients that follow the instances of an app.
 
+use std::time::Duration;
+
 use roster_registry::names::Revision;
 use serde::{Deserialize, Serialize};
 
-use crate::scalar::Integer;
+use crate::scalar::{Integer, Millis};
+
+/// The time within which a subscriber has found another node, once its own no longer serves it.
+/// ARCHITECTURE.md has the rules.
+pub const LEASE: Duration = Duration::from_secs(5);
+
+/// A subscriber that acknowledges gets a bookmark at least this often.
+pub const BOOKMARK_EVERY: Duration = Duration::from_secs(1);
+
+/// A node gives up on a silent leader after this time, and a subscriber on a silent node. A lease is
+/// long enough for that to happen twice.
+pub const SILENCE_MAX: Duration = Duration::from_secs(2);
 
 /// A client that follows the instances of an app.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -27,6 +40,8 @@ pub struct SubscriberView {
     pub node: String,
     /// False between two requests, and while it reconnects.
     pub connected: bool,
+    /// True if it has left a change unacknowledged for 15 s. No drain waits for it until it answers.
+    pub stalled: bool,
     /// It is known to have all changes of the app's instances up to this revision. A subscriber with
     /// an `id` is asked only during a drain, so it may have more.
     #[cfg_attr(feature = "openapi", schema(required, value_type = Option<u64>))]
@@ -49,14 +64,19 @@ pub struct SubscriberList {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DrainView {
-    /// True if every subscriber on every node has the change; false if the wait was over first.
+    /// True if nobody is left to wait for; false if the wait was over first.
     pub complete: bool,
-    /// The first 100 subscribers that lack the change.
+    /// The first 100 subscribers that lack the change. After a complete drain, all of them are `stalled`.
     pub lacking: Vec<SubscriberView>,
     /// Number of further subscribers that lack it.
     pub left_off: usize,
-    /// Nodes whose subscribers are unknown: they did not answer, or have just started.
+    /// Nodes whose subscribers are unknown: they did not answer, are cut off, or have just started. After
+    /// a complete drain, their subscribers have had 5 s to move to other nodes.
     pub unanswered_nodes: Vec<String>,
+    /// The rest of the time that subscribers which cannot acknowledge get to act on the change. Absent
+    /// if there is none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub settling: Option<Millis>,
 }
 
 impl DrainView {
@@ -65,12 +85,14 @@ impl DrainView {
         let subscribers = self.lacking.iter().map(|it| {
             let of_app = it.app.as_ref().map(|app| format!(" of app {app}")).unwrap_or_default();
             let name = it.id.as_ref().unwrap_or(&it.protocol);
-            format!("{name}{of_app} at {}", it.address.as_deref().unwrap_or("the admin socket"))
+            let address = it.address.as_deref().unwrap_or("the admin socket");
+            format!("{name}{of_app} at {address}{}", if it.stalled { " (stalled)" } else { "" })
         });
         let more = (self.left_off > 0).then(|| format!("{} more", self.left_off));
         let nodes = self.unanswered_nodes.iter();
         let nodes = nodes.map(|node| format!("the subscribers of node {node} (no answer)"));
-        Vec::from_iter(subscribers.chain(more).chain(nodes)).join(", ")
+        let settling = self.settling.map(|left| format!("those that settle for another {left}"));
+        Vec::from_iter(subscribers.chain(more).chain(nodes).chain(settling)).join(", ")
     }
 }
 

@@ -126,12 +126,18 @@ impl Zone {
         let zone = Arc::new(Self { settings, origin, salt, known, is_loaded });
         let (of_cluster, client) = (zone.clone(), agent.0.client.clone());
         agent.spawn(async move {
-            let mut last = None;
+            let (subscriber, mut last) = (new_subscriber_id("agent"), None);
             loop {
-                let Err(why) = of_cluster.follow_cluster(&client).await;
+                let Err(why) = of_cluster.follow_cluster(&client, Some(&subscriber)).await;
                 if last.as_ref() != why.code() {
                     tracing::warn!("DNS gets no changes, and keeps trying: {why}");
                     last = why.code().cloned();
+                }
+                if !of_cluster.is_loaded.is_cancelled() {
+                    // Without a leader, what a node has in its memory is better than nothing.
+                    let stale = client.stale();
+                    let loading = of_cluster.follow_cluster(&stale, None);
+                    drop(of_cluster.is_loaded.run_until_cancelled(loading).await);
                 }
                 sleep(RETRY_AFTER).await;
             }
@@ -162,14 +168,17 @@ impl Zone {
         self.settings.apps.iter().any(matches)
     }
 
-    async fn follow_cluster(&self, client: &Client) -> Result<std::convert::Infallible, Error> {
+    async fn follow_cluster(
+        &self,
+        client: &Client,
+        subscriber: Option<&str>,
+    ) -> Result<std::convert::Infallible, Error> {
         let are_names = !self.settings.apps.iter().any(|app| app.ends_with('*'));
         let request = WatchRequest {
             apps: if are_names { self.settings.apps.clone() } else { Vec::new() },
             kinds: vec!["app".into(), "instance".into()],
             restart: true,
-            stale: true,
-            subscriber: Some(new_subscriber_id("agent")),
+            subscriber: subscriber.map(Into::into),
             ..WatchRequest::default()
         };
         let (mut watch, mut acks) = (client.watch(request.clone()), JoinSet::new());

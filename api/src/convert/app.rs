@@ -1,7 +1,7 @@
 //! Policies of apps.
 
 use roster_registry::command::AppPolicy;
-use roster_registry::limits::{TTL_MS_MAX, TTL_MS_MIN, WARM_UP_MS_MAX};
+use roster_registry::limits::{SETTLE_MS_MAX, TTL_MS_MAX, TTL_MS_MIN, WARM_UP_MS_MAX};
 use roster_wire::app::PolicyBody;
 
 use super::scalar::ttl;
@@ -17,7 +17,11 @@ pub(crate) fn policy(body: PolicyBody) -> Result<AppPolicy, Invalid> {
         metrics: body.metrics.unwrap_or_default(),
         self_preservation: body.self_preservation,
         warm_up_ms: body.warm_up.map(|ms| ms.0),
+        settle_ms: body.settle.map(|ms| ms.0),
     };
+    if policy.settle_ms > Some(SETTLE_MS_MAX) {
+        return Err(Invalid::new("settle", "must not be over 10m"));
+    }
     if policy.warm_up_ms > Some(WARM_UP_MS_MAX) {
         return Err(Invalid::new("warm_up", "must not be over 1h"));
     }

@@ -446,6 +446,14 @@ impl GuardedRegistry {
         self.caller.check_grants(&self.access(), check)
     }
 
+    /// Checks that the caller still has the grants that it had among the tokens `earlier`.
+    pub(crate) fn require_same_grants(&self, earlier: &Access) -> Result<(), ApiError> {
+        let had = self.caller.check_grants(earlier, |grants| Ok(grants.clone()))?;
+        let are_same = self.check_grants(|grants| Ok(*grants == had))?;
+        let why = "the token's grants have changed while the request waited; ask again";
+        if are_same { Ok(()) } else { Err(ApiError::overloaded(why)) }
+    }
+
     /// Returns the names that the caller may read, for a list of all apps, shard sets or locks.
     /// Fails if it may read none.
     pub fn readable(&self) -> Result<Readable, ApiError> {

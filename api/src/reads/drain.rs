@@ -7,6 +7,7 @@ use roster_probes::sometimes;
 use roster_registry::events::{EventFilter, Kind};
 use roster_registry::names::{AppName, InstanceId, NodeId, Revision};
 use roster_wire::query::{Consistency, DrainWaitParams, ReadParams};
+use roster_wire::scalar::Millis;
 use roster_wire::subscriber::{DrainView, SubscriberView};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
@@ -15,7 +16,7 @@ use crate::error::ApiError;
 use crate::http::access::Subject;
 use crate::http::budget::{Claim, Resource};
 use crate::state::Api;
-use crate::subscribers::{Name, Protocol, Question, Report, Subscriber, Subscription};
+use crate::subscribers::{Asked, Name, Protocol, Question, Subscriber, Subscription};
 
 /// The nodes are asked again after a pause, which doubles from the first to the second of these.
 const PAUSE_MIN: Duration = Duration::from_millis(5);
@@ -38,45 +39,75 @@ impl Drain {
         Ok(Some(Self { deadline, _watch: api.registry.budget.claim(Resource::Watches, 1)? }))
     }
 
-    /// Waits until all subscribers of `app` have its changes up to the revision `written`.
+    /// Waits until all subscribers of `app` have its changes up to the revision `written`, and those
+    /// that cannot acknowledge have had their settling time.
     ///
     /// All nodes are asked together, again and again, until none knows of a subscriber that lacks
     /// them. A node's earlier answer would not do, because subscribers move between the nodes.
     pub async fn wait(self, api: &Api, app: &AppName, written: Revision) -> DrainView {
-        let revision = last_change(api, app, written).await;
+        let (revision, settle) = change_and_policy(api, app, written).await;
         let ask = |elsewhere| {
             api.registry.ask_all(Question::Lacking { app: app.clone(), revision, elsewhere })
         };
         let (mut round, mut pause) = (Round::from(ask(Vec::new()).await), PAUSE_MIN);
-        let mut elsewhere = BTreeSet::new();
-        while !round.is_complete() && Instant::now() < self.deadline {
-            sometimes!(!round.named.is_empty(), "a drain waited for a subscriber");
-            sometimes!(!round.unanswered_nodes.is_empty(), "a drain waited for a node");
-            sleep_until(self.deadline.min(Instant::now() + pause)).await;
+        let (mut elsewhere, mut delivered_at) = (BTreeSet::new(), None);
+        let (complete, settling) = loop {
+            let now = Instant::now();
+            delivered_at = round.has_reached_unnamed().then(|| delivered_at.unwrap_or(now));
+            let settling = delivered_at
+                .zip(round.settles_in)
+                .map(|(at, usual)| (at + settle.unwrap_or(usual)).saturating_duration_since(now))
+                .filter(|left| !left.is_zero());
+            let is_acknowledged = round.named.values().all(|it| it.stalled);
+            let complete = is_acknowledged && delivered_at.is_some() && settling.is_none();
+            if complete || now >= self.deadline {
+                break (complete, settling);
+            }
+            sometimes!(!is_acknowledged, "a drain waited for a subscriber");
+            sometimes!(round.waits_for_node, "a drain waited for a node");
+            sometimes!(settling.is_some(), "a drain waited for subscribers to settle");
+            sleep_until(self.deadline.min(now + pause)).await;
             pause = PAUSE_MAX.min(pause * 2);
             elsewhere.retain(|name| round.acknowledged.contains(name));
             elsewhere.extend(round.named.keys().cloned());
             match timeout_at(self.deadline, ask(elsewhere.iter().cloned().collect())).await {
                 Ok(reports) => round = reports.into(),
-                Err(_) => break,
+                Err(_) => break (false, settling),
             }
-        }
-        let complete = round.is_complete();
+        };
         sometimes!(
             complete && !elsewhere.is_empty(),
             "a drain was complete after an acknowledgement"
         );
+        sometimes!(
+            complete && !round.unanswered_nodes.is_empty(),
+            "a drain was complete without a node"
+        );
         let (lacking, left_off, unanswered_nodes) = round.first(NAMED_MAX);
-        DrainView { complete, lacking, left_off, unanswered_nodes }
+        DrainView {
+            complete,
+            lacking,
+            left_off,
+            unanswered_nodes,
+            settling: settling.map(Millis::from),
+        }
     }
 }
 
-/// Returns the revision to wait for. If the write has changed no instance, subscribers get no event
-/// for it, but they may lack an earlier one.
-async fn last_change(api: &Api, app: &AppName, written: Revision) -> Revision {
+/// Returns the revision to wait for, and the app's own settling time. If the write has changed no
+/// instance, subscribers get no event for it, but they may lack an earlier one.
+async fn change_and_policy(
+    api: &Api,
+    app: &AppName,
+    written: Revision,
+) -> (Revision, Option<Duration>) {
     let reading = ReadParams { consistency: Consistency::Stale, min_revision: Some(written) };
-    let Ok(version) = api.registry.read(app, reading).await else { return written };
-    version.catalog.app(app).map_or(written, |app| written.min(app.record.members_changed))
+    let version = api.registry.read(app, reading).await.ok();
+    let Some(app) = version.as_ref().and_then(|it| it.catalog.app(app)) else {
+        return (written, None);
+    };
+    let settle = app.record.policy.settle_ms.map(Duration::from_millis);
+    (written.min(app.record.members_changed), settle)
 }
 
 /// The subscribers that all nodes have reported at one time, each of them once.
@@ -85,13 +116,22 @@ pub(crate) struct Round {
     named: BTreeMap<Name, SubscriberView>,
     unnamed: Vec<SubscriberView>,
     acknowledged: BTreeSet<Name>,
+    settles_in: Option<Duration>,
     unanswered_nodes: Vec<String>,
+    /// True if one of those nodes may have subscribers that no other node knows yet.
+    waits_for_node: bool,
 }
 
-impl From<Vec<(NodeId, Option<Report>)>> for Round {
-    fn from(reports: Vec<(NodeId, Option<Report>)>) -> Self {
-        let mut round = Self { unanswered_nodes: unanswered(&reports), ..Self::default() };
-        for report in reports.into_iter().filter_map(|(_, report)| report) {
+impl From<Vec<(NodeId, Asked)>> for Round {
+    fn from(nodes: Vec<(NodeId, Asked)>) -> Self {
+        let mut round = Self { unanswered_nodes: unanswered(&nodes), ..Self::default() };
+        for (_, asked) in nodes {
+            let Asked::Answered(report) = asked else {
+                round.waits_for_node |= matches!(asked, Asked::Silent);
+                continue;
+            };
+            round.waits_for_node |= report.is_new;
+            round.settles_in = round.settles_in.max(report.settles_in);
             round.acknowledged.extend(report.acknowledged);
             for (name, view) in report.subscribers {
                 let Some(name) = name else {
@@ -111,8 +151,9 @@ impl From<Vec<(NodeId, Option<Report>)>> for Round {
 }
 
 impl Round {
-    fn is_complete(&self) -> bool {
-        self.named.is_empty() && self.unnamed.is_empty() && self.unanswered_nodes.is_empty()
+    /// Returns whether the change has gone out to all subscribers that cannot acknowledge it.
+    fn has_reached_unnamed(&self) -> bool {
+        !self.waits_for_node && self.unnamed.iter().all(|it| it.stalled)
     }
 
     /// Returns the first `limit` subscribers, the number of the others, and the nodes whose
@@ -127,8 +168,9 @@ impl Round {
 }
 
 /// Returns the nodes whose subscribers are unknown.
-pub(crate) fn unanswered(reports: &[(NodeId, Option<Report>)]) -> Vec<String> {
-    let unknown = reports.iter().filter(|(_, report)| report.as_ref().is_none_or(|it| it.is_new));
+pub(crate) fn unanswered(nodes: &[(NodeId, Asked)]) -> Vec<String> {
+    let is_known = |asked: &Asked| matches!(asked, Asked::Answered(report) if !report.is_new);
+    let unknown = nodes.iter().filter(|(_, asked)| !is_known(asked));
     unknown.map(|(node, _)| node.to_string()).collect()
 }
 

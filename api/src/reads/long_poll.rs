@@ -12,7 +12,7 @@ use roster_registry::names::{
     AppName, DocumentName, InstanceId, InstanceKey, LockKey, Revision, SessionId, ShardSetName,
 };
 use roster_registry::version::Version;
-use roster_wire::query::PollParams;
+use roster_wire::query::{Consistency, PollParams, ReadParams};
 use tokio::time::Instant;
 
 use crate::convert::scalar;
@@ -33,13 +33,14 @@ const WAIT: Duration = Duration::from_secs(30);
 pub struct Poll {
     index: Revision,
     wait: Duration,
+    consistency: Consistency,
     /// Set if the client is a subscriber.
     progress: Option<Arc<Progress>>,
 }
 
 impl Poll {
-    pub fn new(index: Revision, wait: Duration) -> Self {
-        Self { index, wait, progress: None }
+    pub fn new(index: Revision, wait: Duration, consistency: Consistency) -> Self {
+        Self { index, wait, consistency, progress: None }
     }
 
     /// Makes the client a subscriber of the apps in `interest`. Its request proves that it has `index`.
@@ -64,13 +65,18 @@ impl Poll {
     }
 
     /// Returns the long poll that a request asks for, if any.
-    pub fn asked(PollParams { index, wait }: PollParams) -> Result<Option<Self>, Invalid> {
+    pub fn asked(
+        PollParams { index, wait }: PollParams,
+        reading: ReadParams,
+    ) -> Result<Option<Self>, Invalid> {
         match (index, wait.map(scalar::wait).transpose()?) {
             (None, None) => Ok(None),
             (None, Some(_)) => {
                 Err(Invalid::new("wait", "needs index=, the revision of the answer you have"))
             }
-            (Some(index), wait) => Ok(Some(Self::new(index, wait.unwrap_or(WAIT)))),
+            (Some(index), wait) => {
+                Ok(Some(Self::new(index, wait.unwrap_or(WAIT), reading.consistency)))
+            }
         }
     }
 }
@@ -158,7 +164,7 @@ type Known<'a> = dyn FnOnce(&Version, Revision) -> Option<Revision> + Send + 'a;
 impl Api {
     /// Waits until an event after the revision `poll.index` passes both filters, `interest` and
     /// `matters`, or until the poll times out. Returns early if some of the events after that
-    /// revision are no longer available.
+    /// revision are no longer available. Fails as [`Self::while_in_touch`].
     ///
     /// `known` is a shortcut that avoids reading old events. It looks up the revision of the last
     /// relevant change in the current state, and returns `None` if the state does not show it.
@@ -173,7 +179,9 @@ impl Api {
             let mut events = changes.iter().flat_map(|change| &change.events);
             ready(Ok(events.any(|event| interest.matches_event(event) && matters(event)))).boxed()
         };
-        self.await_changes(poll, &interest, &any_matters, Box::new(known)).boxed().await
+        let consistency = poll.consistency;
+        let waiting = self.await_changes(poll, &interest, &any_matters, Box::new(known));
+        self.while_in_touch(consistency, waiting.boxed()).await
     }
 
     /// Like [`Self::await_change`], for a change of the list of the instances that are `wanted`.
@@ -190,7 +198,9 @@ impl Api {
         let any_matters = |changes| {
             self.run_when_free(any_wanted(changes, interest.clone(), wanted.clone())).boxed()
         };
-        self.await_changes(poll, &interest, &any_matters, Box::new(known)).boxed().await
+        let consistency = poll.consistency;
+        let waiting = self.await_changes(poll, &interest, &any_matters, Box::new(known));
+        self.while_in_touch(consistency, waiting.boxed()).await
     }
 
     /// Takes its functions without their types, so that it is compiled only once.

@@ -119,6 +119,7 @@ impl Api {
         answer: Box<Render>,
     ) -> HandlerResult {
         let (asked, wanted) = (Instant::now(), read.revision());
+        let access = read.catalog.access().clone();
         // A request may wait long, and must not keep all that changes meanwhile.
         let kept = self.kept_versions().keep(&read);
         drop(read);
@@ -150,6 +151,9 @@ impl Api {
             *last = Some(LastAnswer { revision, ended: Instant::now(), result: result.clone() });
             result
         };
+        if last.as_ref().is_some_and(|last| last.revision > wanted) {
+            self.registry.require_same_grants(&access)?;
+        }
         Ok(Answer::from(result?.map(|frames| Body::new(Frames::new(frames)))))
     }
 }

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::{BoxFuture, FutureExt, pending};
 use roster_probes::{limit, may_stall, sometimes};
 use roster_registry::catalog::{App, Catalog};
 use roster_registry::events::{Address, Change, Event, EventFilter, InstanceState, Kind, Kinds};
@@ -19,6 +20,7 @@ use roster_registry::names::{
     TokenName,
 };
 use roster_wire::query::{Consistency, ReadParams};
+use roster_wire::subscriber;
 use smol_str::SmolStr;
 use tokio::time::Instant;
 
@@ -34,15 +36,13 @@ use crate::registry::{Feed, FeedItem, SubscribeError};
 use crate::state::Api;
 use crate::subscribers::{Protocol, Subscription};
 
-/// Maximum time between bookmarks. A bookmark is a line with the revision up to which the watcher
-/// has all changes.
+/// Maximum time between bookmarks, for a watcher that does not acknowledge. A bookmark is a line with
+/// the revision up to which the watcher has all changes.
 const BOOKMARK_EVERY: Duration = Duration::from_secs(8);
 
-/// Jitter for bookmarks: each watch shortens [`BOOKMARK_EVERY`] by a multiple of this step. With
-/// equal intervals, thousands of watchers that reconnected together would all get their bookmarks
-/// at the same time.
-const BOOKMARK_STEP: Duration = Duration::from_millis(50);
-const BOOKMARK_STEPS: u32 = 32;
+/// Jitter for bookmarks: each watch shortens its interval by up to this part. With equal intervals,
+/// thousands of watchers that reconnected together would all get their bookmarks at the same time.
+const BOOKMARK_JITTER: f64 = 0.2;
 
 /// Size in bytes at which buffered events are sent as one chunk of the response body.
 const CHUNK_BYTES: usize = 32 * 1024;
@@ -74,11 +74,6 @@ pub(crate) struct WatchOptions {
 }
 
 impl WatchOptions {
-    /// Returns whether the others may be going on without this node, and the watcher minds that.
-    fn may_miss_changes(&self, api: &Api) -> bool {
-        self.reading.consistency != Consistency::Stale && !api.registry.is_in_touch()
-    }
-
     /// Returns whether an event is an assignment in the shard set that the watch is for. Returns
     /// true for all events if the watch is not restricted to a set.
     fn is_of_set(&self, event: &Event) -> bool {
@@ -97,8 +92,8 @@ pub(crate) struct WatchStream {
     phase: Phase,
     bookmark_every: Duration,
     bookmark_due: Instant,
-    /// True if the node was out of touch with the leader at the last bookmark.
-    was_out_of_touch: bool,
+    /// Ends when this node gets out of touch with the leader, unless the watch is for stale data.
+    out_of_touch: BoxFuture<'static, ()>,
     subscription: Option<Subscription>,
 }
 
@@ -189,27 +184,25 @@ impl WatchStream {
         let (id, app) = (options.subscriber.clone(), options.subscriber_app.clone());
         let subscription = api.subscribe(Protocol::WATCH, &options.interest, id, app);
         let mut frames = Frames::new(options.format);
-        let (phase, revision) = match options.from {
-            None => begin_initial_state(&api, &options, &mut frames).await?,
-            Some(from) => {
-                // This waits for an election, and otherwise makes the client turn to another node. An
-                // `EventSource` knows no other one, and would never ask again.
-                if options.format != Format::Sse && options.may_miss_changes(&api) {
-                    api.read(&options.interest, options.reading).await?;
-                }
-                match api.registry.follow(options.interest.clone(), from, options.max_wait).await? {
-                    Ok(feed) => (Phase::Changes(ChangeStream::new(feed, from)), from),
-                    Err(SubscribeError::Compacted { restart_from }) if options.restart => {
-                        frames.mark(&Mark::Compacted { restart_from });
-                        begin_initial_state(&api, &options, &mut frames).await?
-                    }
-                    Err(why) => return Err(ApiError::not_followed(why, from)),
-                }
-            }
+        // An `EventSource` knows no other node, and would never ask again after an error. It gets `bye`.
+        let is_event_source = options.format == Format::Sse && options.from.is_some();
+        let consistency = options.reading.consistency;
+        let first = first_phase(&api, &options, &mut frames).boxed();
+        let (phase, revision) = if is_event_source {
+            first.await
+        } else {
+            api.while_in_touch(consistency, first).await
+        }?;
+        let out_of_touch = match consistency {
+            Consistency::Linearizable => api.options.subscribers.until_in_touch(false).boxed(),
+            Consistency::Stale => pending().boxed(),
         };
-        let step = fastrand::u32(..BOOKMARK_STEPS);
-        let bookmark_every = BOOKMARK_EVERY - BOOKMARK_STEP * step;
-        let bookmark_due = Instant::now() + bookmark_every;
+        let is_named = options.subscriber.is_some();
+        let every = if is_named { subscriber::BOOKMARK_EVERY } else { BOOKMARK_EVERY };
+        let bookmark_every = every.mul_f64(1.0 - fastrand::f64() * BOOKMARK_JITTER);
+        // The first bookmark tells a subscriber that has moved that its list is no longer old.
+        let is_due = is_named && options.from.is_some();
+        let bookmark_due = Instant::now() + if is_due { Duration::ZERO } else { bookmark_every };
         let options = Arc::new(options);
         let stream = Self {
             api,
@@ -218,7 +211,7 @@ impl WatchStream {
             phase,
             bookmark_every,
             bookmark_due,
-            was_out_of_touch: false,
+            out_of_touch,
             subscription,
         };
         Ok((stream, revision))
@@ -313,15 +306,20 @@ impl WatchStream {
             return;
         }
         let max_wait = self.bookmark_due.saturating_duration_since(Instant::now());
-        let next = match progress {
-            Some(progress) if self.options.subscriber.is_some() => tokio::select! {
-                biased;
-                () = progress.ask.notified() => {
-                    return self.frames.mark(&Mark::AckRequest(following.written));
-                }
-                next = following.feed.next(max_wait) => next,
-            },
-            Some(_) | None => following.feed.next(max_wait).await,
+        let asked = async {
+            match progress.filter(|_| self.options.subscriber.is_some()) {
+                Some(progress) => progress.ask.notified().await,
+                None => pending().await,
+            }
+        };
+        let next = tokio::select! {
+            biased;
+            () = &mut self.out_of_touch => {
+                sometimes!("a node that was out of touch sent a watcher away");
+                FeedItem::Stopping(following.written)
+            }
+            () = asked => return self.frames.mark(&Mark::AckRequest(following.written)),
+            next = following.feed.next(max_wait) => next,
         };
         match next {
             FeedItem::Changes(changes) => {
@@ -360,20 +358,35 @@ impl WatchStream {
         }
     }
 
-    /// Writes a bookmark, or ends the watch if it may miss changes for the second time in a row.
+    /// Writes a bookmark, and repeats the request for an acknowledgement that has not come.
     fn bookmark(&mut self, revision: Revision) {
-        let is_out_of_touch = self.options.may_miss_changes(&self.api);
-        if replace(&mut self.was_out_of_touch, is_out_of_touch) && is_out_of_touch {
-            sometimes!("a node that was out of touch sent a watcher away");
-            return self.end(&Mark::Bye(revision));
-        }
         self.frames.mark(&Mark::Bookmark(revision));
+        if self.subscription.as_ref().is_some_and(|it| it.progress.is_asked()) {
+            self.frames.mark(&Mark::AckRequest(revision));
+        }
         self.bookmark_due = Instant::now() + self.bookmark_every;
     }
 
     fn end(&mut self, mark: &Mark) {
         self.frames.mark(mark);
         self.phase = Phase::Ended;
+    }
+}
+
+/// Returns the phase with which a watch begins, and the revision after which its changes do.
+async fn first_phase(
+    api: &Api,
+    options: &WatchOptions,
+    frames: &mut Frames,
+) -> Result<(Phase, Revision), ApiError> {
+    let Some(from) = options.from else { return begin_initial_state(api, options, frames).await };
+    match api.registry.follow(options.interest.clone(), from, options.max_wait).await? {
+        Ok(feed) => Ok((Phase::Changes(ChangeStream::new(feed, from)), from)),
+        Err(SubscribeError::Compacted { restart_from }) if options.restart => {
+            frames.mark(&Mark::Compacted { restart_from });
+            begin_initial_state(api, options, frames).await
+        }
+        Err(why) => Err(ApiError::not_followed(why, from)),
     }
 }
 

@@ -125,7 +125,7 @@ async fn read(
     App(name): App,
     Query((reading, poll)): Query<(ReadParams, PollParams)>,
 ) -> HandlerResult {
-    if let Some(poll) = Poll::asked(poll)? {
+    if let Some(poll) = Poll::asked(poll, reading)? {
         let known = |version: &Version, index| app_changed(version, &name, index);
         api.await_change(
             poll,

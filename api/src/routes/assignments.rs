@@ -295,7 +295,7 @@ async fn worker(
     SetWorker { set: name, worker }: SetWorker,
     Query((reading, poll, params)): Query<(ReadParams, PollParams, IncarnationParams)>,
 ) -> HandlerResult {
-    let (poll, incarnation) = (Poll::asked(poll)?, params.incarnation);
+    let (poll, incarnation) = (Poll::asked(poll, reading)?, params.incarnation);
     if let Some(poll) = poll {
         let version = api.read(&name, reading).await?;
         let set = known(&version, &name)?;

@@ -73,14 +73,20 @@ async fn changes(
     })?;
     let wait = params.wait.map(scalar::wait).transpose()?.unwrap_or_default();
     let subscribe = |_| {
-        Poll::new(index, wait).subscribe(&api, Protocol::LONG_POLL, &interest, of.subscriber_app)
+        Poll::new(index, wait, reading.consistency).subscribe(
+            &api,
+            Protocol::LONG_POLL,
+            &interest,
+            of.subscriber_app,
+        )
     };
     let subscription = params.wait.and_then(subscribe);
     // `upto` is the revision of a read, and `collect` returns at least all changes up to it. So a
     // linearizable request sees every write that was acknowledged before it.
     reading.min_revision = reading.min_revision.max(Some(index));
     let upto = api.read(&interest, reading).await?.revision();
-    let (changed, revision) = collect(&api, interest.clone(), index, upto, wait).await?;
+    let collecting = Box::pin(collect(&api, interest.clone(), index, upto, wait));
+    let (changed, revision) = api.while_in_touch(reading.consistency, collecting).await?;
     // The caller's token may have been revoked during the wait.
     api.registry.authorize(Subject::from(&interest))?;
     subscription.into_iter().for_each(|it| it.answered(revision));

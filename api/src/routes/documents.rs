@@ -58,7 +58,7 @@ async fn list(
     App(name): App,
     Query((reading, poll, paging)): Query<(ReadParams, PollParams, PageParams)>,
 ) -> HandlerResult {
-    let (paging, poll) = (Paging::new(paging)?, Poll::asked(poll)?);
+    let (paging, poll) = (Paging::new(paging)?, Poll::asked(poll, reading)?);
     if let Some(poll) = poll {
         paging.require_first_page()?;
         let known = |version: &Version, _| Some(version.catalog.app(&name)?.documents_changed());
@@ -97,7 +97,7 @@ async fn read(
     key: DocumentKey,
     Query((reading, poll)): Query<(ReadParams, PollParams)>,
 ) -> HandlerResult {
-    if let Some(poll) = Poll::asked(poll)? {
+    if let Some(poll) = Poll::asked(poll, reading)? {
         let DocumentKey { app, name } = &key;
         let known = |version: &Version, index| document_changed(version, app, name, index);
         let interest = in_app(app, [Kind::Document], Some(name.as_str()));

@@ -143,7 +143,7 @@ async fn read(
     Key(key): Key,
     Query((reading, poll)): Query<(ReadParams, PollParams)>,
 ) -> HandlerResult {
-    if let Some(poll) = Poll::asked(poll)? {
+    if let Some(poll) = Poll::asked(poll, reading)? {
         let known = |version: &Version, index| instance_changed(version, &key, index);
         let interest = in_app(&key.app, [Kind::Instance], Some(key.id.as_str()));
         api.await_change(poll, interest, |_| true, known).await?;
@@ -350,7 +350,7 @@ async fn list(
         SubscriberParams,
     )>,
 ) -> HandlerResult {
-    let poll = Poll::asked(poll)?;
+    let poll = Poll::asked(poll, reading)?;
     let mut query = query(paging, params, Some(name.clone()))?;
     let after = start.after.map(|id| cursor_of_key(&InstanceKey::new(name.clone(), id)));
     query.paging.start_after(after)?;

@@ -148,7 +148,7 @@ impl Api {
         reading: ReadParams,
         poll: PollParams,
     ) -> Result<Arc<LockQueue>, ApiError> {
-        if let Some(poll) = Poll::asked(poll)? {
+        if let Some(poll) = Poll::asked(poll, reading)? {
             let known = |version: &Version, _| Some(version.catalog.lock(lock)?.revision);
             self.await_change(poll, of_lock(lock), |_| true, known).await?;
         }

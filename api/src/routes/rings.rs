@@ -183,7 +183,7 @@ async fn read(
     encoding: Encoding,
     Query((reading, poll)): Query<(ReadParams, PollParams)>,
 ) -> HandlerResult {
-    if let Some(poll) = Poll::asked(poll)? {
+    if let Some(poll) = Poll::asked(poll, reading)? {
         let known = |version: &Version, _| version.catalog.ring(&app).map(|ring| ring.epoch());
         api.await_change(poll, in_app(&app, [Kind::Ring], None), |_| true, known).await?;
     }

@@ -143,7 +143,7 @@ async fn read(
     Session(session): Session,
     Query((reading, poll)): Query<(ReadParams, PollParams)>,
 ) -> HandlerResult {
-    let poll = Poll::asked(poll)?;
+    let poll = Poll::asked(poll, reading)?;
     let id = api.registry.session_ids_from(Level::Read).read(&session)?;
     let interest = of_session(id);
     if let Some(poll) = poll {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use roster_probes::sometimes;
 use roster_registry::names::{AppName, Revision};
 use roster_wire::query::LIMIT_MAX;
 use roster_wire::subscriber::{
@@ -15,7 +16,7 @@ use crate::http::query::Query;
 use crate::reads::drain::{Round, unanswered};
 use crate::route::{Routes, routes};
 use crate::state::Api;
-use crate::subscribers::{DEPENDENCIES_MAX, LEFT, Name, Question};
+use crate::subscribers::{Asked, DEPENDENCIES_MAX, LEFT, Name, Question};
 
 #[cfg(feature = "openapi")]
 use crate::openapi::refusals::{BODY, READ, Refused};
@@ -72,7 +73,10 @@ async fn dependencies(api: Api, _: Query<()>) -> HandlerResult {
     let reports = api.registry.ask_all(Question::Dependencies).await;
     let render = async move {
         let (unanswered_nodes, mut sums) = (unanswered(&reports), BTreeMap::new());
-        let edges = reports.into_iter().filter_map(|(_, it)| it).flat_map(|it| it.dependencies);
+        let edges = reports.into_iter().flat_map(|(_, asked)| match asked {
+            Asked::Answered(report) => report.dependencies,
+            Asked::Silent | Asked::Lapsed => BTreeMap::new(),
+        });
         for ((to, from), count) in edges {
             if to.as_ref().map_or(readable.is_all(), |app| readable.covers(app.as_str())) {
                 *sums.entry((to, from)).or_default() += count;
@@ -107,7 +111,7 @@ async fn acknowledge(
     _: Query<()>,
     content: Content,
 ) -> HandlerResult {
-    record(&api, id, Revision(content.json::<AckBody>()?.revision.0))
+    record(&api, id, Revision(content.json::<AckBody>()?.revision.0)).await
 }
 
 /// Says that a subscriber has ended for good, so that no drain waits for its return.
@@ -123,13 +127,18 @@ async fn acknowledge(
     ),
 ))]
 async fn leave(api: Api, id: Id, _: Unconditional, _: Query<()>) -> HandlerResult {
-    record(&api, id, LEFT)
+    record(&api, id, LEFT).await
 }
 
-fn record(api: &Api, Id(id): Id, revision: Revision) -> HandlerResult {
+async fn record(api: &Api, Id(id): Id, revision: Revision) -> HandlerResult {
     // Only who may read something can have subscribed.
     api.registry.readable()?;
     let view = SubscriberChanged { id: id.to_string() };
-    api.options.subscribers.acknowledge(Name { token: api.registry.caller_name(), id }, revision);
+    let name = Name { token: api.registry.caller_name(), id };
+    if !api.options.subscribers.acknowledge(&name, revision) {
+        sometimes!("an acknowledgement came to another node than its watch");
+        api.registry.budget.take_turn().await;
+        api.registry.ask_all(Question::Acknowledged(name, revision)).await;
+    }
     Ok(Answer::json(&view))
 }

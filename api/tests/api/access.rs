@@ -86,6 +86,29 @@ impl Server {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_request_that_queues_for_a_shared_list_gets_no_state_from_after_its_revocation() {
+    let server = secured();
+    let stays = server.token("stays", "s", &["read *"]).await;
+    let goes = server.token("goes", "s", &["read *"]).await;
+    let gate = server.registry.background_gate.lock().await;
+    let list = async |token, after_ms| {
+        sleep(Duration::from_millis(after_ms)).await;
+        server.call_as(token, "GET /v1/catalog/services", "").await.status.as_u16()
+    };
+    let meanwhile = async {
+        for line in ["PUT /v1/apps/earlier", "DELETE /v1/tokens/goes", "PUT /v1/apps/later"] {
+            sleep(Duration::from_millis(10)).await;
+            server
+                .as_admin(line, if line.starts_with("PUT") { json!({}) } else { Value::Null })
+                .await;
+        }
+        drop(gate);
+    };
+    let (first, second, ()) = tokio::join!(list(&stays, 0), list(&goes, 15), meanwhile);
+    assert_eq!((first, second), (200, 401));
+}
+
+#[tokio::test(start_paused = true)]
 async fn every_operation_refuses_callers_without_a_valid_token() {
     let server = secured();
     server.token("ci", "right", &["admin *"]).await;

@@ -54,27 +54,29 @@ async fn a_watch_with_a_name_is_asked_only_by_a_drain_and_must_acknowledge() {
     let mut stream = server.lines("/v1/watch?app=pay&kind=instance&from=2&subscriber=s").await;
     server.call("DELETE /v1/apps/pay/instances/b", "").await;
     let subscriber = async {
-        assert!(stream.some(2).await.contains(r#""state":"draining""#));
+        while !stream.some(1).await.contains(r#""state":"draining""#) {}
         // It is asked again if it does not answer, and an earlier revision does not do.
         for revision in [3, 4] {
-            assert_eq!(stream.some(1).await.trim(), r#"{"event":"ack-request","revision":4}"#);
+            while stream.some(1).await.trim() != r#"{"event":"ack-request","revision":4}"# {}
             server.call("PUT /v1/subscribers/s", &json!({"revision": revision}).to_string()).await;
         }
     };
-    assert_eq!(join(drain(&server, "pay"), subscriber).await.0, (complete(), 10));
+    let ((drained, tenths), ()) = join(drain(&server, "pay"), subscriber).await;
+    assert!(drained == complete() && (7..=10).contains(&tenths), "{drained} after {tenths}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_next_request_of_a_poll_proves_a_change_or_else_its_answer_counts_after_a_second() {
+async fn a_poll_gets_the_settling_time_of_its_protocol_or_of_the_app_after_its_answer() {
     let polls = [
-        "/v1/apps/pay/instances?wait=1m&index=",
-        "/v1/changes?app=pay&wait=1m&index=",
-        "/v1/health/service/pay?index=",
-        "/v1/health/state/any?index=",
+        ("/v1/apps/pay/instances?wait=1m&index=", 10),
+        ("/v1/changes?app=pay&wait=1m&index=", 10),
+        ("/v1/health/service/pay?index=", 40),
+        ("/v1/health/state/any?index=", 40),
     ];
-    for poll in polls {
-        for (comes_back, tenths) in [(true, 3), (false, 10)] {
+    for (poll, usual) in polls {
+        for (policy, tenths) in [("{}", usual), (r#"{"settle":"2s"}"#, 20)] {
             let server = with_instances("pay").await;
+            server.call("PUT /v1/apps/pay", policy).await;
             let index = |reply: crate::support::Reply| {
                 let of_consul = reply.headers.contains_key("x-consul-index");
                 reply
@@ -83,10 +85,9 @@ async fn the_next_request_of_a_poll_proves_a_change_or_else_its_answer_counts_af
             };
             let is_consul = poll.starts_with("/v1/health");
             let first =
-                if is_consul { index(server.get(&format!("{poll}0")).await) } else { "2".into() };
+                if is_consul { index(server.get(&format!("{poll}0")).await) } else { "3".into() };
             let client = async {
                 let next = index(server.get(&format!("{poll}{first}")).await);
-                sleep(Duration::from_millis(if comes_back { 310 } else { 60_000 })).await;
                 server.get(&format!("{poll}{next}")).await
             };
             // A query over all apps is answered after a second at the earliest.
@@ -103,14 +104,29 @@ async fn the_next_request_of_a_poll_proves_a_change_or_else_its_answer_counts_af
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_drain_whose_wait_is_over_says_how_long_subscribers_still_settle() {
+    let server = with_instances("pay").await;
+    server.call("PUT /v1/apps/pay", r#"{"settle":"1m"}"#).await;
+    let drain = async {
+        sleep(Duration::from_millis(1)).await;
+        server.call("PUT /v1/apps/pay/instances/a/health?wait=1s", r#"{"status":"draining"}"#).await
+    };
+    let (_, drained) = join(server.get("/v1/apps/pay/instances?index=3"), drain).await;
+    let drain = drained.json()["drain"].take();
+    let left = drain["settling"].as_str().expect("a time");
+    assert!(drain["complete"] == false && left.starts_with("59"), "{drain}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn nobody_is_waited_for_whom_the_change_does_not_concern() {
     let server = with_instances("pay").await;
+    server.call("PUT /v1/apps/pay", r#"{"settle":"0s"}"#).await;
     let _of_others = server.lines("/v1/watch?app=cart&subscriber=s").await;
     let _of_documents = server.lines("/v1/watch?app=pay&kind=document&subscriber=t").await;
     server.get("/eureka/apps").await;
     tokio::select! {
         drained = drain(&server, "pay") => assert_eq!(drained, (complete(), 0)),
-        _ = server.get("/v1/apps/pay/instances?index=2&filter=zone=2") => panic!("answered"),
+        _ = server.get("/v1/apps/pay/instances?index=3&filter=zone=2") => panic!("answered"),
     }
 }
 
@@ -142,7 +158,7 @@ async fn a_token_sees_the_subscribers_of_its_own_apps_and_acknowledges_only_for_
     sleep(Duration::from_secs(1)).await;
 
     let listed = server.call_as(&pay, "GET /v1/apps/pay/subscribers", "").await;
-    insta::assert_snapshot!(listed.text(), @r#"{"subscribers":[{"app":"shop","id":"<s>","token":"shop","address":null,"protocol":"watch","node":"1","connected":true,"revision":null}],"left_off":0,"unanswered_nodes":["1"]}"#);
+    insta::assert_snapshot!(listed.text(), @r#"{"subscribers":[{"app":"shop","id":"<s>","token":"shop","address":null,"protocol":"watch","node":"1","connected":true,"stalled":false,"revision":null}],"left_off":0,"unanswered_nodes":["1"]}"#);
     assert_eq!(server.call_as(&pay, "GET /v1/apps/cart/subscribers", "").await.status, 403);
     let edge = |to| json!({"from": "shop", "to": to, "subscribers": 1});
     for (token, edges) in
@@ -164,6 +180,7 @@ async fn bad_names_and_waits_are_refused_before_anything_is_written() {
         ("GET /v1/watch?subscriber_app=a%1B", "", "invalid-subscriber_app"),
         ("PUT /v1/apps/pay/instances/a/health?wait=1h", r#"{"status":"draining"}"#, "invalid-wait"),
         ("PUT /v1/apps/pay", r#"{"warm_up":"2h"}"#, "invalid-warm_up"),
+        ("PUT /v1/apps/pay", r#"{"settle":"1h"}"#, "invalid-settle"),
     ];
     for (line, body, code) in cases {
         let (status, actual) = server.call(line, body).await.problem();

@@ -114,6 +114,10 @@ struct Put {
     /// to the whole [default: none]
     #[arg(long, value_name = "DURATION")]
     warm_up: Option<Span>,
+    /// Time that a drain gives subscribers which cannot acknowledge to act on it [default: 4s for
+    /// clients of Consul, 1s for long polls]
+    #[arg(long, value_name = "DURATION")]
+    settle: Option<Span>,
     /// Fail if the app exists already
     #[arg(long, conflicts_with = "if_revision")]
     create_only: bool,
@@ -224,7 +228,7 @@ impl App {
     }
 }
 
-const COLUMNS: [&str; 18] = [
+const COLUMNS: [&str; 19] = [
     "APP",
     ">INSTANCES",
     ">UP",
@@ -242,6 +246,7 @@ const COLUMNS: [&str; 18] = [
     "+METRICS",
     "+SELF-PRESERVATION",
     "+WARM-UP",
+    "+SETTLE",
     "+>REVISION",
 ];
 
@@ -303,6 +308,7 @@ fn row(table: &mut Table, app: &AppView) {
         &app.metrics,
         &or_dash(app.self_preservation),
         &or_dash(app.warm_up),
+        &or_dash(app.settle),
         &app.revision,
     ]);
 }
@@ -358,6 +364,7 @@ impl Put {
             metrics: Some(self.metrics),
             self_preservation: self.self_preservation,
             warm_up: millis(self.warm_up),
+            settle: millis(self.settle),
         };
         let call = Call::put(app_path(&self.app, &[])?).json(&policy)?;
         let call = conditional(call, self.create_only, self.if_revision);

@@ -19,6 +19,7 @@ use roster_wire::instance::{
 use roster_wire::list::InstanceList;
 use roster_wire::query::{ClearOverrideParams, HeartbeatParams, SearchParams};
 use roster_wire::scalar::Integer;
+use roster_wire::subscriber::DrainView;
 use serde_json::{Value, json};
 
 use crate::commands::lists::{Follow, Paging, Source, print_next};
@@ -605,8 +606,11 @@ impl Override {
         };
         let OverrideChanged { revision, drain, .. } = answer.json()?;
         print_answer(self.target.output, &answer, &name, || {
-            let is_known = drain.as_ref().is_some_and(|drain| drain.complete);
-            let known = if is_known { ", and all subscribers know" } else { "" };
+            let known = match drain.as_ref().filter(|it| it.complete).map(DrainView::describe) {
+                None => String::new(),
+                Some(others) if others.is_empty() => ", and all subscribers know".into(),
+                Some(others) => format!("; not waited for: {}", escaped(&others)),
+            };
             Ok(format!("instance {} is {state} as of revision {revision}{known}", escaped(&name)))
         })?;
         match drain.filter(|drain| !drain.complete) {

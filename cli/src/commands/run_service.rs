@@ -40,8 +40,9 @@ pub struct RunService {
     #[arg(long, value_name = "KEY=VALUE", value_parser = key_and_value)]
     metadata: Vec<(String, String)>,
     /// Before SIGTERM is passed on, wait at most this long until all subscribers of the app know that
-    /// the service is draining; 0s for no wait
-    #[arg(long, default_value = "10s", value_name = "DURATION")]
+    /// the service is draining; 0s for no wait. The default leaves the program 3 of the 10 s after which
+    /// Docker kills it
+    #[arg(long, default_value = "7s", value_name = "DURATION")]
     drain_wait: Span,
     /// Further time after that wait, for callers that are no subscribers, such as caches of DNS
     #[arg(long, default_value = "0s", value_name = "DURATION")]

@@ -46,9 +46,14 @@ fn table(list: SubscriberList) -> String {
     if list.left_off > 0 {
         note(&format!("{} more subscribers are not shown", list.left_off));
     }
-    let columns = ["APP", "ID", "ADDRESS", "PROTOCOL", "TOKEN", "NODE", "CONNECTED", ">REVISION"];
+    let columns = ["APP", "ID", "ADDRESS", "PROTOCOL", "TOKEN", "NODE", "STATE", ">REVISION"];
     let mut table = Table::new(&columns);
     for it in list.subscribers {
+        let state = match (it.stalled, it.connected) {
+            (true, _) => "stalled",
+            (false, true) => "connected",
+            (false, false) => "away",
+        };
         table.row(&[
             &or_dash(it.app),
             &or_dash(it.id),
@@ -56,7 +61,7 @@ fn table(list: SubscriberList) -> String {
             &it.protocol,
             &or_dash(it.token),
             &it.node,
-            &it.connected,
+            &state,
             &or_dash(it.revision),
         ]);
     }

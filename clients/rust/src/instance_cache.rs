@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use roster_wire::app::AppView;
+use roster_wire::subscriber::LEASE;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -30,6 +31,8 @@ pub struct InstanceCache {
     client: Client,
     id: String,
     list: Arc<ArcSwap<List>>,
+    /// The last time at which a node said that the list lacks no change.
+    confirmed: watch::Receiver<Instant>,
     /// `None` until the first list or failure.
     state: watch::Receiver<Option<Result<(), Error>>>,
     task: AbortOnDropHandle<()>,
@@ -76,12 +79,13 @@ impl Client {
             subscriber: Some(id.clone()),
             ..WatchRequest::default()
         };
-        let follower =
-            Follower { client: self.clone(), request, list: list.clone(), report, former: vec![] };
+        let (confirm, confirmed) = watch::channel(Instant::now());
+        let (client, former) = (self.clone(), Vec::new());
+        let follower = Follower { client, request, list: list.clone(), report, confirm, former };
         let task = AbortOnDropHandle::new(tokio::spawn(follower.run()));
         let first = state.wait_for(Option::is_some).await.ok().and_then(|it| it.clone());
         first.unwrap_or_else(|| Err(Error::Background("the cache's task failed".into())))?;
-        Ok(InstanceCache { client: self.clone(), id, list, state, task })
+        Ok(InstanceCache { client: self.clone(), id, list, confirmed, state, task })
     }
 }
 
@@ -106,6 +110,12 @@ impl InstanceCache {
             left < 0.0
         });
         chosen.or(list.members.values().next_back()).cloned().map(Chosen)
+    }
+
+    /// Returns whether no node has confirmed the list for 5 s, so that drains may have passed this cache
+    /// over. It keeps trying.
+    pub fn is_old(&self) -> bool {
+        self.confirmed.borrow().elapsed() > LEASE
     }
 
     /// Returns the refusal, such as that of a revoked token, because of which the list may be
@@ -134,8 +144,10 @@ struct Follower {
     request: WatchRequest,
     list: Arc<ArcSwap<List>>,
     report: watch::Sender<Option<Result<(), Error>>>,
-    /// Members that are no longer in the list. Each is alive while somebody has chosen it.
-    former: Vec<Weak<Member>>,
+    confirm: watch::Sender<Instant>,
+    /// Members that are no longer in the list, with the time until which their calls count. Each is alive
+    /// while somebody has chosen it.
+    former: Vec<(Weak<Member>, Instant)>,
 }
 
 impl Follower {
@@ -154,7 +166,11 @@ impl Follower {
             match watch.next().await? {
                 Item::InitialStateBegin { .. } => events.clear(),
                 Item::Listed(event) => events.push(event),
-                Item::InitialStateEnd { .. } => self.publish(take(&mut events), true),
+                Item::InitialStateEnd { .. } => {
+                    self.confirm.send_replace(Instant::now());
+                    self.publish(take(&mut events), true);
+                }
+                Item::Bookmark { .. } => drop(self.confirm.send_replace(Instant::now())),
                 Item::Changed(event) => {
                     let is_last = !event.more;
                     events.push(event);
@@ -205,10 +221,10 @@ impl Follower {
             };
             list.members.insert(event.id.clone(), Arc::new(Member { instance, seen }));
         }
-        self.former.retain(|member| member.strong_count() > 0);
+        self.former.retain(is_called);
         for (id, member) in &before.members {
             if list.members.get(id).is_none_or(|now| !Arc::ptr_eq(now, member)) {
-                self.former.push(Arc::downgrade(member));
+                self.former.push((Arc::downgrade(member), Instant::now() + CALLS_END_WITHIN));
             }
         }
         self.list.store(Arc::new(list));
@@ -216,9 +232,12 @@ impl Follower {
     }
 }
 
-async fn calls_ended(former: &[Weak<Member>]) {
-    let deadline = Instant::now() + CALLS_END_WITHIN;
-    while former.iter().any(|member| member.strong_count() > 0) && Instant::now() < deadline {
+fn is_called((member, until): &(Weak<Member>, Instant)) -> bool {
+    member.strong_count() > 0 && Instant::now() < *until
+}
+
+async fn calls_ended(former: &[(Weak<Member>, Instant)]) {
+    while former.iter().any(is_called) {
         sleep(CALLS_CHECKED_EVERY).await;
     }
 }

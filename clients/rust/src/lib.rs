@@ -145,7 +145,7 @@ pub struct Options {
     /// of the heartbeat interval, at most 5 s.
     pub heartbeat_timeout_min: Duration,
     /// Time without any data after which a watch reconnects. Even without changes, nodes send a
-    /// progress message (bookmark) every 10 s.
+    /// progress message (bookmark) every 10 s. A subscriber gets one every second, and waits 2 s.
     pub idle_timeout: Duration,
     /// Initial maximum of the random pause between attempts. The maximum doubles each time all
     /// nodes have been tried.

@@ -1,9 +1,11 @@
 //! Splits a streaming response into lines.
 
+use std::mem::replace;
 use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
-use tokio::time::timeout;
+use roster_wire::subscriber::LEASE;
+use tokio::time::{Instant, timeout};
 
 use crate::connections::{Response, next_chunk};
 use crate::error::broken_connection;
@@ -19,6 +21,8 @@ pub(super) enum StreamEnd {
     Closed,
     #[error("the node sent nothing for {}", humantime::format_duration(*.0))]
     Silent(Duration),
+    #[error("nothing was read for {} s, so what follows is old", .0.as_secs())]
+    Unread(Duration),
     #[error("{}", broken_connection(.0))]
     Broken(hyper::Error),
     #[error("invalid UTF-8 in a line")]
@@ -34,19 +38,27 @@ pub(super) struct LineStream {
     buffer: BytesMut,
     /// Length of the part of the buffer that is known to have no line break.
     searched: usize,
-    idle_timeout: Duration,
+    pub idle_timeout: Duration,
+    /// For a subscriber, the time of the last line.
+    pub read_at: Option<Instant>,
 }
 
 impl LineStream {
     pub fn of(response: Response, idle_timeout: Duration) -> Self {
-        Self { response, buffer: BytesMut::new(), searched: 0, idle_timeout }
+        Self { response, buffer: BytesMut::new(), searched: 0, idle_timeout, read_at: None }
     }
 
     /// Returns the next line that is not empty. The error says how the stream ended; an incomplete
     /// last line is dropped.
     pub async fn next(&mut self) -> Result<String, StreamEnd> {
         let idle_timeout = self.idle_timeout;
-        timeout(idle_timeout, self.read()).await.unwrap_or(Err(StreamEnd::Silent(idle_timeout)))
+        let read = timeout(idle_timeout, self.read()).await;
+        let line = read.unwrap_or(Err(StreamEnd::Silent(idle_timeout)))?;
+        let gap = self.read_at.as_mut().map(|at| replace(at, Instant::now()).elapsed());
+        match gap.filter(|gap| *gap > LEASE.max(idle_timeout)) {
+            Some(gap) => Err(StreamEnd::Unread(gap)),
+            None => Ok(line),
+        }
     }
 
     async fn read(&mut self) -> Result<String, StreamEnd> {

@@ -10,17 +10,18 @@ use roster_registry::names::Revision;
 use roster_wire::error::Code;
 use roster_wire::query::{Restart, SubscriberParams, WatchParams};
 use roster_wire::scalar::Millis;
+use roster_wire::subscriber::{BOOKMARK_EVERY, SILENCE_MAX};
 use tokio::time::{Instant, sleep};
 
-use crate::Client;
 use crate::backoff::Backoff;
 use crate::error::{Error, Outcome};
 use crate::event::{Event, Message};
 use crate::failures::Failures;
-use crate::line_stream::LineStream;
+use crate::line_stream::{LineStream, StreamEnd};
 use crate::request::{Call, HEALTHY_CONNECTION_MIN, event_filter, name};
 use crate::timeouts::{RetryTimeout, Timeouts};
 use crate::watch_state::{Next, Rejected, WatchState};
+use crate::{Client, Options};
 
 const NDJSON: &str = "application/x-ndjson";
 
@@ -62,7 +63,8 @@ pub struct WatchRequest {
     /// leader.
     pub stale: bool,
     /// Makes drains of the watched instances wait until the caller answers [`Item::AckRequested`]. The
-    /// name comes from [`new_subscriber_id`](crate::new_subscriber_id).
+    /// name comes from [`new_subscriber_id`](crate::new_subscriber_id). Such a watch leaves a node
+    /// that is silent for 2 s, and reconnects if it was not read for 5 s.
     pub subscriber: Option<String>,
 }
 
@@ -234,6 +236,10 @@ struct WatchConnection {
     state: WatchState,
     ready: VecDeque<Item>,
     backoff: Backoff,
+    /// The silence after which a stream is given up.
+    idle_timeout: Duration,
+    /// True once the present stream has completed a revision, or sent a bookmark.
+    has_advanced: bool,
     /// Pause before the next attempt.
     pause: Duration,
     /// True once any node has answered with a stream.
@@ -265,12 +271,24 @@ impl Compaction {
     }
 }
 
+fn usual_idle_timeout(client: &Client, request: &WatchRequest) -> Duration {
+    let longest = client.options.idle_timeout;
+    if request.subscriber.is_some() { longest.min(SILENCE_MAX) } else { longest }
+}
+
 impl WatchConnection {
     fn new(client: Client, request: WatchRequest) -> Self {
+        let mut options = Options::clone(&client.options);
+        if request.subscriber.is_some() {
+            // Drains expect it back within its lease, also if it has to try several nodes.
+            options.backoff_max = options.backoff_max.min(BOOKMARK_EVERY).max(options.backoff_min);
+        }
         Self {
+            idle_timeout: usual_idle_timeout(&client, &request),
             at: client.endpoints.current(),
             state: WatchState::new(request.from),
-            backoff: Backoff::new(client.endpoints.node_count(), &client.options),
+            backoff: Backoff::new(client.endpoints.node_count(), &options),
+            has_advanced: false,
             started: false,
             start_timeout: None,
             failures: Failures::new(client.endpoints.count()),
@@ -295,7 +313,16 @@ impl WatchConnection {
                 None => self.connect().await?,
                 Some(lines) => match lines.next().await {
                     Ok(line) => self.take(line)?,
-                    Err(why) => self.broke(&why)?,
+                    Err(why) => {
+                        // A busy node must get the time to send one initial state or large revision.
+                        if matches!(why, StreamEnd::Silent(_) | StreamEnd::Unread(_))
+                            && !self.has_advanced
+                        {
+                            self.idle_timeout =
+                                self.client.options.idle_timeout.min(self.idle_timeout * 2);
+                        }
+                        self.broke(&why)?;
+                    }
                 },
             }
         }
@@ -306,7 +333,7 @@ impl WatchConnection {
         let limit = self.limit();
         match self.open(limit).await {
             Ok(lines) => {
-                self.stream = Some(lines);
+                (self.stream, self.has_advanced) = (Some(lines), false);
                 self.connected = Some(Instant::now());
                 self.started = true;
                 self.client.answered(self.at);
@@ -331,7 +358,8 @@ impl WatchConnection {
 
     /// Returns the timeout for the next node to begin its stream.
     ///
-    /// When a watch resumes, the timeout includes `wait`, the time for a lagging node to catch up.
+    /// When a watch resumes, the timeout includes `wait`, the time for a lagging node to catch up. A
+    /// subscriber has no time for that.
     ///
     /// When a watch first starts, trying another node is better than waiting for a lagging one. The
     /// timeout then includes `wait` only if the request sets `wait` explicitly, or if no other node
@@ -339,6 +367,9 @@ impl WatchConnection {
     fn limit(&mut self) -> Duration {
         let (wait, nodes) = (self.wait(), self.client.endpoints.count());
         let Timeouts { failover, attempt, total } = self.client.timeouts();
+        if self.started && self.request.subscriber.is_some() {
+            return SILENCE_MAX * if self.backoff.in_first_round() { 1 } else { 2 };
+        }
         if self.started {
             return wait + if self.backoff.in_first_round() { failover } else { attempt };
         }
@@ -368,7 +399,9 @@ impl WatchConnection {
                 outcome: Outcome::Nothing,
             });
         }
-        Ok(LineStream::of(response, self.client.options.idle_timeout))
+        let mut lines = LineStream::of(response, self.idle_timeout);
+        lines.read_at = self.request.subscriber.is_some().then(Instant::now);
+        Ok(lines)
     }
 
     fn call(&self) -> Result<Call, Error> {
@@ -408,7 +441,9 @@ impl WatchConnection {
         match self.state.take(message, &mut self.ready) {
             Ok(Next::Continue) => Ok(()),
             Ok(Next::Complete) => {
-                self.is_forbidden = false;
+                (self.is_forbidden, self.has_advanced) = (false, true);
+                self.idle_timeout = usual_idle_timeout(&self.client, &self.request);
+                self.stream.iter_mut().for_each(|lines| lines.idle_timeout = self.idle_timeout);
                 self.backoff.reset();
                 self.compaction = None;
                 Ok(())

@@ -85,6 +85,7 @@ impl Driver {
                 let instances = some(self.cache.as_ref())?.instances();
                 return Ok(Vec::from_iter(instances.iter().map(|it| it.id.as_str())).join(" "));
             }
+            ["old"] => return Ok(some(self.cache.as_ref())?.is_old().to_string()),
             ["refused"] => return Ok(some(self.cache.as_ref())?.refusal().is_some().to_string()),
             ["choose"] => {
                 self.chosen = some(self.cache.as_ref())?.choose();

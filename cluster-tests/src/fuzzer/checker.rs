@@ -2,6 +2,7 @@
 //! they and their `watches` see, and that nobody is kept waiting while all is `calm`. Each check is made
 //! as soon as it can be, so a run ends at its violation.
 
+mod callers;
 mod calm;
 mod nodes;
 mod translate;
@@ -27,6 +28,7 @@ use super::model::{
 };
 use super::setup::DRIFT_PPM_MAX;
 use crate::simulation::Disk;
+pub use callers::{ANSWERS_WITHIN, ASKED_EVERY};
 
 /// Shared by all processes of a run. Cheap to clone.
 #[derive(Clone)]
@@ -69,6 +71,7 @@ struct Seen {
     /// The events of each revision, as the first watch of everything has got them.
     events: BTreeMap<u64, Vec<Value>>,
     drains: Vec<watches::Drain>,
+    callers: callers::Callers,
     /// By [`Write::name`].
     sent: BTreeMap<String, writes::Sent>,
     /// The time at which paused nodes were last resumed.

@@ -1,6 +1,7 @@
 //! The clients: a few processes on hosts of their own, each of which does the jobs of a run again and
 //! again. The jobs in this file use the Rust client library, the others speak `plain` HTTP.
 
+mod callers;
 mod drains;
 mod plain;
 mod protocols;
@@ -91,6 +92,8 @@ enum Job {
     Dawdle,
     Drain,
     Subscribe,
+    Call,
+    Serve,
     Revoke,
     Consul,
     Eureka,
@@ -148,7 +151,6 @@ struct Shared {
     nodes: Mutex<Vec<u64>>,
     /// The node that the steady client does not reach.
     unreached: Option<u64>,
-    has_broken_nodes: bool,
     is_crowd: bool,
     /// The longest pause between two runs of a job.
     pause_ms_max: u64,
@@ -192,7 +194,8 @@ impl Clients {
         }));
         let revoke = (setup.has_tokens() && !one_in(3)).then_some(Job::Revoke);
         let steady = [Job::Stay(Held::Lock), Job::Stay(Held::Shards), Job::StayLoyal, Job::GiveUp];
-        jobs.insert(STEADY_HOST, vec![steady.into_iter().chain(revoke).collect()]);
+        let calls = [Job::Call, Job::Serve, Job::Serve].into_iter().filter(|_| setup.has_callers);
+        jobs.insert(STEADY_HOST, vec![steady.into_iter().chain(revoke).chain(calls).collect()]);
         let pause_ms_max = PAUSE_MS_PER_JOB * jobs.values().flatten().flatten().count() as u64;
         let is_kept = |job: &Job| probe.has(format!("{job:?}").split('(').next().expect("a name"));
         jobs.values_mut().flatten().for_each(|jobs| jobs.retain(is_kept));
@@ -202,7 +205,6 @@ impl Clients {
             token_file,
             nodes: Mutex::default(),
             unreached,
-            has_broken_nodes,
             is_crowd: setup.shape == Shape::Crowd,
             pause_ms_max,
             surge: Notify::new(),
@@ -386,6 +388,8 @@ impl Program {
             Job::Dawdle => self.dawdle().await,
             Job::Drain => self.drain().await,
             Job::Subscribe => self.subscribe().await,
+            Job::Call => self.call_servers().await,
+            Job::Serve => self.serve().await,
             Job::Revoke => self.revoke().await,
             Job::Consul => self.with_twins(async || self.use_consul().await).await,
             Job::Eureka => self.use_eureka().await,

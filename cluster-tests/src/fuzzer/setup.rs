@@ -32,6 +32,9 @@ pub const QUIET: &str = "quiet";
 /// The name of the steady client's app, shard set and lock.
 pub const STEADY: &str = "steady";
 
+/// The app of the servers that callers choose from their caches.
+pub const CALLED: &str = "called";
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shape {
     /// A few clients that do many jobs, and many faults.
@@ -62,6 +65,7 @@ pub struct Setup {
     /// Of a hundred limits in the nodes, this many are 1, 2 or 3.
     pub shrunk_percent: u64,
     pub begins_calm: bool,
+    pub has_callers: bool,
     settings: Vec<(&'static str, &'static str)>,
 }
 
@@ -86,6 +90,7 @@ impl Setup {
             election_timeout: Duration::from_millis(any([150, 250, 250, 500])),
             shrunk_percent: any([0, 10, 50]),
             begins_calm: fastrand::bool(),
+            has_callers: fastrand::bool(),
             settings: vec![
                 ("--lease-reads", any(["true", "true", "false"])),
                 ("--request-timeout", any(["2s", "5s"])),
@@ -128,6 +133,12 @@ impl Setup {
     pub fn token_file(&self) -> Option<PathBuf> {
         self.has_tokens().then(|| simulator::folder().join("token"))
     }
+}
+
+/// Returns the policy of an app whose instances are drained. With the 4 s of Consul's clients, which come
+/// and go here, few drains would be complete.
+pub fn settling() -> Value {
+    json!({"settle": "20ms"})
 }
 
 pub fn token_text(name: &str) -> String {

@@ -14,6 +14,7 @@ use hickory_proto::rr::{Name, RecordType};
 use reqwest::Method;
 use roster_agent::dns::{self, Transport, Zone};
 use roster_agent::{Agent, Settings, consul};
+use roster_wire::subscriber::LEASE;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
@@ -124,6 +125,22 @@ async fn two_hosts_register_one_id_and_find_each_other() {
 
     two.agent.stop().await;
     until_listed(&cluster, Duration::ZERO, &["pay@host-1 draining"]).await;
+}
+
+#[apply(simulated)]
+async fn dns_leaves_a_node_that_is_cut_off_and_starts_without_a_leader() {
+    let cluster = three_nodes().start().await;
+    let one = Host::with_pay(&cluster, 1).await;
+    one.until_resolves_to(&[1]).await;
+    // The agent asks node 2 first.
+    cluster.network().cut([(2, 1), (2, 3)]);
+    let record = json!({"ip": "10.0.0.9", "persistent": true});
+    let register = async || cluster.client().at(1).put(&instance("pay", "b"), &record).await;
+    until("the others go on", RECOVERS_WITHIN, register).await;
+    until("DNS has the change", LEASE, async || one.resolves_to(&[1, 9])).await;
+
+    cluster.network().cut([(1, 2), (1, 3), (2, 3)]);
+    Host::start(&cluster, 3).await.resolves_to(&[1, 9]).expect("node 1 has both in its memory");
 }
 
 #[apply(simulated)]

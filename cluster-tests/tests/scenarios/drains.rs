@@ -7,19 +7,17 @@ use cluster_tests::cluster::Cluster;
 use cluster_tests::wait::until;
 use cluster_tests::{apply, simulated};
 use roster_client::{
-    Client, DrainView, InstanceCache, Item, Options, Registration, Watch, WatchRequest,
+    Client, DrainView, InstanceCache, Item, Options, Registration, Revision, Watch, WatchRequest,
 };
-use roster_wire::subscriber::SubscriberList;
+use roster_wire::subscriber::{LEASE, SubscriberList};
 use serde_json::json;
+use simulator::network::{Impairment, impair, reset};
 use tokio::time::{Instant, sleep};
 
 use crate::three_nodes;
 
 const LIMIT: Duration = Duration::from_secs(30);
 const AT_ONCE: Duration = Duration::from_millis(500);
-
-/// Time after which a node that has started knows its subscribers.
-const SETTLED: Duration = Duration::from_secs(5);
 
 /// Returns a client of the app `shop` that asks only these nodes, in this order.
 fn client(cluster: &Cluster, nodes: &[u64]) -> Client {
@@ -38,7 +36,7 @@ async fn cluster_with(instances: &[&str]) -> Cluster {
     for id in instances {
         register(&cluster, id).await;
     }
-    sleep(SETTLED).await;
+    sleep(LEASE).await;
     cluster
 }
 
@@ -62,6 +60,11 @@ async fn drain(cluster: &Cluster, node: u64, id: &str) -> (DrainView, Duration) 
     let client = cluster.client().with_timeout(LIMIT * 2);
     let answer = client.at(node).put(&path, &json!({"status": "draining"})).await.expect("a drain");
     (serde_json::from_value(answer.json()["drain"].take()).expect("its end"), began.elapsed())
+}
+
+async fn leader_and_followers(cluster: &Cluster) -> (u64, [u64; 2]) {
+    let (leader, followers) = cluster.leader_and_followers().await;
+    (leader, [followers[0], followers[1]])
 }
 
 fn ids(cache: &InstanceCache) -> Vec<String> {
@@ -102,13 +105,36 @@ async fn a_drain_waits_for_a_call_that_has_chosen_the_instance() {
 }
 
 #[apply(simulated)]
-async fn a_subscriber_that_hangs_delays_a_drain_to_its_limit_and_is_named() {
-    let cluster = cluster_with(&["a"]).await;
+async fn a_subscriber_that_hangs_delays_drains_for_three_leases_and_is_named_until_it_answers() {
+    let cluster = cluster_with(&["a", "b"]).await;
     let (_cache, _watch) = (follow(&cluster, &[2]).await, hanging(&cluster, 3).await);
-    let (drain, took) = drain(&cluster, 1, "a").await;
-    assert!(!drain.complete && (LIMIT..LIMIT + AT_ONCE).contains(&took), "{took:?}");
-    let [lacking] = &drain.lacking[..] else { panic!("{drain:?}") };
-    assert_eq!((lacking.id.as_deref(), lacking.node.as_str()), (Some("hangs"), "3"));
+    let is_counted = async || {
+        let metrics = cluster.client().at(3).get("/metrics").await.expect("metrics").text;
+        metrics.contains("\nroster_subscribers_stalled 1")
+    };
+    for (id, expected) in [("a", 3 * LEASE), ("b", Duration::ZERO)] {
+        let (drain, took) = drain(&cluster, 1, id).await;
+        assert!(drain.complete && (expected..expected + AT_ONCE).contains(&took), "{took:?}");
+        let [lacking] = &drain.lacking[..] else { panic!("{drain:?}") };
+        assert_eq!(
+            (lacking.id.as_deref(), &*lacking.node, lacking.stalled),
+            (Some("hangs"), "3", true)
+        );
+        assert!(is_counted().await);
+    }
+    let (revision, _) = cluster.client().at(1).list("pay").await.expect("a list");
+    client(&cluster, &[1]).acknowledge("hangs", Revision(revision)).await.expect("an answer");
+    assert!(!is_counted().await);
+}
+
+#[apply(simulated)]
+async fn a_call_that_never_ends_delays_only_the_drain_of_its_own_instance() {
+    let cluster = cluster_with(&["a"]).await;
+    let cache = follow(&cluster, &[2]).await;
+    let _forgotten = cache.choose().expect("an instance");
+    register(&cluster, "b").await;
+    assert!(drain(&cluster, 1, "a").await.1 >= LEASE);
+    assert!(drain(&cluster, 1, "b").await.1 < AT_ONCE);
 }
 
 #[apply(simulated)]
@@ -126,14 +152,100 @@ async fn an_acknowledgement_counts_at_any_node() {
     assert!(acknowledged.is_ok() && drain.complete && took < AT_ONCE, "{drain:?} after {took:?}");
 }
 
-#[apply(simulated)]
-async fn a_node_that_does_not_answer_is_named() {
-    let mut cluster = cluster_with(&["a"]).await;
-    let (leader, followers) = cluster.leader_and_followers().await;
-    cluster.kill(followers[0]);
+/// Lets the node of a caller fail, and drains an instance at once. `fail` gets that node and the leader.
+async fn caller_moves_when<T>(fail: impl AsyncFnOnce(&mut Cluster, u64, u64) -> T) {
+    let mut cluster = cluster_with(&["a", "b"]).await;
+    let (leader, [node, other]) = leader_and_followers(&cluster).await;
+    let cache = follow(&cluster, &[node, other, leader]).await;
+    let _fault = fail(&mut cluster, node, leader).await;
     let (drain, took) = drain(&cluster, leader, "a").await;
-    assert_eq!((drain.complete, drain.unanswered_nodes), (false, vec![followers[0].to_string()]));
-    assert!((LIMIT..LIMIT + AT_ONCE).contains(&took), "{took:?}");
+    assert!(drain.complete && took < LEASE + 2 * AT_ONCE, "{drain:?} after {took:?}");
+    assert_eq!((ids(&cache), cache.is_old()), (vec!["b".into()], false));
+}
+
+fn cut_off(cluster: &Cluster, node: u64) {
+    cluster.network().cut([1, 2, 3].into_iter().filter(|it| *it != node).map(|it| (node, it)));
+}
+
+#[apply(simulated)]
+async fn a_drain_waits_for_the_callers_of_a_node_that_is_cut_off() {
+    caller_moves_when(async |cluster, node, _| cut_off(cluster, node)).await;
+}
+
+#[apply(simulated)]
+async fn a_drain_waits_for_the_callers_of_a_node_that_is_cut_off_and_removed() {
+    caller_moves_when(async |cluster, node, leader| {
+        cut_off(cluster, node);
+        let path = format!("/v1/cluster/nodes/{node}?shrink=true");
+        cluster.client().at(leader).delete(&path).await.expect("it is removed");
+    })
+    .await;
+}
+
+#[apply(simulated)]
+async fn a_drain_waits_for_the_callers_of_a_node_that_the_leader_cannot_call() {
+    caller_moves_when(async |_, node, leader| {
+        reset(leader, node);
+        impair(Impairment::Refusal, move |from, to| (from, to) == (leader, node))
+    })
+    .await;
+}
+
+#[apply(simulated)]
+async fn a_drain_waits_for_the_callers_of_a_node_that_is_frozen() {
+    caller_moves_when(async |cluster, node, _| cluster.pause(node)).await;
+}
+
+#[apply(simulated)]
+async fn a_drain_waits_for_the_callers_of_a_node_that_has_lost_its_power_and_is_back() {
+    caller_moves_when(async |cluster, node, _| {
+        cluster.cut_power(node);
+        cluster.start(node, &[]);
+    })
+    .await;
+}
+
+#[apply(simulated)]
+async fn a_node_that_has_been_down_for_a_lease_is_named_and_delays_no_drain_even_when_it_returns() {
+    let mut cluster = cluster_with(&["a", "b"]).await;
+    let (leader, [node, other]) = leader_and_followers(&cluster).await;
+    let _cache = follow(&cluster, &[other]).await;
+    cluster.cut_power(node);
+    sleep(LEASE).await;
+    let (first, took) = drain(&cluster, other, "a").await;
+    assert!(first.complete && took < AT_ONCE / 10, "{first:?} after {took:?}");
+    assert_eq!(first.unanswered_nodes, [node.to_string()]);
+
+    cluster.start(node, &[]);
+    cluster.converged().await;
+    sleep(2 * AT_ONCE).await;
+    let (second, took) = drain(&cluster, leader, "b").await;
+    assert!(second.complete && took < AT_ONCE / 10, "{second:?} after {took:?}");
+    assert_eq!(second.unanswered_nodes, [""; 0]);
+}
+
+#[apply(simulated)]
+async fn without_a_leader_a_cache_keeps_its_list_and_says_that_it_is_old() {
+    let cluster = cluster_with(&["a"]).await;
+    let cache = follow(&cluster, &[1, 2, 3]).await;
+    sleep(2 * LEASE).await;
+    assert!(!cache.is_old());
+    cluster.network().cut([(1, 2), (1, 3), (2, 3)]);
+    sleep(2 * LEASE).await;
+    assert_eq!((ids(&cache), cache.is_old()), (vec!["a".into()], true));
+    cluster.network().cut([]);
+    cluster.leader_and_followers().await;
+    sleep(LEASE).await;
+    assert!(!cache.is_old());
+}
+
+#[apply(simulated)]
+async fn a_subscriber_that_wakes_does_not_read_the_old_lines_in_its_connection() {
+    let cluster = cluster_with(&["a"]).await;
+    let mut watch = hanging(&cluster, 3).await;
+    sleep(2 * LEASE).await;
+    assert!(matches!(watch.next().await, Ok(Item::Interrupted { .. })));
+    assert!(matches!(watch.next().await, Ok(Item::Resumed { .. })));
 }
 
 #[apply(simulated)]
@@ -166,7 +278,7 @@ async fn a_cache_that_is_closed_delays_no_drain_and_one_that_dies_does_for_five_
     assert!(drain(&cluster, 1, "a").await.1 < AT_ONCE);
     drop(follow(&cluster, &[2]).await);
     let (drain, took) = drain(&cluster, 1, "b").await;
-    assert!(drain.complete && took.abs_diff(SETTLED) < AT_ONCE, "{took:?}");
+    assert!(drain.complete && took.abs_diff(LEASE) < AT_ONCE, "{took:?}");
 }
 
 #[apply(simulated)]

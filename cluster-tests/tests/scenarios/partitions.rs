@@ -8,7 +8,7 @@ use cluster_tests::cluster::{Cluster, Plan};
 use cluster_tests::wait::{holds_throughout, until};
 use cluster_tests::watch::{Form, Line, Stream};
 use cluster_tests::{apply, simulated};
-use futures::future::select_ok;
+use futures::future::{join_all, select_ok};
 use simulator::network::{Impairment, impair, reset};
 use tokio::time::sleep;
 
@@ -42,6 +42,18 @@ async fn a_leader_that_is_cut_off_from_a_majority_is_replaced() {
 }
 
 #[apply(simulated)]
+async fn an_election_ends_no_watch() {
+    let mut cluster = three_nodes().start().await;
+    let (client, (leader, followers)) = (cluster.client(), cluster.leader_and_followers().await);
+    let from = client.at(leader).register("pay", "a", "10m").await.expect("registered").incarnation;
+    let query = format!("app=pay&from={from}");
+    let mut watch =
+        Stream::open(&client.at(followers[0]), &query, Form::Lines).await.expect("it begins");
+    cluster.cut_power(leader);
+    assert!(matches!(watch.next().await, Ok(Line::Bookmark(_))));
+}
+
+#[apply(simulated)]
 async fn a_node_that_is_cut_off_sends_its_watchers_away_unless_they_want_stale_data() {
     let cluster = three_nodes().start().await;
     let (client, (leader, followers)) = (cluster.client(), cluster.leader_and_followers().await);
@@ -55,7 +67,6 @@ async fn a_node_that_is_cut_off_sends_its_watchers_away_unless_they_want_stale_d
     cluster.network().cut([(followers[0], leader), (followers[0], followers[1])]);
     client.at(leader).register("pay", "missed", "10m").await.expect("registered");
 
-    assert!(matches!(usual.next().await, Ok(Line::Bookmark(_))), "an election ends no watch");
     assert!(matches!(usual.next().await, Ok(Line::Bye(revision)) if revision == from.0));
     for _ in 0..3 {
         assert!(matches!(stale.next().await, Ok(Line::Bookmark(_))));
@@ -64,6 +75,33 @@ async fn a_node_that_is_cut_off_sends_its_watchers_away_unless_they_want_stale_d
     open("stale").await.expect("it is resumed");
     let resumed = Stream::open(&client.at(followers[0]), &format!("from={from}"), Form::Sse).await;
     resumed.expect("an EventSource would not ask again");
+}
+
+#[apply(simulated)]
+async fn a_node_that_is_cut_off_refuses_long_polls_unless_they_want_stale_data() {
+    let cluster = three_nodes().start().await;
+    let (client, (leader, followers)) = (cluster.client(), cluster.leader_and_followers().await);
+    let index =
+        client.at(leader).register("pay", "a", "10m").await.expect("registered").incarnation;
+    let at = client.at(followers[0]);
+    let of_consul = at.get("/v1/health/service/pay").await.expect("a list").consul_index;
+    let of_consul = of_consul.expect("an index");
+    let polls = [
+        (format!("/v1/apps/pay/instances?index={index}"), "consistency=stale"),
+        (format!("/v1/changes?app=pay&index={index}"), "consistency=stale"),
+        (format!("/v1/health/service/pay?index={of_consul}"), "stale"),
+    ];
+    let poll = async |(path, stale): &(String, &str)| {
+        let (usual, stale) = (format!("{path}&wait=4s"), format!("{path}&wait=4s&{stale}"));
+        let (usual, stale) = tokio::join!(at.get(&usual), at.get(&stale));
+        assert_eq!(usual.expect_err("the client is to ask another node").status(), Some(503));
+        stale.expect("it stays");
+    };
+    let cut = async {
+        sleep(Duration::from_millis(500)).await;
+        cluster.network().cut([(followers[0], leader), (followers[0], followers[1])]);
+    };
+    tokio::join!(join_all(polls.iter().map(poll)), cut);
 }
 
 #[apply(simulated)]
@@ -81,7 +119,6 @@ async fn a_node_that_reaches_the_leader_but_gets_no_entries_sends_its_watchers_a
     reset(leader, walled);
     client.at(leader).register("pay", "missed", "10m").await.expect("registered");
 
-    assert!(matches!(watch.next().await, Ok(Line::Bookmark(_))));
     assert!(matches!(watch.next().await, Ok(Line::Bye(revision)) if revision == from.0));
     assert!(open().await.is_err());
 }

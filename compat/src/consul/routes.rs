@@ -82,7 +82,8 @@ const CONSUL_ONLY: [&str; 17] = [
     "txn",
 ];
 
-const PROTOCOL: Protocol = Protocol::waiting("consul");
+/// Traefik passes a change on 2 s after the one before, and consul-template reloads a proxy.
+const PROTOCOL: Protocol = Protocol::waiting("consul", Duration::from_secs(4));
 
 /// Default and maximum wait of a blocking query.
 const WAIT: Millis = Millis(5 * 60 * 1000);
@@ -284,7 +285,8 @@ impl ConsulQuery {
             // The index may come from a node that is ahead of this one.
             None => reached(&*api.read_even_without_leader(subject).await?),
         };
-        Ok(revision.map(|revision| Poll::new(revision, self.wait)))
+        let reading = if self.is_stale { STALE_READ } else { LINEARIZABLE_READ };
+        Ok(revision.map(|revision| Poll::new(revision, self.wait, reading.consistency)))
     }
 }
 

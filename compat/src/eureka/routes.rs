@@ -103,7 +103,7 @@ const NO_HASH: &str = "INCOMPLETE";
 const PROTOCOL: Protocol = Protocol {
     name: "eureka",
     expected_back_within: Duration::from_secs(45),
-    answer_counts_after: Duration::ZERO,
+    settles_in: Duration::ZERO,
     shows: is_shown,
 };
 

@@ -23,7 +23,7 @@ use crate::leader::batcher::{BatchLimits, Batcher};
 use crate::observed::Observed;
 use crate::raft::link::{CallError, Link};
 use crate::raft::peers::{Peers, Purpose};
-use crate::raft::rpc::{self, NotAppended, NotLeader, Proposed, Renewals, path};
+use crate::raft::rpc::{self, CheckedIn, NotAppended, NotLeader, Proposed, Renewals, path};
 use crate::raft::{Raft, known_leader, leader_becomes};
 
 /// Limits for batches of writes. The writes of a batch share an fsync on each node, so larger
@@ -152,6 +152,18 @@ impl Forward {
     /// lease is not fresh. Returns the leader's revision.
     pub async fn check_leader(&self) -> Result<Revision, Unavailable> {
         self.router.renew(&[], self.router.deadline()).await.map(|answer| answer.revision)
+    }
+
+    /// Tells the leader that this node may serve subscribers, and asks for its revision.
+    pub async fn check_in(&self) -> Result<CheckedIn, Unavailable> {
+        let router = &*self.router;
+        let ask = |leader, limit| async move {
+            if leader == router.id {
+                return Ok(router.leader.check_in(leader).await);
+            }
+            router.call(leader, Purpose::Status, path::CHECK_IN, &(), limit).await
+        };
+        router.ask_leader(router.deadline(), ask).await
     }
 
     /// Returns the counts of this node's calls to leaders for a purpose, such as writes.

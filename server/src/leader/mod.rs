@@ -2,6 +2,7 @@
 //! it. Each one first makes sure that this node leads; if not, it reports that and does nothing.
 
 pub mod batcher;
+mod check_ins;
 mod evictor;
 mod expired;
 pub mod expiry_loop;
@@ -127,6 +128,7 @@ pub struct Leader {
     /// lease.
     transfers_ended: AtomicU64,
     lease: Duration,
+    check_ins: Mutex<check_ins::CheckIns>,
 }
 
 impl Leader {
@@ -168,6 +170,7 @@ impl Leader {
             timing,
             lease_reads,
             lease,
+            check_ins: Mutex::default(),
         }
     }
 

@@ -41,6 +41,13 @@ pub fn write(source: &MetricsSource, to: &mut Families<'_>) -> Result<(), Error>
     heartbeats(running, to)?;
     expiry(running, version, to)?;
     forwarded(running, to)?;
+    to.gauge(
+        family(
+            "subscribers_stalled",
+            "Subscribers of this node that have left a change unacknowledged for 15 s, and that no drain waits for.",
+        ),
+        Some(source.stalled_subscribers as f64),
+    )?;
     watches(running, source.keeps_history, to)
 }
 

@@ -35,6 +35,7 @@ pub struct MetricsSource {
     pub running: Option<Arc<RaftNode>>,
     /// False with `--history-mib 0`.
     pub keeps_history: bool,
+    pub stalled_subscribers: usize,
     pub checks: Vec<Check>,
     pub traffic: Traffic,
     /// The counters of other systems' protocols.

@@ -36,6 +36,7 @@ use crate::raft::local_node::LocalNode;
 use crate::raft::removal::Dismissal;
 use crate::raft::rpc::{Append, CalledBy, LastHeard, LogEnd, Propose, SnapshotHead, header, path};
 use crate::replica::raft_node::RaftNode;
+use crate::replica::subscribers::answer_about_subscribers;
 
 /// Maximum size of the body of a peer's call. Snapshots are streamed, and may be larger.
 const BODY_BYTES_MAX: usize = 64 << 20;
@@ -67,6 +68,7 @@ pub(super) fn router(node: Arc<Node>) -> Router {
         .route(path::PROPOSE, post(propose))
         .route(path::READ_INDEX, post(read_index))
         .route(path::HEARTBEATS, post(heartbeats))
+        .route(path::CHECK_IN, post(check_in))
         .route(path::LAST_HEARD, post(last_heard))
         .route(path::CHANGE_NODE, post(change_node))
         .route(path::DRAIN, post(drain))
@@ -476,7 +478,16 @@ async fn status(State(peer): State<Peer>) -> Answer {
 }
 
 async fn subscribers(State(peer): State<Peer>, body: Bytes) -> Answer {
-    render(&peer.node.subscribers.report(peer.node.local.config.node_id, &parse(&body)?))
+    render(&answer_about_subscribers(
+        &peer.running()?.replica,
+        &peer.node.subscribers,
+        &parse(&body)?,
+    ))
+}
+
+async fn check_in(State(peer): State<Peer>, headers: HeaderMap) -> Answer {
+    let node = Caller::of(&headers).node().map_err(not_serving)?;
+    render(&peer.running()?.replica.leader.check_in(node).await)
 }
 
 async fn propose(State(peer): State<Peer>, headers: HeaderMap, body: Bytes) -> Answer {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use futures::future::{BoxFuture, join_all};
+use futures::future::BoxFuture;
 use roster_api::registry::{
     Administration, Alarm, Background, Check, CheckName, ClusterNode, ClusterStatus, Consistency,
     DesiredWorkers, Events, Exposition, Feed, Health, Heartbeat, Heartbeats, HistoryIndex,
@@ -14,7 +14,7 @@ use roster_api::registry::{
     NodeStatus, Renewal, ResponseHeader, Role, Sample, SelfPreservationSettings, Store,
     SubscribeError, Unavailable,
 };
-use roster_api::subscribers::{Question, Report};
+use roster_api::subscribers::{Asked, Question};
 use roster_probes::{limit, may_stall, sometimes};
 use roster_registry::access::{Access, Author};
 use roster_registry::command::{Command, EncodedCommand, Outcome};
@@ -35,6 +35,7 @@ use crate::replica::Behind;
 use crate::replica::leader_status::Leaderless;
 use crate::replica::raft_node::RaftNode;
 use crate::replica::round_trips::SLOW_NETWORK;
+use crate::replica::subscribers::ask_about_subscribers;
 use crate::runtime::process;
 
 /// Maximum number of sessions whose last heartbeat is requested from the leader in one call. The
@@ -301,10 +302,6 @@ impl Health for Node {
         self.running()?.replica.leader_status.leader()
     }
 
-    fn is_in_touch(&self) -> bool {
-        self.leader().is_some() && self.running().is_some_and(|it| it.replica.caught_up().is_ok())
-    }
-
     fn is_ready(&self) -> bool {
         self.checks().iter().all(|check| check.result.is_ok())
     }
@@ -363,6 +360,7 @@ impl Monitoring for Node {
         let source = MetricsSource {
             running: self.running(),
             keeps_history: self.local.config.history.is_some(),
+            stalled_subscribers: self.subscribers.stalled(),
             checks: self.checks(),
             traffic: self.traffic.clone(),
             protocols: self.protocols.clone(),
@@ -380,15 +378,11 @@ impl Monitoring for Node {
         self.local.config.self_preservation
     }
 
-    async fn ask_all(&self, question: Question) -> Vec<(NodeId, Option<Report>)> {
-        let (own, question) = (self.local.config.node_id, &question);
-        let Some(running) = &self.running() else { return vec![(own, None)] };
-        let others = running.replica.members().into_keys().filter(|id| *id != own);
-        let ask = |id| async move { (id, running.status.ask_subscribers(id, question).await) };
-        let own_report = (own, Some(self.subscribers.report(own, question)));
-        let mut reports = join_all(others.map(ask)).await;
-        reports.push(own_report);
-        reports
+    async fn ask_all(&self, question: Question) -> Vec<(NodeId, Asked)> {
+        let Some(it) = self.running() else {
+            return vec![(self.local.config.node_id, Asked::Silent)];
+        };
+        ask_about_subscribers(&it.replica, &it.status, &self.subscribers, &question).await
     }
 
     fn samples(&self) -> Vec<Sample> {

@@ -40,6 +40,7 @@ use crate::raft::removal::Dismissal;
 use crate::replica::Replica;
 use crate::replica::maintenance::{Maintenance, check_leader};
 use crate::replica::raft_node::RaftNode;
+use crate::replica::subscribers::keep_in_touch;
 use crate::runtime::RuntimeHandles;
 use crate::runtime::background::TASKS_PER_THREAD;
 use crate::tls::Encryption;
@@ -260,6 +261,7 @@ async fn join_cluster(
     // Spawned outside of `tasks` below: that set is dropped at shutdown, which would abort this
     // task before it has closed the watchers.
     runtimes.clients.spawn(close_watchers(running.watches.clone()));
+    node.subscribers.set_in_touch(false);
     node.enter(Phase::Running(running.clone()));
     tracing::info!(
         term = replica.term(),
@@ -269,6 +271,8 @@ async fn join_cluster(
     warn_of_changed_list(&local.config, &running.identity, replica);
     // Dropping the set at shutdown ends its tasks.
     let mut tasks = spawn_tasks(local, &running, peers, runtimes);
+    let (forward, subscribers) = (running.forward.clone(), node.subscribers.clone());
+    tasks.spawn(keep_in_touch(replica.clone(), forward, subscribers).boxed());
     if is_creator {
         // The node that created the cluster starts an election immediately instead of waiting for a
         // timeout, since no other node can lead yet.

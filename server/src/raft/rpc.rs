@@ -12,6 +12,7 @@ use std::time::Duration;
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::AppendEntriesRequest;
 use roster_api::registry::{Alarm, ClusterNodeAnswer, HeartbeatError, NodeChange, Renewed};
+use roster_api::subscribers::Report;
 use roster_registry::command::{EncodedCommand, Outcome};
 use roster_registry::names::{NodeId, Revision, SessionId};
 use roster_storage::raft_types::{LogId, PeerNode, SnapshotMeta, TypeConfig, Vote};
@@ -37,6 +38,7 @@ pub mod path {
     pub const PROPOSE: &str = "/leader/propose";
     pub const READ_INDEX: &str = "/leader/read-index";
     pub const HEARTBEATS: &str = "/leader/heartbeats";
+    pub const CHECK_IN: &str = "/leader/check-in";
     pub const LAST_HEARD: &str = "/leader/last-heard";
     pub const CHANGE_NODE: &str = "/leader/change-node";
 }
@@ -63,6 +65,23 @@ pub mod header {
     pub const CLOCK_MS: HeaderName = HeaderName::from_static("roster-clock-ms");
     /// In an answer: present while the called node does not serve its clients' heartbeats.
     pub const STALLED: HeaderName = HeaderName::from_static("roster-stalled");
+}
+
+/// The leader's answer to a node that checks in.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct CheckedIn {
+    /// The node is in touch once it has applied this revision.
+    pub revision: Revision,
+    /// The node has not checked in with any leader for at least this long.
+    pub last_ago: Duration,
+}
+
+/// A node's answer about its subscribers.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct SubscribersAnswer {
+    pub report: Report,
+    /// From the leader: the nodes that may have served subscribers within the last lease.
+    pub serving: Option<BTreeSet<NodeId>>,
 }
 
 /// Asks a node for its identity, cluster and leader. Any node may send it, and it is answered even

@@ -9,6 +9,7 @@ pub mod raft_node;
 pub mod round_trips;
 pub mod samples;
 pub mod status;
+pub mod subscribers;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

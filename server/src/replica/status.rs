@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use roster_api::registry::{Alarm, ClusterNodeAnswer};
-use roster_api::subscribers::{Question, Report};
+use roster_api::subscribers::Question;
 use roster_api::traffic::Traffic;
 use roster_registry::command::LEVEL;
 use roster_registry::names::NodeId;
@@ -25,7 +25,7 @@ use crate::raft::candidacy::Candidacy;
 use crate::raft::known_leader;
 use crate::raft::local_node::LocalNode;
 use crate::raft::peers::{Peers, Purpose};
-use crate::raft::rpc::{StatusAnswer, path};
+use crate::raft::rpc::{StatusAnswer, SubscribersAnswer, path};
 use crate::raft::voters::VoterLimits;
 use crate::tls::Certificates;
 
@@ -163,7 +163,11 @@ impl Status {
     }
 
     /// Asks another member about its subscribers; `None` if it does not answer.
-    pub async fn ask_subscribers(&self, id: NodeId, question: &Question) -> Option<Report> {
+    pub async fn ask_subscribers(
+        &self,
+        id: NodeId,
+        question: &Question,
+    ) -> Option<SubscribersAnswer> {
         let link = self.peers.link(&self.replica.raft, id, Purpose::Status)?;
         link.call(path::SUBSCRIBERS, question, STATUS_TIMEOUT).await.ok()
     }

@@ -20,7 +20,7 @@ use http::{HeaderMap, Request, StatusCode};
 use http_body_util::BodyExt;
 use parking_lot::Mutex;
 use roster_api::registry::*;
-use roster_api::subscribers::{Question, Report, Subscribers};
+use roster_api::subscribers::{Asked, Question, Subscribers};
 use roster_api::{ApiOptions, ClientConnection, InUse};
 use roster_compat::{ApiService, Counters, Settings, service};
 use roster_registry::access::{Access, Author, SessionKey};
@@ -439,8 +439,8 @@ impl Health for SingleNode {
 
 #[async_trait]
 impl Monitoring for SingleNode {
-    async fn ask_all(&self, question: Question) -> Vec<(NodeId, Option<Report>)> {
-        vec![(1, Some(self.subscribers.report(1, &question)))]
+    async fn ask_all(&self, question: Question) -> Vec<(NodeId, Asked)> {
+        vec![(1, Asked::Answered(self.subscribers.report(1, &question)))]
     }
 
     async fn last_heard(

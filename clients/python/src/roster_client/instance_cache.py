@@ -17,7 +17,7 @@ from .durations import parse_duration
 from .errors import NotFound, RosterError
 from .forks import PerProcess, Process
 from .transport import Call, json_body, path
-from .watch import Event
+from .watch import LEASE_SECONDS, Event
 
 if TYPE_CHECKING:
     from .client import Client
@@ -43,6 +43,12 @@ class _Calls:
     """When it came into service, on the monotonic clock."""
     open: Set[object] = field(default_factory=set)
     is_former: bool = False
+    count_until: float = 0.0
+    """Once it is former, the time until which its calls delay drains."""
+
+    @property
+    def are_over(self) -> bool:
+        return not self.open or time.monotonic() >= self.count_until
 
 
 _Members = Dict[str, Tuple[Mapping[str, Any], _Calls]]
@@ -66,6 +72,12 @@ class InstanceCache:
         :meth:`choose`."""
         members = self._subscription.get().members
         return [members[name][0] for name in sorted(members)]
+
+    @property
+    def is_old(self) -> bool:
+        """True if no node has confirmed the list for 5 s, so that drains may have passed this cache
+        over. It keeps trying."""
+        return time.monotonic() > self._subscription.get().confirmed_at + LEASE_SECONDS
 
     @property
     def error(self) -> Optional[RosterError]:
@@ -118,6 +130,7 @@ class _Subscription:
     def __init__(self, client: Client, app: str) -> None:
         self.members: _Members = {}
         self.error: Optional[RosterError] = None
+        self.confirmed_at = 0.0
         self._client, self._app, self._process = client, app, Process()
         self._id = f"{app:.100}-{uuid.uuid4().hex[:12]}"
         self._warm_up = 0.0
@@ -165,6 +178,8 @@ class _Subscription:
                 self._begin_watch()
 
     def _take(self, event: Event) -> None:
+        if event.event in ("bookmark", "initial-state-end"):
+            self.confirmed_at = time.monotonic()
         if event.event == "initial-state-begin":
             self._events = []
         elif event.event == "initial-state-end":
@@ -196,12 +211,11 @@ class _Subscription:
         self.members, self.error = members, None
         gone = [it for name, (_, it) in before.items() if members.get(name, (0, 0))[1] is not it]
         for calls in gone:
-            calls.is_former = True
-        self._former = [calls for calls in self._former + gone if calls.open]
+            calls.is_former, calls.count_until = True, time.monotonic() + _CALLS_END_SECONDS
+        self._former = [calls for calls in self._former + gone if not calls.are_over]
 
     def _acknowledge(self, revision: int, former: List[_Calls]) -> None:
-        until = time.monotonic() + _CALLS_END_SECONDS
-        while any(calls.open for calls in former) and time.monotonic() < until:
+        while not all(calls.are_over for calls in former):
             time.sleep(0.005)
         target, body = path("v1", "subscribers", self._id), json_body({"revision": revision})
         # The node asks again if this fails.

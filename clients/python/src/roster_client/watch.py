@@ -39,6 +39,13 @@ _NDJSON = "application/x-ndjson"
 # message (`bookmark`) every 10 s.
 _IDLE_SECONDS_MAX = 20.0
 
+# The same for a subscriber, which gets one every second, and its longest pause between attempts.
+_SUBSCRIBER_IDLE_SECONDS = 2.0
+_SUBSCRIBER_PAUSE_SECONDS = 1.0
+
+# Drains pass over a subscriber that no node has served for this long.
+LEASE_SECONDS = 5.0
+
 # Longest time that a lagging node may take to reach the revision from which a watch resumes.
 _WAIT_SECONDS = 5.0
 
@@ -296,6 +303,13 @@ class Watch:
         # The process that may use `_response`.
         self._process = Process()
         self._connected_at = 0.0
+        self._is_subscriber = any(name == "subscriber" and value for name, value in query)
+        self._usual_idle = _SUBSCRIBER_IDLE_SECONDS if self._is_subscriber else _IDLE_SECONDS_MAX
+        # The silence after which the present or next stream is given up.
+        self._idle = self._usual_idle
+        # The time of the last line, and whether this stream has sent a bookmark or a whole state.
+        self._heard_at = 0.0
+        self._is_confirmed = False
         self._lines: Iterator[bytes] = iter(())
         self._closed = threading.Event()
         self._cancellation = Cancellation()
@@ -359,7 +373,8 @@ class Watch:
             return
         self._started = True
         self._response = response
-        self._connected_at = time.monotonic()
+        self._connected_at = self._heard_at = time.monotonic()
+        self._is_confirmed = False
         self._lines = _lines_of(response)
         if self._closed.is_set():
             self._disconnect()
@@ -374,7 +389,7 @@ class Watch:
             wait=_WAIT_SECONDS,
             cancellation=self._cancellation,
         )
-        response = node.open(call, _IDLE_SECONDS_MAX)
+        response = node.open(call, self._idle)
         kind = response.headers.get("content-type", "")
         if not kind.startswith(_NDJSON):
             response.close()
@@ -395,16 +410,29 @@ class Watch:
         line = next(self._lines, None)
         if line is None:
             raise StreamEnded("the connection ended")
+        if self._is_subscriber and time.monotonic() > self._heard_at + max(self._idle, LEASE_SECONDS):
+            raise StreamEnded("nothing was read for a while, so what follows is old")
+        self._heard_at = time.monotonic()
         if line:
             self._transport.answered(self._node)
-            self._ready.extend(self._state.take(line))
+            events = self._state.take(line)
+            self._ready.extend(events)
             self._backoff.reset()
             self._compacted_nodes = 0
             self._forbidden = False
+            if events and events[-1].event in ("bookmark", "initial-state-end"):
+                self._is_confirmed = True
+                if self._idle > self._usual_idle:
+                    # The limit of an open connection cannot be lowered.
+                    self._idle = self._usual_idle
+                    self._disconnect()
 
     def _reconnect(self, error: RosterError) -> None:
         self._state.broken()
         self._disconnect()
+        if not self._is_confirmed and time.monotonic() >= self._connected_at + self._idle:
+            # A busy node must get the time to send one initial state or large revision.
+            self._idle = min(self._idle * 2, _IDLE_SECONDS_MAX)
         if time.monotonic() > self._connected_at + SERVED_SECONDS:
             # The connection worked for a while, so do not count this as a repeated failure: proxies
             # routinely close idle connections.
@@ -426,7 +454,7 @@ class Watch:
         pause = self._backoff.next(error.retry_after)
         if error.status is None and not self._backoff.in_first_round:
             self._node = self._transport.add_learned(self._node)
-        self._closed.wait(pause)
+        self._closed.wait(min(pause, _SUBSCRIBER_PAUSE_SECONDS) if self._is_subscriber else pause)
 
     def _handle_compaction(self, why: CompactedByNode) -> None:
         """Tries the next node after one has compacted the changes that the watch needs. If all

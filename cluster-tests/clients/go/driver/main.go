@@ -74,6 +74,8 @@ func run(ctx context.Context, command string, words []string) (answer any, err e
 			ids = append(ids, instance.ID)
 		}
 		return strings.Join(ids, " "), nil
+	case "old":
+		return cache.IsOld(), nil
 	case "refused":
 		return cache.Err() != nil, nil
 	case "choose":

@@ -18,7 +18,7 @@ const APP: &str = "served";
 
 impl Program {
     /// Drains an instance of the app that others follow, or of one that none does, just as a new
-    /// subscriber comes. Succeeds if the drain is complete, which it never is while a node is broken.
+    /// subscriber comes. Succeeds if the drain is complete.
     pub(super) async fn drain(self: &Rc<Self>) -> Option<()> {
         let (app, id) =
             (any([APP.into(), format!("{APP}-{}", self.number)]), self.number.to_string());
@@ -31,6 +31,8 @@ impl Program {
             );
             Some(())
         };
+        let policy = self.request(Method::PUT, format!("/v1/apps/{app}")).json(setup::settling());
+        self.call_in_order(&policy).await.ok()?;
         serve().await?;
         let newcomer = format!("{}.{}", self.who, fastrand::u32(..));
         let following = spawn_local(self.clone().follow_app(app.clone(), newcomer.clone()));
@@ -50,11 +52,16 @@ impl Program {
         following.abort();
         self.checker.acknowledged(&newcomer, u64::MAX);
         drop(self.call(&self.request(Method::DELETE, format!("/v1/subscribers/{newcomer}"))).await);
+        self.has_drained(&drain)
+    }
+
+    /// Returns `Some` if a drain is complete, or cannot be in this run.
+    pub(super) fn has_drained(&self, drain: &Value) -> Option<()> {
         // If nodes forget what absent subscribers had, one of a crowd has always just come back.
         let is_forgetful = self.shared.probe.has_shrunk("ABSENT_BYTES_MAX");
         let is_crowded_out =
-            self.shared.is_crowd && (is_forgetful || lacks_only_refused_watches(&drain));
-        (complete.is_some() || self.shared.has_broken_nodes || is_crowded_out).then_some(())
+            self.shared.is_crowd && (is_forgetful || lacks_only_refused_watches(drain));
+        (drain["complete"] == true || is_crowded_out).then_some(())
     }
 
     pub(super) async fn subscribe(self: &Rc<Self>) -> Option<()> {

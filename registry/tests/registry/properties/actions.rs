@@ -894,9 +894,17 @@ fn item() -> impl Strategy<Value = Item> {
 
 fn policy() -> impl Strategy<Value = AppPolicy> {
     let ms = || prop::option::of(select(vec![1_000, 8_000, 20_000]));
-    let all = (ms(), ms(), ms(), ms(), any::<bool>(), any::<Option<bool>>(), ms());
+    let all = (ms(), ms(), ms(), ms(), any::<bool>(), any::<Option<bool>>(), (ms(), ms()));
     all.prop_map(
-        |(ttl_ms, ttl_min_ms, ttl_max_ms, empty, metrics, self_preservation, warm_up_ms)| {
+        |(
+            ttl_ms,
+            ttl_min_ms,
+            ttl_max_ms,
+            empty,
+            metrics,
+            self_preservation,
+            (warm_up_ms, settle_ms),
+        )| {
             AppPolicy {
                 kind: 0,
                 metrics,
@@ -906,6 +914,7 @@ fn policy() -> impl Strategy<Value = AppPolicy> {
                 remove_when_empty_after_ms: empty,
                 self_preservation,
                 warm_up_ms,
+                settle_ms,
             }
         },
     )

@@ -280,6 +280,7 @@ impl<'a> Words<'a> {
             metrics: self.has("metrics"),
             self_preservation: self.value("self_preservation").map(parsed).transpose()?,
             warm_up_ms: None,
+            settle_ms: None,
         })
     }
 

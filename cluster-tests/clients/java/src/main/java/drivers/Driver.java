@@ -62,6 +62,9 @@ public final class Driver {
             case "instances" -> {
                 return cache.list().stream().map(Instance::id).collect(Collectors.joining(" "));
             }
+            case "old" -> {
+                return cache.isOld();
+            }
             case "refused" -> {
                 return cache.failure().isPresent();
             }

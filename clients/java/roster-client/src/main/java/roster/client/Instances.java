@@ -31,8 +31,10 @@ public final class Instances implements AutoCloseable {
     private static final double COLD = 0.1;
     /** The longest time for which a call to an instance that is out of service delays a drain. */
     private static final long CALLS_END_WITHIN_MS = 5_000;
-    /** Nodes send a line at least every 10 s. */
-    private static final int SILENCE_MS_MAX = 20_000;
+    /** Drains pass over a subscriber that no node has served for this long. */
+    private static final long LEASE_MS = 5_000;
+    /** Nodes send a subscriber a line every second. */
+    private static final int SILENCE_MS_MAX = 2_000;
     private static final long START_WITHIN_MS = 5_000;
 
     private final Nodes nodes;
@@ -46,9 +48,13 @@ public final class Instances implements AutoCloseable {
     private volatile long warmUpMs;
     private volatile IOException failure;
     private volatile boolean isClosed;
+    /** The last time at which a node said that the list lacks no change. */
+    private volatile long confirmedMs;
 
     // Only the thread of the watch uses these.
     private String position;
+    /** The number of streams in a row that fell silent before they confirmed the list. */
+    private int silences;
     private final List<Calls> former = new ArrayList<>();
 
     /** Counts those who have chosen one incarnation of an instance. */
@@ -58,10 +64,16 @@ public final class Instances implements AutoCloseable {
         /** When it came into service. */
         final long sinceMs;
         volatile boolean isFormer;
+        /** Once it is former, the time until which its calls delay drains. */
+        long countUntilMs;
 
         Calls(long incarnation, long sinceMs) {
             this.incarnation = incarnation;
             this.sinceMs = sinceMs;
+        }
+
+        boolean areOver() {
+            return open.get() == 0 || Call.nowMs() >= countUntilMs;
         }
     }
 
@@ -153,13 +165,18 @@ public final class Instances implements AutoCloseable {
         }
     }
 
+    /** Returns whether no node has confirmed the list for 5 s, so that drains may have passed this cache over. */
+    public boolean isOld() {
+        return Call.nowMs() - confirmedMs > LEASE_MS;
+    }
+
     /** Returns why the list may be outdated, such as a revoked token or an outage. The cache keeps trying. */
     public Optional<IOException> failure() {
         return Optional.ofNullable(failure);
     }
 
     /**
-     * Ends the subscription. Its connection ends with the next line from the node, within 10 s.
+     * Ends the subscription. Its connection ends with the next line from the node, within a second.
      *
      * @throws RosterException if drains wait for this subscriber a little longer
      */
@@ -173,19 +190,25 @@ public final class Instances implements AutoCloseable {
         String watch = "/v1/watch?kind=app,instance&restart=initial-state&app=" + Nodes.encode(app)
             + "&subscriber=" + Nodes.encode(id) + (ownApp == null ? "" : "&subscriber_app=" + Nodes.encode(ownApp));
         long giveUp = Call.nowMs() + START_WITHIN_MS;
-        for (int failures = 0; !isClosed; Call.sleep(Call.random(100 << Math.min(failures++, 5)))) {
+        for (int failures = 0; !isClosed; Call.sleep(Call.random(100 << Math.min(failures++, 3)))) {
             String path = position == null ? watch : watch + "&from=" + position;
             String node = null;
             long began = Call.nowMs();
-            boolean isSilent = false;
+            long before = confirmedMs;
+            // A busy node must get the time to send one initial state or large revision.
+            int silenceMs = SILENCE_MS_MAX << silences;
+            boolean isAtFault = false;
             try (BufferedReader lines = new BufferedReader(new InputStreamReader(
-                nodes.open(path, SILENCE_MS_MAX, "Accept", "application/x-ndjson"), StandardCharsets.UTF_8))) {
+                nodes.open(path, silenceMs, "Accept", "application/x-ndjson"), StandardCharsets.UTF_8))) {
                 node = nodes.current();
                 failure = null;
                 failures = 0;
-                read(lines);
+                isAtFault = read(lines, silenceMs);
             } catch (IOException | RuntimeException e) {
-                isSilent = e instanceof SocketTimeoutException;
+                isAtFault = e instanceof SocketTimeoutException;
+                if (isAtFault && confirmedMs == before) {
+                    silences = Math.min(silences + 1, 4);
+                }
                 if (node == null && failure == null) {
                     Background.LOG.warning("the instances of " + app + " may be outdated: " + e.getMessage());
                 }
@@ -194,22 +217,34 @@ public final class Instances implements AutoCloseable {
                     return;
                 }
             }
-            // Proxies end connections that are quiet. If the node is gone, the next attempt shows it.
-            if (isSilent || Call.nowMs() - began < Call.SERVED_AFTER_MS) {
+            // Proxies end connections. If the node is gone, the next attempt shows it.
+            if (isAtFault || Call.nowMs() - began < Call.SERVED_AFTER_MS) {
                 nodes.leave(node);
             }
         }
     }
 
-    /** Applies the events of each revision together, and those of an initial state. */
-    private void read(BufferedReader lines) throws IOException {
+    /**
+     * Applies the events of each revision together, and those of an initial state. Returns whether the node has said that
+     * another one must be asked.
+     */
+    private boolean read(BufferedReader lines, int silenceMs) throws IOException {
         List<JsonObject> events = new ArrayList<>();
+        long heardMs = Call.nowMs();
         for (String line = lines.readLine(); line != null && !isClosed; line = lines.readLine()) {
+            if (Call.nowMs() - heardMs > Math.max(silenceMs, LEASE_MS)) {
+                throw new SocketTimeoutException("this process has paused, so the lines in the connection are old");
+            }
+            heardMs = Call.nowMs();
             JsonObject event = JsonParser.parseString(line).getAsJsonObject();
             String type = event.get("event").getAsString();
             boolean isChange = type.equals("put") || type.equals("delete");
             if (isChange) {
                 events.add(event);
+            }
+            if (type.equals("bookmark") || type.equals("initial-state-end")) {
+                confirmedMs = heardMs;
+                silences = 0;
             }
             if (type.equals("compacted") || type.equals("initial-state-begin")) {
                 position = null;
@@ -223,8 +258,15 @@ public final class Instances implements AutoCloseable {
             } else if (type.equals("ack-request")) {
                 List<Calls> open = new ArrayList<>(former);
                 Background.start("ack", () -> acknowledge(event.get("revision").getAsLong(), open));
+            } else if (type.equals("bye")) {
+                return true;
+            }
+            // The limit of an open connection cannot be lowered.
+            if (silences == 0 && silenceMs > SILENCE_MS_MAX) {
+                break;
             }
         }
+        return false;
     }
 
     private void publish(List<JsonObject> events, boolean isInitial) {
@@ -253,10 +295,11 @@ public final class Instances implements AutoCloseable {
         before.forEach((id, member) -> {
             if (!next.containsKey(id) || next.get(id).calls != member.calls) {
                 member.calls.isFormer = true;
+                member.calls.countUntilMs = Call.nowMs() + CALLS_END_WITHIN_MS;
                 former.add(member.calls);
             }
         });
-        former.removeIf(calls -> calls.open.get() == 0);
+        former.removeIf(Calls::areOver);
         loaded.complete(null);
         synchronized (listeners) {
             listeners.forEach(listener -> Background.notify(() -> listener.accept(list())));
@@ -264,8 +307,7 @@ public final class Instances implements AutoCloseable {
     }
 
     private void acknowledge(long revision, List<Calls> former) {
-        long until = Call.nowMs() + CALLS_END_WITHIN_MS;
-        while (former.stream().anyMatch(calls -> calls.open.get() > 0) && Call.nowMs() < until) {
+        while (!former.stream().allMatch(Calls::areOver)) {
             Call.sleep(5);
         }
         JsonObject body = new JsonObject();

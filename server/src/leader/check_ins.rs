@@ -1,0 +1,89 @@
+//! The times at which the nodes have last checked in with the leader. A node serves subscribers only
+//! for a moment after that, so a lease later they have all moved (rule 8 in ARCHITECTURE.md).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use openraft::async_runtime::WatchReceiver;
+use parking_lot::MutexGuard;
+use roster_registry::names::NodeId;
+use roster_wire::subscriber::LEASE;
+use tokio::time::Instant;
+
+use super::Leader;
+use crate::raft::rpc::{CheckedIn, NotLeader};
+
+#[derive(Debug, Default)]
+pub(super) struct CheckIns {
+    /// The term in which this node led, and the members, when the times were last looked at.
+    term: Option<u64>,
+    members: BTreeSet<NodeId>,
+    /// No check-in of a node was later than this. A removed node stays for a lease.
+    latest: BTreeMap<NodeId, Instant>,
+}
+
+impl CheckIns {
+    /// `term` is that in which this node leads.
+    fn update(&mut self, term: Option<u64>, members: BTreeSet<NodeId>, now: Instant) {
+        if term.is_none() || term != self.term {
+            // They may have checked in with another leader until now.
+            self.latest.extend(self.members.iter().map(|node| (*node, now)));
+        }
+        self.latest.extend(members.difference(&self.members).map(|node| (*node, now)));
+        self.latest.retain(|node, at| members.contains(node) || now < *at + LEASE);
+        (self.term, self.members) = (term, members);
+    }
+
+    fn serving(&self, now: Instant) -> BTreeSet<NodeId> {
+        self.latest.iter().filter(|(_, at)| now < **at + LEASE).map(|(node, _)| *node).collect()
+    }
+}
+
+impl Leader {
+    /// Confirms that this node leads, and records that `node` may serve subscribers.
+    pub async fn check_in(&self, node: NodeId) -> Result<CheckedIn, NotLeader> {
+        let revision = self.heartbeats(&[], node).await?.revision;
+        let before = self.check_ins().latest.insert(node, Instant::now());
+        Ok(CheckedIn { revision, last_ago: before.map_or(Duration::ZERO, |at| at.elapsed()) })
+    }
+
+    /// Returns the nodes that may have served subscribers within the last lease. Only a leader with a
+    /// majority can leave out a member; the flag tells whether this node is one. Call it regularly on
+    /// every node, so that the next leader knows who was removed.
+    pub fn serving_nodes(&self) -> (BTreeSet<NodeId>, bool) {
+        let check_ins = self.check_ins();
+        (check_ins.serving(Instant::now()), check_ins.term.is_some() && self.has_quorum())
+    }
+
+    fn check_ins(&self) -> MutexGuard<'_, CheckIns> {
+        let mut check_ins = self.check_ins.lock();
+        let membership = self.server.borrow_watched().membership_config.clone();
+        check_ins.update(
+            self.term(),
+            membership.nodes().map(|(id, _)| *id).collect(),
+            Instant::now(),
+        );
+        check_ins
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_new_leader_counts_a_lease_for_all_members_and_for_one_that_was_just_removed() {
+        let (start, mut check_ins) = (Instant::now(), CheckIns::default());
+        let mut serving = |seconds, term, members: &[NodeId]| {
+            let now = start + Duration::from_secs(seconds);
+            check_ins.update(term, members.iter().copied().collect(), now);
+            Vec::from_iter(check_ins.serving(now))
+        };
+        assert_eq!(serving(0, None, &[1, 2, 3]), [1, 2, 3]);
+        assert_eq!(serving(60, None, &[1, 2]), [1, 2, 3]);
+        assert_eq!(serving(62, Some(7), &[1, 2]), [1, 2, 3]);
+        assert_eq!(serving(66, Some(7), &[1, 2]), [1, 2]);
+        assert_eq!(serving(67, Some(7), &[1, 2, 4]), [4]);
+        assert_eq!(serving(68, Some(9), &[1, 2, 4]), [1, 2, 4]);
+    }
+}

@@ -1,0 +1,95 @@
+//! This node's part in the lease of subscribers: it stays in touch with the leader, and asks the other
+//! nodes about theirs.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::stream::{FuturesUnordered, StreamExt};
+use roster_api::subscribers::{Asked, Question, Subscribers};
+use roster_registry::names::NodeId;
+use roster_wire::subscriber::SILENCE_MAX;
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
+
+use super::Replica;
+use super::status::Status;
+use crate::leader::forward::Forward;
+use crate::raft::rpc::SubscribersAnswer;
+
+const CHECK_IN_EVERY: Duration = Duration::from_millis(500);
+
+/// Checks in with the leader again and again, and tells `subscribers` whether this node is in touch
+/// (rule 6 in ARCHITECTURE.md).
+pub async fn keep_in_touch(replica: Arc<Replica>, forward: Arc<Forward>, subscribers: Subscribers) {
+    let mut ticks = interval(CHECK_IN_EVERY);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut until = Instant::now();
+    loop {
+        let renewal = async {
+            ticks.tick().await;
+            replica.leader.serving_nodes();
+            let sent = Instant::now();
+            let answer = forward.check_in().await.ok()?;
+            subscribers.were_last_served(answer.last_ago);
+            // There is no limit, so that a node that gets no entries does not check in either.
+            replica.wait_applied(answer.revision.0, Duration::MAX).await.ok()?;
+            Some(sent + SILENCE_MAX)
+        };
+        let lapse = async {
+            sleep_until(until).await;
+            subscribers.set_in_touch(false);
+            std::future::pending().await
+        };
+        let renewed = tokio::select! {
+            biased;
+            renewed = renewal => renewed,
+            never = lapse => never,
+        };
+        until = renewed.unwrap_or(until);
+        subscribers.set_in_touch(Instant::now() < until);
+    }
+}
+
+pub fn answer_about_subscribers(
+    replica: &Replica,
+    subscribers: &Subscribers,
+    question: &Question,
+) -> SubscribersAnswer {
+    let (serving, is_certain) = replica.leader.serving_nodes();
+    let report = subscribers.report(replica.id(), question);
+    SubscribersAnswer { report, serving: is_certain.then_some(serving) }
+}
+
+/// Asks all members at once. As soon as the leader has answered, no longer waits for those that have
+/// lapsed.
+pub async fn ask_about_subscribers(
+    replica: &Replica,
+    status: &Status,
+    subscribers: &Subscribers,
+    question: &Question,
+) -> Vec<(NodeId, Asked)> {
+    let ask = async |node| {
+        if node == replica.id() {
+            return (node, Some(answer_about_subscribers(replica, subscribers, question)));
+        }
+        (node, status.ask_subscribers(node, question).await)
+    };
+    let members = BTreeSet::from_iter(replica.members().into_keys().chain([replica.id()]));
+    let mut calls = FuturesUnordered::from_iter(members.iter().copied().map(ask));
+    let (mut reports, mut serving) = (BTreeMap::new(), None);
+    while let Some((node, answer)) = calls.next().await {
+        let Some(answer) = answer else { continue };
+        reports.insert(node, answer.report);
+        serving = serving.or(answer.serving);
+        if serving.as_ref().is_some_and(|all| all.iter().all(|it| reports.contains_key(it))) {
+            break;
+        }
+    }
+    let serving = serving.unwrap_or_else(|| &replica.leader.serving_nodes().0 | &members);
+    let outcome = |node: &NodeId| match reports.remove(node) {
+        _ if !serving.contains(node) => (*node, Asked::Lapsed),
+        Some(report) => (*node, Asked::Answered(report)),
+        None => (*node, Asked::Silent),
+    };
+    members.union(&serving).map(outcome).collect()
+}
