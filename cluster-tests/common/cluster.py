@@ -13,7 +13,9 @@ import shlex
 import shutil
 import signal
 import socket
+import struct
 import subprocess
+import sys
 import tempfile
 import threading
 import time
@@ -45,6 +47,7 @@ BLOCK = 250
 BLOCKS = range(11_000, 20_000, BLOCK)
 
 PR_SET_PDEATHSIG = 1
+NETLINK_SOCK_DIAG, SOCK_DIAG_BY_FAMILY, NLM_F_REQUEST = 4, 20, 1
 
 
 class ApiError(Exception):
@@ -285,7 +288,7 @@ class RelayedCluster(Cluster):
 
     def _connect_to(self, caller: socket.socket, node: str, hidden: int) -> None:
         with contextlib.suppress(OSError), caller, socket.create_connection(("127.0.0.1", hidden)) as called:
-            ends = (node, self._node_at(caller.getpeername()[1]))
+            ends = (node, self._node_at(caller))
             threading.Thread(target=self._relay, args=(called, caller, ends), daemon=True).start()
             self._relay(caller, called, ends)
 
@@ -299,17 +302,27 @@ class RelayedCluster(Cluster):
         with contextlib.suppress(OSError):
             target.shutdown(socket.SHUT_RDWR)
 
-    def _node_at(self, port: int) -> str:
-        """Returns the node whose connection comes from this port."""
-        rows = [line.split() for line in Path("/proc/net/tcp").read_text().splitlines()]
-        sockets = {f"socket:[{row[9]}]" for row in rows if row[1].endswith(f":{port:04X}")}
+    def _node_at(self, accepted: socket.socket) -> str:
+        """Returns the node at the other end of a connection."""
+        other_end = f"socket:[{inode_of_peer(accepted)}]"
         for node, pid in list(self._running.items()):
             for file in Path(f"/proc/{pid}/fd").iterdir():
                 with contextlib.suppress(OSError):
-                    if os.readlink(file) in sockets:
+                    if os.readlink(file) == other_end:
                         return node
         # The node that is cut off does not count as running.
         return self._cut_off or ""
+
+
+def inode_of_peer(accepted: socket.socket) -> int:
+    """Asks the kernel for the other socket of a local connection, as in sock_diag(7). Reading /proc/net/tcp instead takes
+    seconds once other tests have left thousands of closed connections."""
+    (source, source_port), (target, target_port) = accepted.getpeername(), accepted.getsockname()
+    request = struct.pack("=BBxxi", socket.AF_INET, socket.IPPROTO_TCP, -1)
+    request += struct.pack("!HH16s16sIii", source_port, target_port, socket.inet_aton(source), socket.inet_aton(target), 0, -1, -1)
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, NETLINK_SOCK_DIAG) as kernel:
+        kernel.send(struct.pack("=IHH8x", 16 + len(request), SOCK_DIAG_BY_FAMILY, NLM_F_REQUEST) + request)
+        return int.from_bytes(kernel.recv(4_096)[84:88], sys.byteorder)
 
 
 def listen(port: int) -> socket.socket | None:

@@ -164,7 +164,7 @@ type Known<'a> = dyn FnOnce(&Version, Revision) -> Option<Revision> + Send + 'a;
 impl Api {
     /// Waits until an event after the revision `poll.index` passes both filters, `interest` and
     /// `matters`, or until the poll times out. Returns early if some of the events after that
-    /// revision are no longer available. Fails as [`Self::while_in_touch`].
+    /// revision are no longer available. Fails if this node is out of touch with the leader.
     ///
     /// `known` is a shortcut that avoids reading old events. It looks up the revision of the last
     /// relevant change in the current state, and returns `None` if the state does not show it.
