@@ -16,7 +16,7 @@ use roster_registry::names::Revision;
 use roster_registry::version::Version;
 use roster_wire::query::ReadParams;
 use tokio::sync::Semaphore;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 use crate::error::{ApiError, decided};
 use crate::http::access::{Caller, GuardedRegistry, Subject};
@@ -43,7 +43,6 @@ pub struct ApiState {
     caches: Mutex<Extensions>,
     /// A semaphore with one permit, so that the node sends only one backup at a time.
     pub backup_slot: Arc<Semaphore>,
-    pub(crate) started: Instant,
 }
 
 impl FromRef<Arc<ApiState>> for BodyLimit {
@@ -60,7 +59,6 @@ impl ApiState {
             options,
             caches: Mutex::default(),
             backup_slot: Arc::new(Semaphore::new(1)),
-            started: Instant::now(),
         }
     }
 
