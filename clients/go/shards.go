@@ -21,6 +21,7 @@ type Shard struct {
 // Work registers worker, an instance of the app of a shard set's workers, and calls work in a goroutine
 // for each shard that it gets. The context of work ends when the shard is revoked or heartbeats fail.
 // work must then return within a fifth of the TTL; the shard passes to another worker only afterwards.
+// If work returns while its context lasts, it is called again after a second.
 //
 // When ctx ends, Work waits for all work, deregisters the worker, and returns nil. It returns
 // [ErrReplaced] if another process takes the worker's id.
@@ -111,7 +112,9 @@ func (w *shardWorker) apply(ctx context.Context, view assignments) error {
 			w.running[shard] = running{stop, done}
 			go func() {
 				defer close(done)
-				w.work(working, shard)
+				for again := true; again; again = sleep(working, time.Second) && working.Err() == nil {
+					w.work(working, shard)
+				}
 			}()
 		}
 	}

@@ -20,7 +20,8 @@ It reads commands, one per line, and answers each with one line: as below, `ok`,
     release
     ring APP                    begins to follow a ring
     owner KEY
-    work SET APP ID JOURNAL     begins a worker, which appends `start|stop ID SHARD TOKEN` to the file JOURNAL
+    work SET APP ID JOURNAL     begins a worker, which appends `start|stop ID SHARD TOKEN` to the file JOURNAL. If ID
+                                is `clumsy`, its first start and its first stop of each shard fail without any effect
     stop-working
 """
 
@@ -98,11 +99,20 @@ class Driver:
     def work(self, name, app, worker, path):
         journal, tokens = os.open(path, os.O_WRONLY | os.O_APPEND), {}
 
+        tried = set()
+
+        def stumble(*call):
+            if worker == "clumsy" and call not in tried:
+                tried.add(call)
+                raise RuntimeError("a callback fails")
+
         def start(shard, token):
+            stumble("start", shard)
             tokens[shard] = token
             os.write(journal, f"start {worker} {shard} {token}\n".encode())
 
         def stop(shard):
+            stumble("stop", shard)
             os.write(journal, f"stop {worker} {shard} {tokens.pop(shard)}\n".encode())
 
         self.register(app, worker, 0)

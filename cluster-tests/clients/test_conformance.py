@@ -275,3 +275,13 @@ def test_workers_hand_shards_over_and_stop_when_they_are_cut_off(language: str, 
     wait_until("all work has stopped", lambda: not journal.holders())
     cluster.start()
     journal.until_shared(2, ["second"])
+
+
+def test_a_start_or_stop_that_fails_is_repeated_and_no_shard_passes_on_before(language: str, cluster: Cluster, programs: Programs, tmp_path: Path) -> None:
+    journal = Journal(tmp_path)
+    cluster.call("PUT", "/v1/apps/workers", {})
+    cluster.call("PUT", "/v1/shard-sets/jobs", {"workers": "workers", "shards": 8})
+    programs.driver(language, endpoints(cluster)).do(f"work jobs workers clumsy {journal.path}")
+    journal.until_shared(8, ["clumsy"])
+    programs.driver(language, endpoints(cluster)).do(f"work jobs workers other {journal.path}")
+    journal.until_shared(8, ["clumsy", "other"])

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,7 +32,11 @@ use crate::shards::{ShardToken, is_done};
 /// separate releases.
 const RELEASE_BATCH_DELAY: Duration = Duration::from_millis(50);
 
-/// Callbacks that start and stop the work on a shard.
+/// Pause before a callback that has panicked is called again.
+const REPEAT_AFTER: Duration = Duration::from_millis(500);
+
+/// Callbacks that start and stop the work on a shard. A call that panics counts as having changed
+/// nothing, and is repeated.
 #[async_trait]
 pub trait ShardWork: Send + Sync + 'static {
     /// Starts the work on a shard in a task or thread of its own. Must not block.
@@ -335,10 +340,9 @@ impl WorkerTask {
         let mut releasing: Releasing = None;
         loop {
             let view = views.borrow_and_update().clone();
-            if let Some(view) = view {
-                self.apply(incarnation, &view, &mut releasing);
-            }
+            let is_applied = view.is_none_or(|view| self.apply(incarnation, &view, &mut releasing));
             tokio::select! {
+                () = sleep(REPEAT_AFTER), if !is_applied => {}
                 () = self.wait_for_stops() => {}
                 Ok(()) = views.changed() => {}
                 done = finished(&mut releasing) => {
@@ -349,33 +353,44 @@ impl WorkerTask {
         }
     }
 
-    fn apply(&mut self, incarnation: Incarnation, view: &WorkerView, releasing: &mut Releasing) {
+    /// Returns false if a start has to be repeated.
+    fn apply(
+        &mut self,
+        incarnation: Incarnation,
+        view: &WorkerView,
+        releasing: &mut Releasing,
+    ) -> bool {
         self.state.prune_released(view);
         let mut steps = self.state.steps(view);
         if self.begin_stops(&steps.stop) {
             steps = self.state.steps(view);
         }
-        self.start(incarnation, &steps.start);
+        let are_started = self.start(incarnation, &steps.start);
         if releasing.is_none() && !steps.release.is_empty() {
             let shard_tokens: Vec<_> = steps.release.into_iter().take(RELEASES_MAX).collect();
             self.state.release_sent(&shard_tokens);
             *releasing = Some(self.shard_set.clone().release(shard_tokens).boxed());
         }
+        are_started
     }
 
-    fn start(&mut self, incarnation: Incarnation, shard_tokens: &[ShardToken]) {
+    fn start(&mut self, incarnation: Incarnation, shard_tokens: &[ShardToken]) -> bool {
+        let mut are_started = true;
         for shard_token in shard_tokens {
             // Check the lease here: a process that was suspended may handle an outdated assignment
             // before it notices that its lease has ended.
             if !self.lease.is_safe_in(incarnation) {
                 break;
             }
-            self.work.start(shard_token);
-            self.state.started(shard_token);
+            match catch_unwind(AssertUnwindSafe(|| self.work.start(shard_token))) {
+                Ok(()) => self.state.started(shard_token),
+                Err(_) => are_started = false,
+            }
         }
         if !shard_tokens.is_empty() {
             self.publish();
         }
+        are_started
     }
 
     /// Calls [`ShardWork::stop`] for all these shards. Returns whether some have stopped already.
@@ -445,7 +460,12 @@ async fn stop(
     late: watch::Sender<BTreeSet<ShardToken>>,
 ) -> ShardToken {
     {
-        let mut stopped = work.stop(&shard);
+        let mut stopped = Box::pin(async {
+            while AssertUnwindSafe(async { work.stop(&shard).await }).catch_unwind().await.is_err()
+            {
+                sleep(REPEAT_AFTER).await;
+            }
+        });
         if timeout(margin, &mut stopped).await.is_err() {
             late.send_if_modified(|late| late.insert(shard.clone()));
             stopped.await;

@@ -1,6 +1,7 @@
 //! Lets the conformance suite in `cluster-tests/clients/` drive the Rust client. `driver.py` there
 //! describes the commands.
 
+use std::collections::BTreeSet;
 use std::error::Error;
 use std::fs::File;
 use std::future::pending;
@@ -9,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use parking_lot::Mutex;
 use roster_client::{
     Chosen, Client, Ended, HeldLock, InstanceCache, KeepAlive, LockSettings, Options, Registration,
     RingFollower, SessionSettings, ShardToken, ShardWork, ShardWorker, ShardWorkerSettings, Status,
@@ -33,12 +35,18 @@ struct Driver {
 }
 
 /// Appends a line to a file whenever work begins or ends.
-struct Journal(File, String);
+struct Journal {
+    file: File,
+    worker: String,
+    tried: Mutex<BTreeSet<String>>,
+}
 
 impl Journal {
     fn write(&self, what: &str, ShardToken { shard, fencing_token }: &ShardToken) {
-        let line = format!("{what} {} {shard} {fencing_token}\n", self.1);
-        (&self.0).write_all(line.as_bytes()).expect("the journal is writable");
+        let is_first = self.tried.lock().insert(format!("{what} {shard}"));
+        assert!(self.worker != "clumsy" || !is_first, "a callback fails");
+        let line = format!("{what} {} {shard} {fencing_token}\n", self.worker);
+        (&self.file).write_all(line.as_bytes()).expect("the journal is writable");
     }
 }
 
@@ -116,7 +124,8 @@ impl Driver {
                 return Ok(view.owner(key.as_bytes()).unwrap_or_default().into());
             }
             ["work", set, app, id, journal] => {
-                let journal = Journal(File::options().append(true).open(journal)?, id.into());
+                let file = File::options().append(true).open(journal)?;
+                let journal = Journal { file, worker: id.into(), tried: Mutex::default() };
                 let registration = Registration { ttl: TTL, ..Registration::default() };
                 let (set, app, id) = (set.into(), app.into(), id.into());
                 let settings = ShardWorkerSettings { set, app, id, registration };

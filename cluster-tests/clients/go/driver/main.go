@@ -10,6 +10,7 @@ import (
 	"os"
 	"strconv"
 	"strings"
+	"sync"
 	"time"
 
 	"roster"
@@ -129,8 +130,12 @@ func work(ctx context.Context, set string, worker roster.Instance, path string) 
 	}
 	working, stop := context.WithCancel(ctx)
 	ended := make(chan error, 1)
+	var tried sync.Map
 	go func() {
 		ended <- client.Work(working, set, worker, func(ctx context.Context, shard roster.Shard) {
+			if _, wasTried := tried.LoadOrStore(shard.Name, true); worker.ID == "clumsy" && !wasTried {
+				return
+			}
 			fmt.Fprintln(journal, "start", worker.ID, shard.Name, shard.FencingToken)
 			<-ctx.Done()
 			fmt.Fprintln(journal, "stop", worker.ID, shard.Name, shard.FencingToken)

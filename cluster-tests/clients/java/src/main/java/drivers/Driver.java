@@ -7,6 +7,8 @@ import java.io.InputStreamReader;
 import java.io.UncheckedIOException;
 import java.time.Duration;
 import java.util.Objects;
+import java.util.Set;
+import java.util.concurrent.ConcurrentHashMap;
 import java.util.function.Supplier;
 import java.util.stream.Collectors;
 import roster.client.Drain;
@@ -90,7 +92,7 @@ public final class Driver {
                 return Objects.requireNonNullElse(ring.get().owner(words[1]), "");
             }
             case "work" -> worker = roster.work(words[1], Instance.of(words[2], words[3], "", 0).withTtl(TTL),
-                new Journal(new FileOutputStream(words[4], true), words[3]));
+                new Journal(new FileOutputStream(words[4], true), words[3], ConcurrentHashMap.newKeySet()));
             case "stop-working" -> worker.close();
             default -> throw new IllegalArgumentException(words[0]);
         }
@@ -112,7 +114,7 @@ public final class Driver {
         return lock.fencingToken();
     }
 
-    private record Journal(FileOutputStream file, String worker) implements ShardWorker.Listener {
+    private record Journal(FileOutputStream file, String worker, Set<String> tried) implements ShardWorker.Listener {
         @Override
         public void start(String shard, long fencingToken) {
             write("start", shard, fencingToken);
@@ -124,6 +126,9 @@ public final class Driver {
         }
 
         private void write(String what, String shard, long fencingToken) {
+            if (worker.equals("clumsy") && tried.add(what + shard)) {
+                throw new AssertionError("a callback fails");
+            }
             try {
                 file.write("%s %s %s %d\n".formatted(what, worker, shard, fencingToken).getBytes());
             } catch (IOException e) {

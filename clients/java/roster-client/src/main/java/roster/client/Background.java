@@ -16,9 +16,14 @@ final class Background {
 
     /** Starts a thread that does not keep the process alive. */
     static Thread start(String name, Runnable work) {
+        Thread thread = thread(name, work);
+        thread.start();
+        return thread;
+    }
+
+    static Thread thread(String name, Runnable work) {
         Thread thread = new Thread(work, "roster-" + name);
         thread.setDaemon(true);
-        thread.start();
         return thread;
     }
 
@@ -27,7 +32,7 @@ final class Background {
         try {
             listener.run();
             return true;
-        } catch (RuntimeException e) {
+        } catch (Throwable e) {
             LOG.log(Level.WARNING, "a listener has failed", e);
             return false;
         }

@@ -57,6 +57,9 @@ public final class Lock implements AutoCloseable {
                 }
             }
         } while (fencingToken == 0 && Call.nowMs() < until);
+        if (fencingToken > 0 && !lease.isSafe()) {
+            throw new RosterException("the session was lost before its grant arrived; make a new request", "unknown-session", 404, false, null);
+        }
         return fencingToken > 0;
     }
 

@@ -3,17 +3,25 @@ package roster.client;
 import com.google.gson.JsonArray;
 import com.google.gson.JsonElement;
 import com.google.gson.JsonObject;
-import java.util.ArrayList;
 import java.util.Collections;
 import java.util.HashMap;
-import java.util.List;
 import java.util.Map;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ExecutionException;
+import java.util.concurrent.ScheduledThreadPoolExecutor;
+import java.util.concurrent.TimeUnit;
+import java.util.concurrent.TimeoutException;
 
 /** A worker of a shard set, which follows the protocol in docs/shards.md. */
 public final class ShardWorker implements AutoCloseable {
     private static final int RELEASED_AT_ONCE = 10_000;
+    private static final int CALLS_AT_ONCE = 256;
+    private static final long RETRY_MS = 200;
 
-    /** Starts and stops work. It gets one call at a time. */
+    /**
+     * Starts and stops work. Calls for one shard come one after the other, those for different shards at the same time.
+     * A call that throws has changed nothing, and is repeated.
+     */
     public interface Listener {
         /**
          * Starts the work on a shard in another thread. Must not block.
@@ -25,7 +33,7 @@ public final class ShardWorker implements AutoCloseable {
 
         /**
          * Returns when the work on a shard has stopped; only then does it pass to another worker. If heartbeats fail,
-         * all shards together have a fifth of the TTL.
+         * it has a fifth of the TTL.
          */
         void stop(String shard, long fencingToken);
     }
@@ -34,14 +42,55 @@ public final class ShardWorker implements AutoCloseable {
     private final String path;
     private final Listener listener;
     private final Registration registration;
-    /** Fencing tokens by shard. */
-    private final Map<String, Long> running = new HashMap<>();
-    /** Assignments that were stopped to be released. They are never resumed. */
+    private final ScheduledThreadPoolExecutor calls =
+        new ScheduledThreadPoolExecutor(CALLS_AT_ONCE, work -> Background.thread("shard", work));
+    /** The newest work on each shard, until it has stopped. */
+    private final Map<String, Work> running = new HashMap<>();
+    /** The fencing tokens of assignments that are to be released. They are never resumed. */
     private Map<String, Long> spent = new HashMap<>();
+    /** Those of them whose release is not confirmed. */
+    private final Map<String, Long> unreleased = new HashMap<>();
     /** The lease under which the shards are running. */
     private Lease served;
     private String lastCode;
     private volatile boolean isClosed;
+
+    /** The work on one assignment. */
+    private final class Work {
+        final String shard;
+        final long token;
+        final Lease lease;
+        final CompletableFuture<Void> revoked = new CompletableFuture<>();
+        final CompletableFuture<Void> stopped = new CompletableFuture<>();
+
+        Work(String shard, long token, Lease lease) {
+            this.shard = shard;
+            this.token = token;
+            this.lease = lease;
+        }
+
+        void start(int failures) {
+            if (revoked.isDone() || !lease.isSafe()) {
+                stopped.complete(null);
+            } else if (Background.notify(() -> listener.start(shard, token))) {
+                revoked.thenRunAsync(() -> stop(0), calls);
+            } else {
+                repeat(() -> start(failures + 1), failures);
+            }
+        }
+
+        void stop(int failures) {
+            if (Background.notify(() -> listener.stop(shard, token))) {
+                stopped.complete(null);
+            } else {
+                repeat(() -> stop(failures + 1), failures);
+            }
+        }
+
+        private void repeat(Runnable call, int failures) {
+            calls.schedule(call, RETRY_MS << Math.min(failures, 4), TimeUnit.MILLISECONDS);
+        }
+    }
 
     ShardWorker(Nodes nodes, String set, Instance worker, Listener listener) throws RosterException {
         this.nodes = nodes;
@@ -49,7 +98,10 @@ public final class ShardWorker implements AutoCloseable {
         this.listener = listener;
         registration = new Registration(nodes, worker);
         registration.onEnded(refusal -> isClosed = true);
+        calls.setKeepAliveTime(10, TimeUnit.SECONDS);
+        calls.allowCoreThreadTimeOut(true);
         Background.start("shards", this::run);
+        Background.start("releases", this::release);
     }
 
     /** Returns the worker's registration, which tells of a takeover by another process. */
@@ -57,11 +109,23 @@ public final class ShardWorker implements AutoCloseable {
         return registration;
     }
 
-    /** Stops all work, and deregisters the worker, which passes its shards on. */
+    /**
+     * Stops all work, and deregisters the worker, which passes its shards on.
+     *
+     * @throws IllegalStateException if some work has not stopped within the TTL. The worker then keeps its shards, and
+     *                               this can be called again
+     */
     @Override
     public void close() throws RosterException {
         isClosed = true;
-        stopAllBut(Collections.emptyMap());
+        try {
+            stopAllBut(Collections.emptyMap()).get(registration.current.lease.ttlMs, TimeUnit.MILLISECONDS);
+        } catch (InterruptedException e) {
+            Thread.currentThread().interrupt();
+            throw new IllegalStateException("interrupted while the work of " + path + " stops", e);
+        } catch (ExecutionException | TimeoutException e) {
+            throw new IllegalStateException("some work of " + path + " has not stopped, so the worker keeps its shards", e);
+        }
         registration.close();
     }
 
@@ -73,7 +137,7 @@ public final class ShardWorker implements AutoCloseable {
                 lease.onEnd(() -> stopAllOf(lease));
                 Background.poll(() -> new Call(nodes, "GET", path).query("incarnation", current.number),
                     () -> !isClosed && lease.isSafe(),
-                    (view, failure) -> failure == null ? release(apply(view, lease)) : failed(failure));
+                    (view, failure) -> failure == null ? apply(view, lease) : failed(failure));
                 stopAllOf(lease);
             }
         }
@@ -81,7 +145,10 @@ public final class ShardWorker implements AutoCloseable {
 
     private boolean failed(RosterException failure) {
         if (failure.status == 404 || failure.status == 409) {
-            stopAllBut(Collections.emptyMap());
+            synchronized (this) {
+                unreleased.clear();
+                stopAllBut(Collections.emptyMap());
+            }
         }
         if (!failure.code().equals(lastCode)) {
             Background.LOG.warning("cannot read " + path + "; trying on: " + failure.getMessage());
@@ -90,8 +157,8 @@ public final class ShardWorker implements AutoCloseable {
         return false;
     }
 
-    /** Stops and starts work, and returns the shards to release. */
-    private synchronized List<JsonObject> apply(JsonObject view, Lease lease) {
+    /** Begins to stop and to start work. */
+    private synchronized boolean apply(JsonObject view, Lease lease) {
         Map<String, Long> wanted = new HashMap<>();
         Map<String, Long> revoked = new HashMap<>();
         for (JsonElement item : view.getAsJsonArray("shards")) {
@@ -101,39 +168,78 @@ public final class ShardWorker implements AutoCloseable {
             (held.get("revoking").getAsBoolean() || token.equals(spent.get(shard)) ? revoked : wanted).put(shard, token);
         }
         spent = revoked;
+        unreleased.clear();
+        unreleased.putAll(revoked);
         served = lease;
         lastCode = null;
         stopAllBut(wanted);
         wanted.forEach((shard, token) -> {
-            if (!isClosed && lease.isSafe() && running.putIfAbsent(shard, token) == null) {
-                Background.notify(() -> listener.start(shard, token));
+            Work earlier = running.get(shard);
+            if (!isClosed && (earlier == null || earlier.revoked.isDone())) {
+                Work work = new Work(shard, token, lease);
+                running.put(shard, work);
+                work.stopped.thenRun(() -> forget(work));
+                (earlier == null ? CompletableFuture.completedFuture(null) : earlier.stopped).thenRunAsync(() -> work.start(0), calls);
             }
         });
-        List<JsonObject> released = new ArrayList<>();
-        revoked.forEach((shard, token) -> {
-            JsonObject one = new JsonObject();
-            one.addProperty("shard", shard);
-            one.addProperty("fencing_token", token);
-            released.add(one);
-        });
-        return released;
+        notifyAll();
+        return true;
+    }
+
+    private synchronized void forget(Work work) {
+        running.remove(work.shard, work);
+        notifyAll();
+    }
+
+    /** Releases the revoked shards whose work has stopped, until the worker is closed. */
+    private void release() {
+        while (!isClosed) {
+            Map<String, Long> some = awaitStopped();
+            if (!some.isEmpty() && !release(some)) {
+                Call.sleep(RETRY_MS + Call.random(RETRY_MS));
+            }
+        }
+    }
+
+    private synchronized Map<String, Long> awaitStopped() {
+        Map<String, Long> some = new HashMap<>();
+        unreleased.entrySet().stream().filter(it -> !running.containsKey(it.getKey())).limit(RELEASED_AT_ONCE)
+            .forEach(it -> some.put(it.getKey(), it.getValue()));
+        if (some.isEmpty()) {
+            try {
+                wait(1_000);
+            } catch (InterruptedException e) {
+                Background.LOG.fine("the releases of " + path + " go on until the worker is closed");
+            }
+        }
+        return some;
     }
 
     /** Returns false if a release has to be repeated. */
-    private boolean release(List<JsonObject> shards) {
-        if (shards.isEmpty()) {
-            return true;
-        }
+    private boolean release(Map<String, Long> shards) {
         JsonArray some = new JsonArray();
-        shards.stream().limit(RELEASED_AT_ONCE).forEach(some::add);
+        shards.forEach((shard, token) -> {
+            JsonObject one = new JsonObject();
+            one.addProperty("shard", shard);
+            one.addProperty("fencing_token", token);
+            some.add(one);
+        });
         JsonObject body = new JsonObject();
         body.add("shards", some);
         try {
-            JsonArray results = new Call(nodes, "POST", path + "/release").body(body).send().getAsJsonArray("results");
-            return results.asList().stream().noneMatch(result -> result.getAsJsonObject().has("code"));
+            for (JsonElement result : new Call(nodes, "POST", path + "/release").body(body).send().getAsJsonArray("results")) {
+                JsonElement code = result.getAsJsonObject().get("code");
+                if (code != null && !code.getAsString().equals("stale-fencing-token")) {
+                    return false;
+                }
+            }
         } catch (RosterException e) {
             return false;
         }
+        synchronized (this) {
+            shards.forEach(unreleased::remove);
+        }
+        return true;
     }
 
     private synchronized void stopAllOf(Lease lease) {
@@ -142,12 +248,15 @@ public final class ShardWorker implements AutoCloseable {
         }
     }
 
-    private synchronized void stopAllBut(Map<String, Long> wanted) {
-        new HashMap<>(running).forEach((shard, token) -> {
-            if (!token.equals(wanted.get(shard))) {
-                Background.notify(() -> listener.stop(shard, token));
-                running.remove(shard);
-            }
-        });
+    /** Begins to stop all other work. The result is complete when that has stopped. */
+    private synchronized CompletableFuture<Void> stopAllBut(Map<String, Long> wanted) {
+        Work[] others = running.values().stream()
+            .filter(work -> !Long.valueOf(work.token).equals(wanted.get(work.shard)) || !work.lease.isSafe()).toArray(Work[]::new);
+        CompletableFuture<?>[] stops = new CompletableFuture<?>[others.length];
+        for (int i = 0; i < others.length; i++) {
+            others[i].revoked.complete(null);
+            stops[i] = others[i].stopped;
+        }
+        return CompletableFuture.allOf(stops);
     }
 }
