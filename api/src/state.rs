@@ -16,7 +16,7 @@ use roster_registry::names::Revision;
 use roster_registry::version::Version;
 use roster_wire::query::ReadParams;
 use tokio::sync::Semaphore;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::error::{ApiError, decided};
 use crate::http::access::{Caller, GuardedRegistry, Subject};
@@ -43,6 +43,7 @@ pub struct ApiState {
     caches: Mutex<Extensions>,
     /// A semaphore with one permit, so that the node sends only one backup at a time.
     pub backup_slot: Arc<Semaphore>,
+    pub(crate) started: Instant,
 }
 
 impl FromRef<Arc<ApiState>> for BodyLimit {
@@ -59,6 +60,7 @@ impl ApiState {
             options,
             caches: Mutex::default(),
             backup_slot: Arc::new(Semaphore::new(1)),
+            started: Instant::now(),
         }
     }
 

@@ -44,6 +44,9 @@ const BOOKMARK_EVERY: Duration = Duration::from_secs(8);
 /// thousands of watchers that reconnected together would all get their bookmarks at the same time.
 const BOOKMARK_JITTER: f64 = 0.2;
 
+/// Bookmarks are due only at multiples of this time, since waking a thread costs more than writing one.
+const BOOKMARK_STEP_MS: u64 = 50;
+
 /// Size in bytes at which buffered events are sent as one chunk of the response body.
 const CHUNK_BYTES: usize = 32 * 1024;
 
@@ -202,7 +205,7 @@ impl WatchStream {
         let bookmark_every = every.mul_f64(1.0 - fastrand::f64() * BOOKMARK_JITTER);
         // The first bookmark tells a subscriber that has moved that its list is no longer old.
         let is_due = is_named && options.from.is_some();
-        let bookmark_due = Instant::now() + if is_due { Duration::ZERO } else { bookmark_every };
+        let bookmark_due = step_within(&api, if is_due { Duration::ZERO } else { bookmark_every });
         let options = Arc::new(options);
         let stream = Self {
             api,
@@ -364,13 +367,19 @@ impl WatchStream {
         if self.subscription.as_ref().is_some_and(|it| it.progress.is_asked()) {
             self.frames.mark(&Mark::AckRequest(revision));
         }
-        self.bookmark_due = Instant::now() + self.bookmark_every;
+        self.bookmark_due = step_within(&self.api, self.bookmark_every);
     }
 
     fn end(&mut self, mark: &Mark) {
         self.frames.mark(mark);
         self.phase = Phase::Ended;
     }
+}
+
+/// Returns the last time for a bookmark that is at most `span` from now.
+fn step_within(api: &Api, span: Duration) -> Instant {
+    let ms = (api.started.elapsed() + span).as_millis() as u64;
+    api.started + Duration::from_millis(ms - ms % BOOKMARK_STEP_MS)
 }
 
 /// Returns the phase with which a watch begins, and the revision after which its changes do.
