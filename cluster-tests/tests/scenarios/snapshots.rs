@@ -12,7 +12,7 @@ use roster_wire::instance::RegisteredView;
 use roster_world::Socket;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use crate::{connect, newest_snapshot, newest_snapshot_file, three_nodes};
 
@@ -68,6 +68,26 @@ async fn the_next_snapshot_of_a_large_state_waits_for_as_much_log() {
     let of_all = write_until_snapshot_after(last).await;
     let writes = write_until_snapshot_after(of_all).await - of_all;
     assert!(writes > INSTANCES / 2, "the next snapshot came after only {writes} writes");
+}
+
+/// A leader postpones a purge while it is sending the entries.
+#[apply(simulated)]
+async fn a_leader_goes_on_while_a_frozen_follower_delays_its_purges() {
+    let plan = three_nodes().snapshot_every(100).set("--snapshot-every-mib", 1);
+    let cluster = plan.set("--election-timeout", "5s").start().await;
+    let (leader, followers) = cluster.leader_and_followers().await;
+    cluster.pause(followers[0]);
+    let client = cluster.client();
+    for (writes, bytes, pause_ms) in [(150, 1, 0), (100, 100_000, 50)] {
+        for i in 0..writes {
+            let body = json!({"value": i.to_string() + &"x".repeat(bytes)});
+            client.at(leader).put("/v1/apps/pay/documents/rules", &body).await.expect("written");
+            sleep(Duration::from_millis(pause_ms)).await;
+        }
+    }
+    cluster.resume_node(followers[0]);
+    cluster.converged().await;
+    assert!(cluster.runs(leader), "{}", cluster.last_log(leader));
 }
 
 #[apply(simulated)]

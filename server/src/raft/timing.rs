@@ -12,11 +12,6 @@ use crate::config::{Config, ConfigError};
 /// Time limit for sending a whole snapshot to a slow node.
 const SNAPSHOT_TRANSFER: Duration = Duration::from_secs(600);
 
-/// Maximum number of log entries that are kept after a snapshot contains them, so that slow nodes
-/// can catch up from the log instead of receiving the whole snapshot. Up to this limit, a fifth of
-/// the entries between two snapshots is kept.
-const CATCH_UP_ENTRIES_MAX: u64 = 10_000;
-
 /// Returns openraft's settings for a cluster of `members` nodes. All timings follow the election
 /// timeout, which is also the leader's lease: no node votes against a leader that it heard from
 /// within that time.
@@ -38,12 +33,9 @@ pub fn raft_config(config: &Config, members: usize) -> Result<Arc<RaftConfig>, C
         // pause is needed: a leader that reaches any follower has a majority.
         quorum_loss_probe_interval: (members > 3).then(|| ms(election * (SILENT_TIMEOUTS + 4))),
         install_snapshot_timeout: ms(SNAPSHOT_TRANSFER),
-        // Snapshots are triggered by the maintenance loop, staggered by node.
+        // The maintenance loop triggers the snapshots, staggered by node, and all purges.
         snapshot_policy: SnapshotPolicy::Never,
-        max_in_snapshot_log_to_keep: (config.snapshot_every / 5).min(limit!(CATCH_UP_ENTRIES_MAX)),
-        // openraft purges the log only once this many entries can be removed. The cap at
-        // `snapshot_every` lets it purge after each snapshot, even if snapshots are frequent.
-        purge_batch_size: config.snapshot_every.min(1_024),
+        max_in_snapshot_log_to_keep: u64::MAX,
         max_payload_entries: limit!(RaftConfig::default().max_payload_entries),
         enable_pre_vote: Some(true),
         // `Candidacy` enables openraft's election timer once this node may stand for election.

@@ -7,6 +7,7 @@ use std::time::Duration;
 use openraft::async_runtime::WatchReceiver;
 use roster_api::log_limiter::LogLimiter;
 use roster_api::registry::Unavailable;
+use roster_probes::limit;
 use roster_storage::raft_types::{LogId, TypeConfig};
 use roster_world::wall_ms;
 use tokio::time::{MissedTickBehavior, interval, timeout};
@@ -35,6 +36,11 @@ const LEADER_CHECK_TIMEOUTS: u32 = 4;
 /// Allowance in bytes for estimating the size of the next snapshot. Between two snapshots, the
 /// state is assumed to grow by at most a quarter of its size plus this allowance.
 const USUAL_GROWTH_BYTES: u64 = 64 << 20;
+
+/// Maximum number of log entries that are kept after a snapshot contains them, so that slow nodes
+/// can catch up from the log instead of receiving the whole snapshot. Up to this limit, a fifth of
+/// the entries between two snapshots is kept.
+const CATCH_UP_ENTRIES_MAX: u64 = 10_000;
 
 /// The parts of a node that the maintenance loop looks after.
 pub struct Maintenance {
@@ -116,8 +122,8 @@ impl Maintenance {
     /// growing state would be rewritten in full after every small increase. This way, all its
     /// snapshots together are only about twice its final size.
     ///
-    /// Also purges the log up to the snapshot once the log exceeds twice the byte limit, even
-    /// though lagging nodes may then need a snapshot to catch up.
+    /// Also purges the log, except for [`CATCH_UP_ENTRIES_MAX`]. Those go too once the log exceeds
+    /// twice the byte limit, even though lagging nodes may then need a snapshot to catch up.
     async fn snapshot_if_due(
         &self,
         growth: &mut Growth,
@@ -140,10 +146,9 @@ impl Maintenance {
             growth.bytes = 0;
             self.replica.raft.trigger().snapshot().await?;
         }
-        if growth.seen >= limit.saturating_mul(2) {
-            self.purge(&progress).await?;
-        }
-        Ok(())
+        let kept = (self.snapshot_every / 5).min(limit!(CATCH_UP_ENTRIES_MAX));
+        let is_too_long = growth.seen >= limit.saturating_mul(2);
+        self.purge(&progress, if is_too_long { 0 } else { kept }).await
     }
 
     /// Returns whether the disk has room for a snapshot that is `growth` bytes larger than the last
@@ -186,13 +191,14 @@ impl Maintenance {
         if !was_writable && let Err(e) = self.storage.snapshots.delete_spare() {
             warnings.warn(format!("cannot release the disk space reserved for snapshots: {e}"));
         }
-        self.purge(&progress).await
+        self.purge(&progress, 0).await
     }
 
-    /// Deletes the log up to the snapshot.
-    async fn purge(&self, progress: &Progress) -> Result<(), Fatal> {
-        if progress.purged < progress.snapshot {
-            self.replica.raft.trigger().purge_log(progress.snapshot).await?;
+    /// Deletes the log up to `kept` entries before the snapshot.
+    async fn purge(&self, progress: &Progress, kept: u64) -> Result<(), Fatal> {
+        let upto = progress.snapshot.saturating_sub(kept);
+        if progress.purged < upto {
+            self.replica.raft.trigger().purge_log(upto).await?;
         }
         Ok(())
     }
