@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use roster_probes::sometimes;
 use roster_registry::events::{EventFilter, Kind};
+use roster_registry::limits::SETTLE_MS_MAX;
 use roster_registry::names::{AppName, InstanceId, NodeId, Revision};
 use roster_wire::query::{Consistency, DrainWaitParams, ReadParams};
 use roster_wire::scalar::Millis;
@@ -50,12 +51,14 @@ impl Drain {
             api.registry.ask_all(Question::Lacking { app: app.clone(), revision, elsewhere })
         };
         let (mut round, mut pause) = (Round::from(ask(Vec::new()).await), PAUSE_MIN);
-        let (mut elsewhere, mut delivered_at) = (BTreeSet::new(), None);
+        let (mut elsewhere, mut delivered_at, mut settles_in) = (BTreeSet::new(), None, None);
         let (complete, settling) = loop {
             let now = Instant::now();
             delivered_at = round.has_reached_unnamed().then(|| delivered_at.unwrap_or(now));
+            // A subscriber that is busy with the change may not poll again before it is forgotten.
+            settles_in = round.settles_in.max(settles_in);
             let settling = delivered_at
-                .zip(round.settles_in)
+                .zip(settles_in)
                 .map(|(at, usual)| (at + settle.unwrap_or(usual)).saturating_duration_since(now))
                 .filter(|left| !left.is_zero());
             let is_acknowledged = round.named.values().all(|it| it.stalled);
@@ -102,10 +105,11 @@ async fn change_and_policy(
     written: Revision,
 ) -> (Revision, Option<Duration>) {
     let reading = ReadParams { consistency: Consistency::Stale, min_revision: Some(written) };
-    let version = api.registry.read(app, reading).await.ok();
-    let Some(app) = version.as_ref().and_then(|it| it.catalog.app(app)) else {
-        return (written, None);
+    let Ok(version) = api.registry.read(app, reading).await else {
+        // This node lags, so the app may have any policy.
+        return (written, Some(Duration::from_millis(SETTLE_MS_MAX)));
     };
+    let Some(app) = version.catalog.app(app) else { return (written, None) };
     let settle = app.record.policy.settle_ms.map(Duration::from_millis);
     (written.min(app.record.members_changed), settle)
 }

@@ -1,5 +1,6 @@
 //! What a drain takes as proof from each kind of subscriber, and who may see subscribers.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::join;
@@ -115,6 +116,20 @@ async fn a_drain_whose_wait_is_over_says_how_long_subscribers_still_settle() {
     let drain = drained.json()["drain"].take();
     let left = drain["settling"].as_str().expect("a time");
     assert!(drain["complete"] == false && left.starts_with("59"), "{drain}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_cannot_read_the_policy_takes_no_subscriber_for_settled() {
+    let server = with_instances("pay").await;
+    server.call("PUT /v1/apps/pay", r#"{"settle":"2m"}"#).await;
+    let drain_at_a_lagging_node = async {
+        sleep(Duration::from_millis(1)).await;
+        server.registry.lacks_state.store(true, Ordering::Relaxed);
+        drain(&server, "pay").await
+    };
+    let poll = server.get("/v1/apps/pay/instances?index=3");
+    let (_, (drained, tenths)) = join(poll, drain_at_a_lagging_node).await;
+    assert!(drained["complete"] == false && tenths == 600, "{drained} after {tenths}");
 }
 
 #[tokio::test(start_paused = true)]

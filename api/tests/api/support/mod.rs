@@ -70,6 +70,8 @@ pub struct SingleNode {
     /// Number of commands that failed.
     pub failed: AtomicU64,
     pub not_ready: AtomicBool,
+    /// If set, stale reads fail.
+    pub lacks_state: AtomicBool,
     /// If set, another entry is applied right after each read, as may happen on a busy node.
     pub busy_writer: AtomicBool,
     /// Revision of the state that the last read returned.
@@ -284,6 +286,9 @@ impl Store for SingleNode {
             Consistency::Linearizable => {
                 assert_not_in_background();
                 self.check()?;
+            }
+            Consistency::Stale if self.lacks_state.load(Ordering::Relaxed) => {
+                return Err(Unavailable::NotReady("it lacks the state".into()));
             }
             Consistency::Stale => {}
         }
