@@ -17,6 +17,7 @@ mod plan;
 mod ranking;
 pub mod scaling;
 mod simulate;
+mod surplus;
 
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
@@ -27,6 +28,7 @@ use index::Index;
 use plan::{Candidate, PlanKey, Replanned, replan};
 use ranking::{Ranking, hash};
 pub use simulate::{LoadChange, Move, Simulation};
+pub use surplus::Surplus;
 
 /// A worker of a shard set.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -114,6 +116,8 @@ pub struct Share {
 /// The reason why a rebalance is due. The variants are ordered from least to most urgent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RebalanceReason {
+    /// A further worker is available. It may have come to replace one that is about to leave.
+    WorkerJoined,
     /// The shards, the workers, their weights or another input of the assignment changed.
     PlanInputChanged,
     /// A worker died and left unassigned shards.
@@ -192,7 +196,13 @@ impl ShardTable {
         if self.workers.get(id) == before.as_ref() {
             return;
         }
-        if before.is_some_and(|before| before.available) {
+        let was_available = before.is_some_and(|before| before.available);
+        if available && !was_available && self.available > 0 {
+            self.note(RebalanceReason::WorkerJoined);
+        } else if available || self.is_in_plan(id, was_available) {
+            self.note(RebalanceReason::PlanInputChanged);
+        }
+        if was_available {
             self.available -= 1;
         }
         if available {
@@ -204,7 +214,6 @@ impl ShardTable {
         } else {
             self.suspects.remove(id);
         }
-        self.note(RebalanceReason::PlanInputChanged);
     }
 
     /// Removes a worker that died or left. Each of its shards goes to its `next` worker, or becomes
@@ -215,7 +224,9 @@ impl ShardTable {
             self.available -= 1;
         }
         self.suspects.remove(id);
-        self.note(RebalanceReason::PlanInputChanged);
+        if self.is_in_plan(id, worker.available) {
+            self.note(RebalanceReason::PlanInputChanged);
+        }
         self.cancel_handovers(id);
         for key in self.index.held_by(id).cloned().collect::<Vec<_>>() {
             if self.free(at, &key) == Freed::Unassigned {
@@ -284,15 +295,16 @@ impl ShardTable {
     /// Computes a balanced assignment (the plan) and applies it: assigns unassigned shards, starts
     /// handovers of shards that another worker should hold, and cancels handovers that are no
     /// longer planned. Returns whether a record changed. The cost grows with the number of moved
-    /// shards and of workers, not with the total number of shards.
-    pub fn rebalance(&mut self, at: Revision) -> bool {
+    /// shards and of workers, not with the total number of shards. `elsewhere` is the surplus of the
+    /// workers in their other sets.
+    pub fn rebalance(&mut self, at: Revision, elsewhere: &Surplus) -> bool {
         let touched = self.journal.len();
         if self.available == 0 {
             // No worker can take shards, so cancel all handovers: each shard stays with its holder.
             let workers: Vec<_> = self.workers.keys().cloned().collect();
             workers.iter().for_each(|worker| self.cancel_handovers(worker));
         } else {
-            for (key, target) in self.replanned().placed {
+            for (key, target) in self.replanned(elsewhere).placed {
                 self.assign(at, &key, target);
             }
         }
@@ -553,6 +565,12 @@ impl ShardTable {
         self.rebalance_due = self.rebalance_due.max(Some(rebalance_due));
     }
 
+    /// Returns false for a worker that does not serve yet or no longer, and has no shards. No plan
+    /// depends on it.
+    fn is_in_plan(&self, id: &InstanceId, is_available: bool) -> bool {
+        is_available || self.index.worker_shards(id).is_some()
+    }
+
     fn available_workers(&self) -> impl Iterator<Item = (&InstanceId, &Worker)> {
         self.workers.iter().filter(|(_, worker)| worker.available)
     }
@@ -563,11 +581,12 @@ impl ShardTable {
 
     /// Computes a balanced assignment without applying it, and returns the shards that get a new
     /// worker.
-    fn replanned(&self) -> Replanned {
+    fn replanned(&self, elsewhere: &Surplus) -> Replanned {
         let candidates: Vec<Candidate<'_>> = self
             .available_workers()
             .map(|(id, worker)| {
                 let mut candidate = Candidate::new(self.seed, id, worker.weight, &worker.zone);
+                candidate.surplus = elsewhere.of(id);
                 if let Some(worker_shards) = self.index.worker_shards(id) {
                     (candidate.retained, candidate.incoming) =
                         (worker_shards.retained.clone(), worker_shards.incoming.clone());

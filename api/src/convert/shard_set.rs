@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use roster_registry::catalog::Catalog;
+use roster_registry::catalog::{Catalog, ShardSet};
 use roster_registry::command::{Condition, CoveredApps, PutShardSet, ShardSetConfig, StaticShards};
 use roster_registry::limits::{SHARD_COPIES_MAX, SHARD_SET_APPS_MAX, STATIC_SHARDS_MAX};
 use roster_registry::names::{AppName, InstanceId, ShardId, ShardSetName};
@@ -182,7 +182,12 @@ pub(crate) fn scaling_view(
     }
 }
 
-pub(crate) fn simulate(body: PlanBody, table: &ShardTable) -> Result<Simulation, ApiError> {
+pub(crate) fn simulate(
+    body: PlanBody,
+    set: &ShardSet,
+    catalog: &Catalog,
+) -> Result<Simulation, ApiError> {
+    let table = &set.table;
     let (join, leave) = (body.join.unwrap_or_default(), body.leave.unwrap_or_default());
     let named = join.len() + leave.len();
     if named > SIMULATED_MAX {
@@ -195,7 +200,9 @@ pub(crate) fn simulate(body: PlanBody, table: &ShardTable) -> Result<Simulation,
     }
     let join = join.into_iter().map(worker);
     let join = join.collect::<Result<Vec<_>, _>>()?;
-    Ok(table.simulate(&join, &leave))
+    let mut elsewhere = catalog.surplus_of(&set.record.config.workers);
+    elsewhere.subtract(table);
+    Ok(table.simulate(&join, &leave, &elsewhere))
 }
 
 fn worker(body: JoiningWorker) -> Result<(InstanceId, Worker), Invalid> {

@@ -20,7 +20,7 @@ use roster_wire::query::{
 use super::batch::propose_sequentially;
 use super::shard_sets::known;
 use crate::convert::assignment::released_view;
-use crate::error::ApiError;
+use crate::error::{ApiError, Invalid};
 use crate::http::answer::{Answer, HandlerResult};
 use crate::http::extract::{Content, Set, SetWorker};
 use crate::http::query::Query;
@@ -79,7 +79,7 @@ async fn shards(
 async fn render_shards(page: &Page, name: &ShardSetName, with_standbys: bool) -> HandlerResult {
     let set = known(&page.version, name)?;
     if let Some(worker) = &page.listed.worker {
-        is_worker(set, worker)?;
+        is_worker(page.catalog(), set, worker)?;
     }
     let after = page.after(ShardId::new)?;
     let (found, next_cursor) = page.take(
@@ -308,15 +308,21 @@ async fn worker(
     }
     let version = api.read(&name, reading).await?;
     let set = known(&version, &name)?;
-    is_worker(set, &worker)?;
+    is_worker(&version.catalog, set, &worker)?;
     is_current(&version.catalog, set, &worker, incarnation)?;
     Ok(Answer::json(&WorkerView::new(&worker, &set.table, &version.catalog)))
 }
 
-fn is_worker(set: &ShardSet, id: &InstanceId) -> Result<(), Refusal> {
-    let app = &set.record.config.workers;
-    let unknown = || Refusal::UnknownInstance { app: app.clone(), id: id.clone() };
-    set.table.worker(id).map(|_| ()).ok_or_else(unknown)
+fn is_worker(catalog: &Catalog, set: &ShardSet, id: &InstanceId) -> Result<(), ApiError> {
+    let key = InstanceKey::new(set.record.config.workers.clone(), id.clone());
+    match (set.table.worker(id), catalog.instance(&key)) {
+        (Some(_), _) => Ok(()),
+        (None, None) => Err(Refusal::UnknownInstance { app: key.app, id: key.id }.into()),
+        (None, Some(_)) => {
+            let why = "is a persistent instance, which is no worker; register it with a TTL";
+            Err(Invalid::new("id", why).into())
+        }
+    }
 }
 
 /// Checks that `incarnation` is still the worker's current one, which means that no other process

@@ -205,9 +205,9 @@ async fn plan(
     let body: PlanBody = content.json_or_default()?;
     let version = api.read(&name, reading).await?;
     let answer = async move {
-        let table = &known(&version, &name)?.table;
-        let simulation = simulate(body, table)?;
-        Ok(Answer::json(&PlanView::new(table.epoch(), &simulation)))
+        let set = known(&version, &name)?;
+        let simulation = simulate(body, set, &version.catalog)?;
+        Ok(Answer::json(&PlanView::new(set.table.epoch(), &simulation)))
     };
     api.run_in_background(answer).await?
 }

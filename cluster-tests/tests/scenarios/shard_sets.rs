@@ -3,6 +3,7 @@
 mod failures;
 mod handoff;
 mod mass;
+mod spreading;
 
 use std::collections::BTreeMap;
 use std::time::Duration;

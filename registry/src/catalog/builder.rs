@@ -236,6 +236,7 @@ impl CatalogBuilder {
             hash: self.hash,
             ..self.catalog
         };
+        catalog.remove_persistent_workers();
         catalog.ledger = catalog.recomputed_ledger();
         catalog
     }

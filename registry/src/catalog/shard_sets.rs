@@ -1,18 +1,18 @@
 //! Keeps each shard set in sync with the live instances (invariants S6 and S11 in ARCHITECTURE.md).
 //! The instances of the apps that the set covers are its shards, unless it has static ones. The
-//! instances of the app `workers` in its configuration are its workers. [`crate::shards`] assigns the
-//! shards to the workers.
+//! instances of the app `workers` in its configuration are its workers, except persistent ones.
+//! [`crate::shards`] assigns the shards to the workers.
 //!
 //! [`Catalog::finish_shard_set_changes`] updates the state hash and emits the events once, at the
 //! end of each log entry.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use roster_probes::sometimes;
 
 use super::apps::check;
-use super::{ApplyResult, At, Catalog, Instance, ShardSet, ShardSetRecord, State};
+use super::{ApplyResult, At, Catalog, Instance, Session, ShardSet, ShardSetRecord, State};
 use crate::command::{
     CoveredApps, DeleteShardSet, Each, Put, PutShardSet, Rebalance, Rebalanced, Refusal, Release,
     ReleasedBy, ShardSetConfig,
@@ -22,7 +22,7 @@ use crate::instance_profile::PackedProfile;
 use crate::limits::SHARD_SETS_MAX;
 use crate::names::{AppName, InstanceId, InstanceKey, Revision, ShardId, ShardSetName};
 use crate::shards::scaling;
-use crate::shards::{Changed, Shard, ShardTable, Worker};
+use crate::shards::{Changed, Shard, ShardTable, Surplus, Worker};
 
 /// Seed of the hashes of shard and worker ids, the same for all shard sets.
 const SEED: u64 = 0;
@@ -120,12 +120,26 @@ impl Catalog {
             sometimes!("a rebalance came in the grace period");
             return changed;
         }
+        let mut by_workers = BTreeMap::new();
         for set in &c.sets {
+            let Some(known) = self.shard_sets.get(set) else { continue };
+            let surplus = by_workers.entry(known.record.config.workers.clone());
+            let surplus = surplus.or_insert_with_key(|workers| self.surplus_of(workers));
             self.update_shard_table(set, |table| {
-                changed += u64::from(table.rebalance(at.revision));
+                surplus.subtract(table);
+                changed += u64::from(table.rebalance(at.revision, surplus));
+                surplus.add(table);
             });
         }
         changed
+    }
+
+    /// Returns the surplus of an app's workers in all their sets.
+    pub fn surplus_of(&self, workers: &AppName) -> Surplus {
+        let mut surplus = Surplus::default();
+        let sets = self.shard_sets.values().filter(|set| set.record.config.workers == *workers);
+        sets.for_each(|set| surplus.add(&set.table));
+        surplus
     }
 
     /// Adds a new instance as a shard to the sets that select it, and as a worker to the sets that
@@ -189,8 +203,7 @@ impl Catalog {
         if sets.is_empty() {
             return;
         }
-        let Some(instance) = self.instance(key) else { return };
-        let worker = self.worker(key, instance);
+        let Some(worker) = self.instance(key).and_then(|it| self.worker(key, it)) else { return };
         for set in sets {
             self.update_shard_table(&set, |table| table.put_worker(&key.id, worker.clone()));
         }
@@ -372,21 +385,26 @@ impl Catalog {
     fn workers_in(&self, app: &AppName) -> Vec<(InstanceId, Worker)> {
         let instances = self.apps.get(app).into_iter().flat_map(|known| &known.instances);
         instances
-            .map(|(id, instance)| {
-                (id.clone(), self.worker(&InstanceKey::new(app.clone(), id.clone()), instance))
+            .filter_map(|(id, instance)| {
+                Some((
+                    id.clone(),
+                    self.worker(&InstanceKey::new(app.clone(), id.clone()), instance)?,
+                ))
             })
             .collect()
     }
 
-    fn worker(&self, key: &InstanceKey, instance: &Instance) -> Worker {
+    /// A persistent instance is no worker, because nothing would tell that its work has stopped.
+    fn worker(&self, key: &InstanceKey, instance: &Instance) -> Option<Worker> {
         let profile = &instance.profile;
-        Worker {
+        let is_persistent = self.session(instance.session).is_some_and(Session::is_persistent);
+        (!is_persistent).then(|| Worker {
             weight: profile.weight(),
             zone: profile.zone().into(),
             available: self.state_of(key) == State::Up,
             // An override hides the state `suspect`, but the worker has stopped all the same.
             suspect: self.is_suspect(key),
-        }
+        })
     }
 
     /// Returns a table with the set's workers and without shards.
@@ -397,6 +415,21 @@ impl Catalog {
         }
         table.set_epoch(record.epoch);
         table
+    }
+
+    /// Completes the tables of a snapshot, which are built before the sessions tell which instances
+    /// are persistent.
+    pub(super) fn remove_persistent_workers(&mut self) {
+        for (name, mut set) in self.shard_sets.clone() {
+            let workers = BTreeMap::from_iter(self.workers_in(&set.record.config.workers));
+            let others =
+                set.table.workers().map(|(id, _)| id).filter(|id| !workers.contains_key(*id));
+            for id in Vec::from_iter(others.cloned()) {
+                let table = &mut Arc::make_mut(&mut set).table;
+                table.remove_worker(table.epoch(), &id);
+            }
+            self.shard_sets.insert(name, set);
+        }
     }
 
     /// Restores a shard from a snapshot. Returns false if the set is missing or has the shard

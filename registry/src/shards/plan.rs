@@ -7,6 +7,10 @@ use super::ranking::{Ranking, hash};
 use crate::limits::STANDBY_SEARCH_STEPS_MAX;
 use crate::names::{InstanceId, ShardId};
 
+/// A set with fewer shards per worker than this is small: its shards move to even out the loads over
+/// all sets of its workers. In a larger one, one shard makes too little difference.
+const SMALL_BELOW: usize = 10;
+
 /// The sort key of a shard in the order of planning: the hash of its id, then the id.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct PlanKey {
@@ -30,6 +34,8 @@ pub(super) struct Candidate<'a> {
     pub(super) retained: OrdSet<PlanKey>,
     /// Shards that the worker should get, but does not hold yet.
     pub(super) incoming: OrdSet<PlanKey>,
+    /// The worker's [`Surplus`](super::Surplus) in its other sets.
+    pub(super) surplus: i64,
 }
 
 impl<'a> Candidate<'a> {
@@ -41,6 +47,7 @@ impl<'a> Candidate<'a> {
             hash: hash(seed, id.as_str()),
             retained: OrdSet::new(),
             incoming: OrdSet::new(),
+            surplus: 0,
         }
     }
 
@@ -100,7 +107,8 @@ struct Shares {
 
 /// Computes the number of shards for each worker. Rounds each exact share down, then hands out the
 /// remaining shards, at most one per worker. Workers that would otherwise have to give up a shard
-/// come first; ties go to the largest remainder, then to the lowest id.
+/// come first; ties go to the largest remainder less the surplus in other sets, then to the lowest
+/// id. In a small set, keeping a shard counts only as much as a surplus of one shard.
 fn shares(shards: usize, workers: &[Candidate<'_>]) -> Shares {
     let weights: u64 = workers.iter().map(|worker| u64::from(worker.weight)).sum();
     let exact = |worker: &Candidate<'_>| shards as u64 * u64::from(worker.weight);
@@ -111,16 +119,17 @@ fn shares(shards: usize, workers: &[Candidate<'_>]) -> Shares {
 
     // The workers whose share can be rounded up, sorted below by their priority for an extra shard.
     // The sort is stable, so workers of equal priority stay in the order of their ids.
-    let mut rounded: Vec<(bool, u64, usize)> = workers
-        .iter()
-        .enumerate()
-        .map(|(n, worker)| (worker.planned() <= loads[n], exact(worker) % weights, n))
-        .filter(|(_, remainder, _)| *remainder > 0)
-        .collect();
-    rounded.sort_by_key(|(saves_nothing, remainder, _)| (*saves_nothing, u64::MAX - remainder));
+    let remainder = |n: usize| (exact(&workers[n]) % weights) as i64;
+    let mut rounded = Vec::from_iter((0..workers.len()).filter(|n| remainder(*n) > 0));
+    let saves = |n: usize| workers[n].planned() > loads[n];
+    let is_small = shards < SMALL_BELOW * workers.len();
+    rounded.sort_by_cached_key(|&n| {
+        let kept = if saves(n) { weights as i64 } else { 0 };
+        (is_small || !saves(n), workers[n].surplus - remainder(n) - kept, saves(n))
+    });
     let extra = shards - loads.iter().sum::<usize>();
-    let saving = rounded.iter().filter(|(saves_nothing, ..)| !saves_nothing).count();
-    for (_, _, n) in rounded.into_iter().take(extra) {
+    let saving = rounded.iter().filter(|n| saves(**n)).count();
+    for n in rounded.into_iter().take(extra) {
         loads[n] += 1;
     }
     Shares { loads, kept_at_most: kept + saving.min(extra) }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Changed, Shard, ShardTable, Worker};
+use super::{Changed, Shard, ShardTable, Surplus, Worker};
 use crate::names::{InstanceId, ShardId};
 
 /// The result of a dry run: the effect of a change of workers, without applying it.
@@ -42,7 +42,12 @@ impl ShardTable {
     /// Computes the moves of the next rebalance if the workers in `leave` left and those in `join`
     /// joined. This includes moves that the rebalance would make anyway. Pending handovers count as
     /// done. Listing an existing worker in `join` changes its properties.
-    pub fn simulate(&self, join: &[(InstanceId, Worker)], leave: &[InstanceId]) -> Simulation {
+    pub fn simulate(
+        &self,
+        join: &[(InstanceId, Worker)],
+        leave: &[InstanceId],
+        elsewhere: &Surplus,
+    ) -> Simulation {
         let at = self.epoch();
         let mut after = self.clone();
         for worker in leave {
@@ -51,8 +56,8 @@ impl ShardTable {
         for (id, worker) in join {
             after.put_worker(id, worker.clone());
         }
-        let replanned = after.replanned();
-        after.rebalance(at);
+        let replanned = after.replanned(elsewhere);
+        after.rebalance(at, elsewhere);
         let moves = after.take_changes().into_iter().filter_map(moved).collect();
         Simulation {
             moves,

@@ -2,7 +2,7 @@
 //! A rebalance computes a new assignment of the shards to the workers.
 //!
 //! A rebalance is delayed, so that a thousand registrations cost only one. The delay is shorter
-//! if a worker dies and leaves shards unassigned.
+//! if a worker dies and leaves shards unassigned, and longer if workers have only joined.
 //!
 //! This module only decides *when* to rebalance. The state machine computes the assignment, from
 //! the replicated state alone.
@@ -23,7 +23,11 @@ use super::Leader;
 /// together.
 const AFTER_LOSS: Duration = Duration::from_millis(200);
 
-/// Delay between the first change of any kind, such as a new worker or shard, and the rebalance.
+/// Delay between the arrival of a further worker and the rebalance. In a rollout, an old worker
+/// leaves within it, and the new one gets exactly its shards instead of some from everybody.
+const AFTER_JOIN: Duration = Duration::from_secs(5);
+
+/// Delay between the first change of any other kind, such as a new shard, and the rebalance.
 const AFTER_CHANGE: Duration = Duration::from_secs(1);
 
 /// Delay between a change of the state and the next check for shard sets that need a rebalance.
@@ -65,15 +69,9 @@ async fn lead(leader: &Leader, term: u64) {
     }
 }
 
-/// Shard sets that wait for a rebalance, each with the time at which it began to need one.
+/// Shard sets that wait for a rebalance, each with the time at which it is due.
 #[derive(Debug, Default)]
-struct Waiting(BTreeMap<ShardSetName, Since>);
-
-#[derive(Clone, Copy, Debug)]
-struct Since {
-    change: Instant,
-    loss: Option<Instant>,
-}
+struct Waiting(BTreeMap<ShardSetName, Instant>);
 
 impl Waiting {
     /// Returns the shard sets whose delay has passed, and forgets them. If such a set still needs a
@@ -86,19 +84,17 @@ impl Waiting {
         let before = std::mem::take(&mut self.0);
         let mut due = Vec::new();
         for (name, what) in rebalance_due {
-            let known = before.get(name).copied();
-            let mut since = known.unwrap_or(Since { change: now, loss: None });
-            match what {
-                RebalanceReason::WorkerLost => since.loss = since.loss.or(Some(now)),
-                RebalanceReason::PlanInputChanged => {}
-            }
-            let over = |since: Instant, delay| now.duration_since(since) >= delay;
-            if over(since.change, AFTER_CHANGE)
-                || since.loss.is_some_and(|loss| over(loss, AFTER_LOSS))
-            {
+            let at = now
+                + match what {
+                    RebalanceReason::WorkerJoined => AFTER_JOIN,
+                    RebalanceReason::PlanInputChanged => AFTER_CHANGE,
+                    RebalanceReason::WorkerLost => AFTER_LOSS,
+                };
+            let at = before.get(name).map_or(at, |known| at.min(*known));
+            if at <= now {
                 due.push(name.clone());
             } else {
-                self.0.insert(name.clone(), since);
+                self.0.insert(name.clone(), at);
             }
         }
         due

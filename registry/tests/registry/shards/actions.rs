@@ -3,7 +3,7 @@
 
 use proptest::prelude::*;
 use roster_registry::names::{InstanceId, Revision, ShardId};
-use roster_registry::shards::{ShardTable, Worker};
+use roster_registry::shards::{ShardTable, Surplus, Worker};
 
 /// An operation of a shard set.
 #[derive(Clone, Debug)]
@@ -34,7 +34,7 @@ impl Op {
             }
             Self::Copies(copies) => table.set_copies(*copies),
             Self::Rebalance => {
-                table.rebalance(at);
+                table.rebalance(at, &Surplus::default());
             }
         }
     }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use roster_registry::names::{InstanceId, Revision, ShardId};
-use roster_registry::shards::{Shard, ShardTable, Worker};
+use roster_registry::shards::{Shard, ShardTable, Surplus, Worker};
 use smol_str::SmolStr;
 
 /// The input of [`plan`].
@@ -56,7 +56,7 @@ pub fn plan(input: &Input) -> BTreeMap<ShardId, InstanceId> {
         };
         table.insert_record(shard.clone(), record);
     }
-    table.rebalance(Revision(1));
+    table.rebalance(Revision(1), &Surplus::default());
     table
         .shards()
         .map(|(id, shard)| (id.clone(), shard.planned().expect("a plan").clone()))

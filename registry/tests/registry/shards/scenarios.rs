@@ -1,7 +1,7 @@
 //! Scenarios that combine handovers, lost workers and deletions.
 
 use roster_registry::names::{InstanceId, Revision, ShardId};
-use roster_registry::shards::{RebalanceReason, Shard, ShardTable, Worker};
+use roster_registry::shards::{RebalanceReason, Shard, ShardTable, Surplus, Worker};
 
 fn id(text: &str) -> InstanceId {
     text.parse().expect("a worker id")
@@ -30,11 +30,11 @@ impl Set {
             table.put_worker(&id("a"), worker());
             table.add(&shard("pay/1"));
             table.add(&shard("pay/2"));
-            table.rebalance(at);
+            table.rebalance(at, &Surplus::default());
         });
         set.entry(|table, at| {
             table.put_worker(&id("b"), worker());
-            table.rebalance(at);
+            table.rebalance(at, &Surplus::default());
         });
         assert_eq!(set.table.counts().pending, 1);
         set
@@ -49,7 +49,7 @@ impl Set {
     }
 
     fn rebalance(&mut self) -> bool {
-        self.entry(ShardTable::rebalance)
+        self.entry(|table, at| table.rebalance(at, &Surplus::default()))
     }
 
     /// Returns the shard that is about to move to another worker.
@@ -114,12 +114,12 @@ fn a_new_worker_gets_a_pending_shard_rather_than_one_that_is_held() {
     set.entry(|table, at| {
         table.add(&shard("pay/3"));
         table.add(&shard("pay/4"));
-        table.rebalance(at);
+        table.rebalance(at, &Surplus::default());
     });
     assert_eq!((set.table.of_worker(&id("b")).len(), set.table.load(&id("b"))), (1, 2));
     set.entry(|table, at| {
         table.put_worker(&id("c"), worker());
-        table.rebalance(at);
+        table.rebalance(at, &Surplus::default());
     });
     assert_eq!(set.record(&moving), held("a", 1, Some("c")));
     assert_eq!(set.table.counts().pending, 1, "nothing else is to move");
@@ -225,7 +225,7 @@ fn a_draining_worker_keeps_its_shards_until_it_releases_them() {
     let mut set = Set::with_a_pending_move();
     set.entry(|table, at| {
         table.put_worker(&id("a"), Worker { available: false, ..worker() });
-        table.rebalance(at);
+        table.rebalance(at, &Surplus::default());
     });
     assert_eq!(set.table.of_worker(&id("a")).len(), 2);
     assert_eq!(set.table.share(&id("b")).incoming, 2);
@@ -250,7 +250,7 @@ fn without_available_workers_handovers_are_cancelled() {
     set.entry(|table, at| {
         table.put_worker(&id("a"), Worker { available: false, ..worker() });
         table.put_worker(&id("b"), Worker { available: false, ..worker() });
-        table.rebalance(at);
+        table.rebalance(at, &Surplus::default());
     });
     let counts = set.table.counts();
     assert_eq!((counts.pending, counts.assigned, counts.available_workers), (0, 2, 0));
@@ -272,7 +272,7 @@ fn a_worker_with_weight_0_counts_as_weight_1() {
     let mut set = Set::with_a_pending_move();
     set.entry(|table, at| {
         table.put_worker(&id("b"), Worker { weight: 0, ..worker() });
-        table.rebalance(at);
+        table.rebalance(at, &Surplus::default());
     });
     assert_eq!(set.table.load(&id("b")), 1);
 }
@@ -282,7 +282,7 @@ fn workers_that_cost_the_fewest_moves_are_stopped_first() {
     let mut set = Set::with_a_pending_move();
     set.entry(|table, at| {
         table.add(&shard("pay/3"));
-        table.rebalance(at);
+        table.rebalance(at, &Surplus::default());
         table.put_worker(&id("c"), Worker { available: false, ..worker() });
         table.put_worker(&id("d"), worker());
     });

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use roster_registry::names::{InstanceId, Revision, ShardId};
-use roster_registry::shards::{Changed, Shard, ShardTable, Worker};
+use roster_registry::shards::{Changed, Shard, ShardTable, Surplus, Worker};
 
 use super::actions::{Op, decision, shard, some_shard, some_worker, up, worker};
 use super::reference::{Reference, records};
@@ -202,7 +202,7 @@ proptest! {
         prop_assume!(table.counts().available_workers > 0);
         for round in 0..2 {
             let at = Revision(at.0 + 2 * round);
-            table.rebalance(at);
+            table.rebalance(at, &Surplus::default());
             release_all(&mut table, Revision(at.0 + 1));
         }
         let counts = table.counts();
@@ -215,11 +215,11 @@ proptest! {
     #[test]
     fn a_rebalance_with_nothing_to_do_changes_nothing(entries in entries()) {
         let (mut table, _, at) = after(entries, 1);
-        table.rebalance(at);
+        table.rebalance(at, &Surplus::default());
         table.finish(at);
         let before = table.clone();
         let later = Revision(at.0 + 1);
-        prop_assert!(!table.rebalance(later));
+        prop_assert!(!table.rebalance(later, &Surplus::default()));
         prop_assert_eq!(table.finish(later), vec![]);
         prop_assert!(table == before, "the epoch too");
     }
@@ -240,7 +240,7 @@ proptest! {
                     table.add(&shard(*n));
                 }
             }
-            table.rebalance(Revision(1));
+            table.rebalance(Revision(1), &Surplus::default());
             table.finish(Revision(1));
             table
         };
@@ -257,7 +257,7 @@ proptest! {
             apply(&mut table, &mut reference, at, entry);
             if table.rebalance_due().is_none() {
                 let mut planned = table.clone();
-                prop_assert!(!planned.rebalance(at));
+                prop_assert!(!planned.rebalance(at, &Surplus::default()));
             }
         }
     }
@@ -276,7 +276,7 @@ proptest! {
                 _ => None,
             })
             .collect();
-        let simulation = table.simulate(&joins, &leave);
+        let simulation = table.simulate(&joins, &leave, &Surplus::default());
         prop_assert_eq!(simulation.voluntary, simulation.fewest);
 
         let before = records(&table);
@@ -286,7 +286,7 @@ proptest! {
         for op in &join {
             op.apply_op(&mut table, at);
         }
-        table.rebalance(at);
+        table.rebalance(at, &Surplus::default());
         let now = records(&table);
         let planned = |records: &BTreeMap<ShardId, Shard>, id| {
             records.get(id).and_then(Shard::planned).cloned()

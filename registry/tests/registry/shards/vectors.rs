@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use roster_registry::names::{InstanceId, Revision, ShardId};
-use roster_registry::shards::{Shard, ShardTable, Worker};
+use roster_registry::shards::{Shard, ShardTable, Surplus, Worker};
 use serde::Deserialize;
 
 use super::input::{Input, Member, plan, standbys};
@@ -109,7 +109,7 @@ fn apply_op(table: &mut ShardTable, at: Revision, op: &serde_json::Value) {
             let _ = table.release(at, Some(&worker(1)), &shard(2), Revision(number(3)));
         }
         "rebalance" => {
-            table.rebalance(at);
+            table.rebalance(at, &Surplus::default());
         }
         other => panic!("there is no operation {other:?}"),
     }
