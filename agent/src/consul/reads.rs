@@ -40,7 +40,7 @@ const LAST_CONTACT: HeaderName = HeaderName::from_static("x-consul-lastcontact")
 /// Time for which the nodes are tried before an old answer is given.
 const RETRY_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Longest wait of a blocking query, so that a node that hangs is noticed. Consul's may end early,
+/// Longest wait of a blocking query, so that a dead connection is noticed. Consul's may end early,
 /// too, and its clients then ask again.
 const WAIT_MAX: Duration = Duration::from_secs(30);
 

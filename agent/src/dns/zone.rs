@@ -126,7 +126,7 @@ impl Zone {
         let zone = Arc::new(Self { settings, origin, salt, known, is_loaded });
         let (of_cluster, client) = (zone.clone(), agent.0.client.clone());
         agent.spawn(async move {
-            let (subscriber, mut last) = (new_subscriber_id("agent"), None);
+            let (subscriber, mut last) = (new_subscriber_id(), None);
             loop {
                 let Err(why) = of_cluster.follow_cluster(&client, Some(&subscriber)).await;
                 if last.as_ref() != why.code() {

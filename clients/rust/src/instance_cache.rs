@@ -70,7 +70,7 @@ impl Client {
     /// # Errors
     /// See [`Watch::next`](crate::Watch::next).
     pub async fn follow_instances(&self, app: &str) -> Result<InstanceCache, Error> {
-        let (id, list) = (new_subscriber_id(app), Arc::<ArcSwap<List>>::default());
+        let (id, list) = (new_subscriber_id(), Arc::<ArcSwap<List>>::default());
         let (report, mut state) = watch::channel(None);
         let request = WatchRequest {
             apps: vec![app.into()],

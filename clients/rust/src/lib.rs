@@ -194,6 +194,7 @@ pub struct Client {
     connections: Arc<Connections>,
     endpoints: Arc<Endpoints>,
     member_refresh: Arc<MemberRefreshTimer>,
+    liveness_checks: Arc<request::LivenessChecks>,
     authorization: Arc<Authorization>,
     options: Arc<Options>,
     /// See [`Client::stale`].
@@ -234,6 +235,7 @@ impl Client {
             connections: Arc::new(connections),
             endpoints,
             member_refresh: Arc::new(MemberRefreshTimer::new(learns)),
+            liveness_checks: Arc::default(),
             authorization,
             options: Arc::new(options),
             is_stale: false,

@@ -1,16 +1,18 @@
 //! API calls and their failover from node to node.
 
+use std::collections::BTreeMap;
 use std::str::FromStr;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, FutureExt, WeakShared};
 use http::header::{
     ACCEPT, AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderValue, IF_MATCH, IF_NONE_MATCH,
     RETRY_AFTER,
 };
 use http::{Method, StatusCode};
 use http_body_util::Full;
+use parking_lot::Mutex;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use roster_registry::names::{InvalidName, Revision};
 use roster_wire::error::Code;
@@ -42,6 +44,9 @@ const WAIT_MIN: Duration = Duration::from_millis(1);
 
 /// Interval at which the client checks that a node is alive while that node holds a long poll open.
 const LIVENESS_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+/// By the index of a node, the check that all its long polls share. It ends with the last of them.
+pub(super) type LivenessChecks = Mutex<BTreeMap<usize, WeakShared<BoxFuture<'static, Error>>>>;
 
 /// Time that a connection must last to count as healthy. When a healthy connection breaks, the
 /// client resets its backoff and its time limit for retries.
@@ -107,6 +112,8 @@ pub struct Call {
     /// True if the call must not use an idle connection, which may have died silently. Calls that
     /// are not idempotent always open a new connection.
     new_connection: bool,
+    /// True if the node may take long, and is left when it no longer answers `/livez`.
+    checks_node: bool,
     timeouts: Option<Timeouts>,
 }
 
@@ -120,6 +127,7 @@ impl Call {
             body: None,
             idempotent,
             new_connection: false,
+            checks_node: false,
             timeouts: None,
         }
     }
@@ -332,12 +340,16 @@ impl Client {
         let mut failover = Failover::new(self, timeouts);
         loop {
             let begin = failover.begin_attempt();
-            let error = match self.send_to(failover.at, &call, begin, timeouts.attempt).await {
-                Ok(answer) => {
-                    self.answered(failover.at);
-                    return Ok(answer);
-                }
-                Err(error) => error,
+            let error = tokio::select! {
+                biased;
+                result = self.send_to(failover.at, &call, begin, timeouts.attempt) => match result {
+                    Ok(answer) => {
+                        self.answered(failover.at);
+                        return Ok(answer);
+                    }
+                    Err(error) => error,
+                },
+                silence = self.wait_until_unresponsive(failover.at), if call.checks_node => silence,
             };
             // Open a new connection for the next attempt, since other idle connections to the node
             // have probably died, too.
@@ -359,14 +371,14 @@ impl Client {
     }
 
     /// Sends a read that a node may leave unanswered for up to `wait`, such as a long poll. After
-    /// `wait`, it gets the time of any other call.
+    /// `wait`, it gets the time of any other call. A node that hangs meanwhile is left.
     ///
     /// # Errors
     /// See [`Client::send`].
     pub async fn poll(&self, call: Call, wait: Duration) -> Result<Answer, Error> {
         let Timeouts { failover, attempt, total } = self.timeouts();
         let timeouts = Timeouts { failover: failover + wait, attempt: attempt + wait, total };
-        self.send(call.within(timeouts)).await
+        self.send(Call { checks_node: true, ..call.within(timeouts) }).await
     }
 
     /// Sends a long poll: a call that a node may leave unanswered for up to `wait`.
@@ -446,6 +458,19 @@ impl Client {
 
     /// Waits until the node no longer answers `/livez`, and returns the error.
     async fn wait_until_unresponsive(&self, at: usize) -> Error {
+        let check = {
+            let mut checks = self.liveness_checks.lock();
+            let running = checks.get(&at).and_then(WeakShared::upgrade);
+            running.filter(|check| check.peek().is_none()).unwrap_or_else(|| {
+                let check = self.clone().check_liveness(at).boxed().shared();
+                checks.extend(check.downgrade().map(|weak| (at, weak)));
+                check
+            })
+        };
+        check.await
+    }
+
+    async fn check_liveness(self, at: usize) -> Error {
         let live = Call::get("/livez".into()).on_new_connection();
         let limit = self.timeouts().failover;
         loop {

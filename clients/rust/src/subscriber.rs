@@ -13,9 +13,11 @@ use crate::watch::wait_millis;
 use crate::{Answer, Call, Client, Error, path};
 
 /// Returns a name for [`WatchRequest::subscriber`](crate::WatchRequest::subscriber) that no other
-/// watch has. It begins with the first 100 characters of `prefix`.
-pub fn new_subscriber_id(prefix: &str) -> String {
-    format!("{prefix:.100}-{:012x}", fastrand::u64(..1 << 48))
+/// watch has. It begins with the name of this host, by which operators find a stalled subscriber.
+pub fn new_subscriber_id() -> String {
+    let host = hostname::get().unwrap_or_default();
+    let host = host.to_string_lossy().replace(char::is_control, "");
+    format!("{host:.100}-{:012x}", fastrand::u64(..1 << 48))
 }
 
 impl Client {

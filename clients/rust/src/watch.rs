@@ -550,7 +550,8 @@ impl WatchConnection {
         }
         self.client.endpoints.fail_over_from(self.at);
         self.at = self.client.endpoints.after(self.at);
-        self.pause = self.backoff.next(error.retry_after());
+        let asked = error.retry_after().filter(|_| self.request.subscriber.is_none());
+        self.pause = self.backoff.next(asked);
         Ok(())
     }
 

@@ -144,6 +144,30 @@ async fn dns_leaves_a_node_that_is_cut_off_and_starts_without_a_leader() {
 }
 
 #[apply(simulated)]
+async fn blocking_queries_at_an_agent_leave_a_frozen_node_within_the_lease() {
+    let cluster = three_nodes().start().await;
+    let (leader, followers) = cluster.leader_and_followers().await;
+    let host = Host::with_pay(&cluster, followers[0] as usize - 1).await;
+    until_listed(&cluster, RECOVERS_WITHIN, &[&format!("pay@host-{} up", followers[0] - 1)]).await;
+    let port = host.port.with_timeout(Duration::from_secs(60));
+    let (at, path) = (port.at(0), "/v1/health/service/pay");
+    let first = at.begin(at.request(Method::GET, path)).await.expect("a list");
+    let index = first.headers()["x-consul-index"].to_str().expect("a number");
+    let query = format!("{path}?index={index}");
+    let change = async {
+        sleep(Duration::from_secs(3)).await;
+        cluster.pause(followers[0]);
+        cluster.client().at(leader).register("pay", "b", "10m").await.expect("registered");
+        Instant::now()
+    };
+    let (one, other, changed) = tokio::join!(at.get(&query), at.get(&query), change);
+    assert!(changed.elapsed() < LEASE, "they were answered after {:?}", changed.elapsed());
+    for answer in [one, other] {
+        assert_eq!(answer.expect("a list").json().as_array().map(Vec::len), Some(2));
+    }
+}
+
+#[apply(simulated)]
 async fn without_any_node_an_agent_goes_on_and_later_tells_what_has_changed() {
     let mut cluster = three_nodes().start().await;
     let (one, two) = (Host::with_pay(&cluster, 1).await, Host::with_pay(&cluster, 2).await);

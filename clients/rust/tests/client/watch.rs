@@ -2,10 +2,14 @@
 
 use std::time::Duration;
 
+use axum::body::Body;
+use axum::response::Response;
 use futures::FutureExt;
 use roster_client::{Client, Code, Error, Item, Options, Revision, Watch, WatchRequest};
+use roster_wire::subscriber::LEASE;
 use serde_json::json;
 use simulator::{apply, simulated};
+use tokio::time::Instant;
 
 use scripted_node::{
     Action, HungServer, Scripted, Then, client, endpoints, fast_options, problem, stream,
@@ -325,4 +329,18 @@ async fn cancelling_the_wait_for_an_item_loses_nothing() {
     assert!(cancelled > 0, "no wait was cancelled");
     assert_eq!(items, ["5 a", "6 b"]);
     assert_eq!(node.lines().len(), 1, "one connection, however often the waiting was given up");
+}
+
+#[apply(simulated)]
+async fn a_subscriber_is_back_within_its_lease_whatever_a_proxy_asks() {
+    let later = || {
+        let refusal = Response::builder().status(503).header("retry-after", "20");
+        Action::Raw(refusal.body(Body::empty()).expect("a response"))
+    };
+    let (first, last) = (stream(&[BEGIN, END], Then::Break), stream(&[&put(5, "a")], Then::Stay));
+    let node = Scripted::start([first, later(), later(), later(), later(), last]).await;
+    let request = WatchRequest { subscriber: Some("s".into()), ..WatchRequest::default() };
+    let began = Instant::now();
+    items_until(&mut client(&[&node]).watch(request), "5 a").await;
+    assert!(began.elapsed() < LEASE, "it was back after {:?}", began.elapsed());
 }
