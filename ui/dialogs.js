@@ -201,7 +201,7 @@ function drain(instances) {
   return putOverrides(instances, {
     state: 'draining',
     title: `Drain ${these(instances)}`,
-    text: 'A draining instance stays registered. It leaves its ring at once. Its shards are revoked, and each moves as soon as the instance has released it.',
+    text: 'A draining instance stays registered, and is back in service when it restarts. It leaves its ring at once. Its shards are revoked, and each moves as soon as the instance has released it.',
     verb: 'Drain',
   });
 }

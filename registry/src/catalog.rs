@@ -441,7 +441,7 @@ impl Catalog {
     }
 
     /// Returns the override (`draining` or `maintenance`) that an operator has set for an instance
-    /// id. An override can exist while no instance has that id.
+    /// id. Maintenance can exist while no instance has that id.
     pub fn override_of(&self, key: &InstanceKey) -> Option<&Override> {
         self.overrides.get(key)
     }
@@ -459,6 +459,15 @@ impl Catalog {
         self.overrides
             .range(InstanceKey::new(app.clone(), InstanceId::lowest())..)
             .take_while(move |(key, _)| key.app == *app)
+    }
+
+    /// Returns the overrides of all apps after `after`, in the order of their keys.
+    pub fn overrides_after(
+        &self,
+        after: Option<&InstanceKey>,
+    ) -> impl Iterator<Item = (&InstanceKey, &Override)> {
+        let from = after.map_or(Unbounded, |key| Excluded(key.clone()));
+        self.overrides.range::<_, InstanceKey>((from, Unbounded))
     }
 
     /// Returns the state of an instance as clients see it: the state that an override sets, else

@@ -98,8 +98,8 @@ commands! {
     Patch -> Incarnation,
     /// Removes an instance and its shard.
     Deregister -> Incarnation,
-    /// An operator sets an instance to draining or maintenance. This override of its state stays
-    /// when the instance restarts.
+    /// An operator sets an instance to draining or maintenance. Only maintenance stays when the
+    /// instance restarts, and can be set before it registers.
     PutOverride -> (),
     ClearOverride -> (),
     /// Replaces a document of an app as a whole.

@@ -306,7 +306,7 @@ impl From<SmolStr> for SessionName {
 }
 
 /// A setting that an operator forces. `Override<OverrideState>` takes an instance id out of
-/// service, even while it is not registered. `Override<EvictionMode>` allows or suspends evictions
+/// service; in maintenance even while it is not registered. `Override<EvictionMode>` allows or suspends evictions
 /// regardless of self-preservation, for one app or for all.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Override<S = OverrideState> {

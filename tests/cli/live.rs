@@ -29,6 +29,8 @@ async fn watched_lists_show_new_changed_and_deleted_objects() {
     instances.line_with("draining").await;
     let output = out(&["instance", "show", "pay", "a"], &endpoints).await;
     assert!(output.contains("OVERRIDE") && output.contains("new disk"), "{output}");
+    let output = out(&["instance", "overrides"], &endpoints).await;
+    assert!(output.contains("draining") && output.contains("new disk"), "{output}");
     out(&["instance", "resume", "pay/a", "--reason", "it is in"], &endpoints).await;
     instances.line_with("up").await;
     let events = out(&["events", "--app", "pay", "--instance", "a"], &endpoints).await;

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::app::AppLine;
 use crate::assignment::{SetShardView, WorkerLine};
 use crate::document::DocumentView;
-use crate::instance::InstanceView;
+use crate::instance::{InstanceView, OverrideView};
 use crate::lock::{ElectionView, LockView};
 use crate::session::SessionView;
 use crate::shard_set::ShardSetView;
@@ -68,6 +68,8 @@ lists! {
     AppList { apps: AppLine }
     /// A page of instances.
     InstanceList { instances: InstanceView }
+    /// A page of overrides.
+    OverrideList { overrides: OverrideView }
     /// A page of documents.
     DocumentList { documents: DocumentView }
     /// A page of shard sets.

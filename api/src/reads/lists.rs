@@ -442,7 +442,7 @@ pub(crate) fn cursor_of_key(key: &InstanceKey) -> String {
     format!("{}/{}{}", key.app.as_str().len(), key.app, key.id)
 }
 
-fn key_of_cursor(text: &str) -> Result<InstanceKey, Invalid> {
+pub(crate) fn key_of_cursor(text: &str) -> Result<InstanceKey, Invalid> {
     let parsed = || {
         let (length, rest) = text.split_once('/')?;
         let (app, id) = rest.split_at_checked(length.parse().ok()?)?;

@@ -1,8 +1,9 @@
-//! `/v1/apps/{app}/instances/{id}/override`
+//! `/v1/overrides` and `/v1/apps/{app}/instances/{id}/override`
 
 use roster_registry::command::{ClearOverride, Refusal};
 use roster_wire::instance::{OverrideBody, OverrideChanged, OverrideView};
-use roster_wire::query::{ClearOverrideParams, DrainWaitParams, ReadParams};
+use roster_wire::list::OverrideList;
+use roster_wire::query::{ClearOverrideParams, DrainWaitParams, PageParams, ReadParams};
 
 use crate::convert::instance::put_override;
 use crate::convert::scalar::reason;
@@ -11,21 +12,53 @@ use crate::http::answer::{Answer, HandlerResult};
 use crate::http::extract::{Content, Key, Unconditional};
 use crate::http::query::Query;
 use crate::reads::drain::Drain;
+use crate::reads::lists::{ListId, Paging, cursor_of_key, key_of_cursor};
 use crate::route::{Routes, routes};
 use crate::state::Api;
 
 #[cfg(feature = "openapi")]
 use {
-    crate::openapi::refusals::{BODY, READ, Refused, UNKNOWN_APP, UNKNOWN_OVERRIDE, WRITE},
+    crate::openapi::refusals::{
+        BODY, LIST, READ, Refused, UNKNOWN_APP, UNKNOWN_INSTANCE, UNKNOWN_OVERRIDE, WRITE,
+    },
     roster_wire::schemas::Tag,
 };
 
 pub(super) fn routes() -> Routes {
     routes! {
+        GET "/v1/overrides" => list;
         GET "/v1/apps/{app}/instances/{id}/override" => read [is_frequent];
         PUT "/v1/apps/{app}/instances/{id}/override" => put [is_frequent];
         DELETE "/v1/apps/{app}/instances/{id}/override" => clear [is_frequent];
     }
+}
+
+/// Lists overrides by app and id, including the maintenance of ids that are not registered.
+#[cfg_attr(feature = "openapi", utoipa::path(
+    get,
+    path = "/v1/overrides",
+    operation_id = "listOverrides",
+    tag = "instances",
+    params(ReadParams, PageParams),
+    responses(
+        (status = 200, description = "A page of overrides.", body = OverrideList),
+        Refused::<{ LIST }>,
+    ),
+))]
+async fn list(
+    api: Api,
+    Query((reading, paging)): Query<(ReadParams, PageParams)>,
+) -> HandlerResult {
+    let page = api.page(ListId::new("overrides", None), reading, Paging::new(paging)?).await?;
+    let after = page.after.as_deref().map(key_of_cursor).transpose()?;
+    let answer = async move {
+        let shown = page.catalog().overrides_after(after.as_ref());
+        let shown = shown.filter(|(key, _)| page.shows(key.app.as_str()));
+        let shown = shown.map(|(key, value)| (cursor_of_key(key), OverrideView::new(key, value)));
+        let (overrides, next_cursor) = page.take(shown, |(cursor, _)| cursor);
+        page.answer(OverrideList::new, overrides.into_iter().map(|(_, view)| view), next_cursor)
+    };
+    api.run_in_background(answer).await
 }
 
 /// Reads the override of an instance's state.
@@ -51,6 +84,7 @@ async fn read(api: Api, Key(key): Key, Query(reading): Query<ReadParams>) -> Han
 
 /// Overrides the state of an instance, for example to drain it.
 ///
+/// A drain needs a registered instance, and ends with its incarnation. Maintenance outlasts that.
 /// With `wait`, the answer comes when every subscriber of the app has the change.
 #[cfg_attr(feature = "openapi", utoipa::path(
     put,
@@ -66,7 +100,7 @@ async fn read(api: Api, Key(key): Key, Query(reading): Query<ReadParams>) -> Han
             body = OverrideChanged,
             headers(("ETag" = Tag)),
         ),
-        Refused::<{ WRITE | BODY | UNKNOWN_APP }>,
+        Refused::<{ WRITE | BODY | UNKNOWN_APP | UNKNOWN_INSTANCE }>,
     ),
 ))]
 async fn put(

@@ -10,7 +10,7 @@ use tokio::runtime::Builder;
 
 use crate::support::{Reply, Server};
 
-const PATHS: [&str; 51] = [
+const PATHS: [&str; 52] = [
     "/v1/apps",
     "/v1/apps/{}",
     "/v1/apps/{}/instances",
@@ -37,6 +37,7 @@ const PATHS: [&str; 51] = [
     "/v1/sessions",
     "/v1/sessions/{}",
     "/v1/sessions/{}/heartbeat",
+    "/v1/overrides",
     "/v1/locks",
     "/v1/locks/{}",
     "/v1/locks/{}/acquire",

@@ -52,6 +52,31 @@ async fn overrides() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn overrides_are_listed_with_the_maintenance_of_ids_that_are_not_registered() {
+    let server = Server::new();
+    for (key, state) in [
+        ("pay/instances/a", "maintenance"),
+        ("pay/instances/b", "draining"),
+        ("cart/instances/c", "draining"),
+    ] {
+        server.call(&format!("PUT /v1/apps/{key}"), "{}").await;
+        server
+            .call(&format!("PUT /v1/apps/{key}/override"), &format!(r#"{{"state":"{state}"}}"#))
+            .await;
+    }
+    server.call("DELETE /v1/apps/pay/instances/a", "").await;
+    server.call("DELETE /v1/apps/pay/instances/b", "").await;
+    let late =
+        server.call("PUT /v1/apps/pay/instances/b/override", r#"{"state":"draining"}"#).await;
+    assert_eq!(late.problem(), (404, "unknown-instance".into()));
+
+    let first = server.get("/v1/overrides?limit=1").await.json();
+    assert_eq!(first["overrides"][0]["id"], "c");
+    let cursor = first["next_cursor"].as_str().expect("a second page");
+    insta::assert_snapshot!(server.get(&format!("/v1/overrides?cursor={cursor}")).await.text(), @r#"{"overrides":[{"app":"pay","id":"a","state":"maintenance","reason":"","since":"2026-11-21T20:36:17.352Z","expires":null,"revision":2}],"next_cursor":null,"revision":9}"#);
+}
+
+#[tokio::test(start_paused = true)]
 async fn documents() {
     let server = Server::new();
     let path = "/v1/apps/pay/documents/flow%2Frules";

@@ -10,13 +10,15 @@ use roster_client::{
     Action, Call, Client, Code, Error, Event, EventsRequest, HealthStatus, Incarnation, Item,
     WatchRequest, path,
 };
+use roster_registry::catalog::State;
+use roster_registry::command::OverrideState;
 use roster_registry::duration::Span;
 use roster_wire::heartbeat::RenewedView;
 use roster_wire::instance::{
     ChangedView, HealthBody, InstanceView, OutOfServiceState, OverrideBody, OverrideChanged,
-    PatchBody,
+    OverrideView, PatchBody,
 };
-use roster_wire::list::InstanceList;
+use roster_wire::list::{InstanceList, OverrideList};
 use roster_wire::query::{ClearOverrideParams, HeartbeatParams, SearchParams};
 use roster_wire::scalar::Integer;
 use roster_wire::subscriber::DrainView;
@@ -69,7 +71,7 @@ enum InstanceCommand {
     /// Deregister an instance, or many from a file
     ///
     /// A process that is still running usually registers again. To keep it out of service, use
-    /// `roster instance drain`.
+    /// `roster instance maintenance`.
     #[command(
         visible_alias = "delete",
         after_help = "Example: roster instance deregister pay 10.0.0.1:8719 --reason 'moved'"
@@ -93,8 +95,8 @@ enum InstanceCommand {
     ///
     /// The instance stays registered with the state `draining`, and must keep sending heartbeats.
     /// Clients that list only available instances leave it out, and its hash ring keys and shards
-    /// move to other instances. `drain` and `maintenance` differ only in the state that is shown.
-    /// Undo with `roster instance resume`.
+    /// move to other instances. The drain ends with this registration, so the next process under
+    /// this id is in service. Undo with `roster instance resume`.
     #[command(
         after_help = "Example: roster instance drain pay 10.0.0.1:8719 --wait 30s --expires 2h"
     )]
@@ -103,10 +105,13 @@ enum InstanceCommand {
     ///
     /// The instance stays registered with the state `maintenance`, and must keep sending
     /// heartbeats. Clients that list only available instances leave it out, and its hash ring keys
-    /// and shards move to other instances. `drain` and `maintenance` differ only in the state that
-    /// is shown. Undo with `roster instance resume`.
+    /// and shards move to other instances. Unlike a drain, maintenance outlasts restarts of the
+    /// instance. Undo with `roster instance resume`.
     #[command(after_help = "Example: roster instance maintenance pay a --reason 'new disk'")]
     Maintenance(Override),
+    /// Show what operators have drained or put into maintenance, also ids that are not registered
+    #[command(after_help = "Example: roster instance overrides")]
+    Overrides(Overrides),
     /// Return an instance to service after `drain` or `maintenance`
     #[command(
         visible_alias = "undrain",
@@ -250,6 +255,12 @@ struct Override {
 }
 
 #[derive(Debug, clap::Args)]
+struct Overrides {
+    #[command(flatten)]
+    target: Target,
+}
+
+#[derive(Debug, clap::Args)]
 struct Resume {
     #[command(flatten)]
     which: InstanceRef,
@@ -281,6 +292,7 @@ impl Instance {
             InstanceCommand::Maintenance(args) => {
                 args.set_override(OutOfServiceState::Maintenance).await
             }
+            InstanceCommand::Overrides(overrides) => overrides.run().await,
             InstanceCommand::Resume(resume) => resume.run().await,
         }
     }
@@ -590,7 +602,7 @@ impl Override {
     async fn set_override(self, state: OutOfServiceState) -> Result<(), CommandError> {
         let (reason, expires) = (Some(self.reason.into()), self.expires.map(Into::into));
         let body = OverrideBody { state, reason, expires };
-        // Check first that the instance exists. The API would also drain an unknown instance, but
+        // Check first that the instance exists. The API would take any id into maintenance, but
         // on the command line an unknown name is most likely a typo.
         self.target.client()?.send(Call::get(self.which.path(&[])?)).await?;
         let call = Call::put(self.which.path(&["override"])?).json(&body)?;
@@ -621,6 +633,24 @@ impl Override {
                 drain.describe()
             ))),
         }
+    }
+}
+
+impl Overrides {
+    async fn run(self) -> Result<(), CommandError> {
+        let source = Source::<OverrideView> {
+            target: &self.target,
+            call: Call::get("/v1/overrides".into()),
+            columns: &["APP", "ID", "STATE", "SINCE", "EXPIRES", "REASON"],
+            row: |table, OverrideView { app, id, state, set, .. }| {
+                let state = State::from(OverrideState::from(*state)).as_str();
+                let (expires, reason) = (or_dash(set.expires), dash_if_empty(&set.reason));
+                table.row(&[app, id, &state, &set.since, &expires, &reason]);
+            },
+            name: |it| qualified(&it.app, &it.id),
+        };
+        // No event tells of an id that is not registered, so this list cannot be watched.
+        source.show_list::<OverrideList>(Paging::default(), WatchRequest::default()).await
     }
 }
 

@@ -45,7 +45,7 @@ pub(super) struct Source<'a, T> {
 }
 
 /// Options of all list commands.
-#[derive(Clone, Copy, Debug, clap::Args)]
+#[derive(Clone, Copy, Debug, Default, clap::Args)]
 pub(super) struct Paging {
     /// Show at most this many entries [default: all]; cannot be combined with --watch
     #[arg(long, value_name = "COUNT", conflicts_with = "watch", value_parser = clap::value_parser!(u64).range(1..))]
@@ -70,7 +70,7 @@ pub(super) struct List {
 }
 
 /// Option of all commands that can watch for changes.
-#[derive(Clone, Copy, Debug, clap::Args)]
+#[derive(Clone, Copy, Debug, Default, clap::Args)]
 pub(super) struct Follow {
     /// Keep running and show changes until Ctrl-C
     #[arg(short, long)]

@@ -241,6 +241,9 @@ impl Model {
             }
             Write::PutOverride { key, state, expires_in_ms } => {
                 self.app(&key.app)?;
+                if *state == "draining" && !self.instances.contains_key(key) {
+                    return Err(Code::UnknownInstance);
+                }
                 let until_ms = expires_in_ms.map(|ms| self.time_ms + ms);
                 self.overrides.insert(key.clone(), Override { state, until_ms, payer });
             }
@@ -455,6 +458,7 @@ impl Model {
 
     fn end_instance(&mut self, key: &Key) {
         let Some(ended) = self.instances.remove(key) else { return };
+        retain(&mut self.overrides, |of, it| of != key || it.state != "draining");
         if self.sessions[&ended.session].name.is_none() {
             self.sessions.remove(&ended.session);
         }

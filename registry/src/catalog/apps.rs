@@ -1,6 +1,6 @@
 //! Apps with their policies, and overrides. An override is an operator's order that sets an
-//! instance to `draining` or `maintenance`. It belongs to the instance id, so it survives restarts
-//! of the instance.
+//! instance to `draining` or `maintenance`. A drain ends with the incarnation that it drained.
+//! Maintenance belongs to the instance id, so it survives restarts of the instance.
 
 use std::sync::Arc;
 
@@ -8,7 +8,8 @@ use roster_probes::sometimes;
 
 use super::{App, AppRecord, ApplyResult, At, Catalog, State};
 use crate::command::{
-    AppPolicy, ClearOverride, Condition, DeleteApp, Put, PutApp, PutOverride, Refusal, Removed,
+    AppPolicy, ClearOverride, Condition, DeleteApp, OverrideState, Put, PutApp, PutOverride,
+    Refusal, Removed,
 };
 use crate::events::{Event, InstanceState, Reason};
 use crate::eviction::Scope;
@@ -122,6 +123,9 @@ impl Catalog {
         events: &mut Vec<Event>,
     ) -> ApplyResult<()> {
         self.known_app(&c.key.app)?;
+        if c.state == OverrideState::Draining {
+            self.live(&c.key, None)?;
+        }
         let before = self.state_of(&c.key);
         let value = self.new_override(at, c.state, &c.reason, c.expires_in_ms);
         self.insert_override(c.key.clone(), value);

@@ -11,8 +11,8 @@ use super::apps::check;
 use super::store::Inserted;
 use super::{ApplyResult, At, Catalog, Instance, Session, State};
 use crate::command::{
-    AppPolicy, BatchItem, Condition, Deregister, Displace, Each, ItemReply, MetadataPatch, Patch,
-    Refusal, Register, Registered,
+    AppPolicy, BatchItem, Condition, Deregister, Displace, Each, ItemReply, MetadataPatch,
+    OverrideState, Patch, Refusal, Register, Registered,
 };
 use crate::events::{Event, InstanceState, Reason};
 use crate::limits::{
@@ -253,7 +253,7 @@ impl Catalog {
             .collect()
     }
 
-    /// Removes an instance and its shard. Also removes the session if it was created for this
+    /// Removes an instance, its drain and its shard. Also removes the session if it was created for this
     /// instance alone.
     pub(super) fn end_instance(
         &mut self,
@@ -264,6 +264,10 @@ impl Catalog {
     ) {
         let state = self.state_of(key);
         let Some(removed) = self.remove_instance(key) else { return };
+        if self.override_of(key).is_some_and(|it| it.state == OverrideState::Draining) {
+            sometimes!("a drain ended with its incarnation");
+            self.remove_override(key);
+        }
         self.update_ring_member(key);
         let held = self.remove_from_shard_sets(at, key, &removed.profile);
         let empty = self.apps.get(&key.app).is_some_and(|app| app.instances.is_empty());
@@ -352,7 +356,7 @@ impl Catalog {
     }
 
     /// Returns the live instance. Fails if there is none, or if its incarnation is not `wanted`.
-    fn live(
+    pub(super) fn live(
         &self,
         key: &InstanceKey,
         wanted: Option<Incarnation>,

@@ -7,6 +7,7 @@ use imbl::OrdSet;
 use super::rings::held;
 use super::store::{empty_app_timer, scaling_timer};
 use super::{App, Catalog, Inconsistent, Session, ShardSet, Timer, recomputed_hash};
+use crate::command::OverrideState;
 use crate::limits::RING_SLOTS_MAX;
 use crate::names::{AppName, InstanceKey, SessionId, ShardId, ShardSetName};
 use crate::quota::Usage;
@@ -88,6 +89,10 @@ impl Catalog {
         let held = attachments.saturating_sub(self.lock_requests.len() as u64);
         let counts = [self.instances, held];
         check(counts == [live as u64; 2], || format!("{live} instances counted as {counts:?}"))?;
+        let mut drains =
+            self.overrides.iter().filter(|(_, it)| it.state == OverrideState::Draining);
+        let stray = drains.find(|(key, _)| self.instance(key).is_none());
+        check(stray.is_none(), || format!("a drain without its instance: {stray:?}"))?;
         let stray = self.overrides.keys().find(|key| !self.apps.contains_key(&key.app));
         check(stray.is_none(), || format!("an override without its app: {stray:?}"))
     }
@@ -134,7 +139,7 @@ impl Catalog {
         })
     }
 
-    /// Checks a shard set. Its workers must be the live instances of the workers' app. It must have
+    /// Checks a shard set. Its workers must be the instances of the workers' app that have a TTL. It must have
     /// exactly one shard for each instance that matches its apps and its metadata filter. Shards of
     /// deleted instances that a worker still holds are not counted.
     fn verify_shard_set(&self, name: &ShardSetName, set: &ShardSet) -> Result<(), Inconsistent> {

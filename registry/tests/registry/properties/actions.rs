@@ -292,7 +292,10 @@ impl World {
             }),
             Kind::PutOverride { key, expires_in_ms } => Command::PutOverride(PutOverride {
                 key,
-                state: OverrideState::Draining,
+                state: match expires_in_ms {
+                    Some(ms) if ms % 2 == 0 => OverrideState::Maintenance,
+                    _ => OverrideState::Draining,
+                },
                 reason: "disk".into(),
                 expires_in_ms,
             }),
