@@ -100,6 +100,22 @@ func (i *Instances) List() (instances []Instance, changed <-chan struct{}) {
 	return instances, list.changed
 }
 
+// Borrow is like [Instances.List], for a balancer that chooses by itself. Call done when it has a newer
+// list: a drain of one of these instances waits for that, for up to 5 s.
+func (i *Instances) Borrow() (instances []Instance, changed <-chan struct{}, done func()) {
+	list := i.list.Load()
+	for _, member := range list.members {
+		if member.calls.open.Add(1); !member.calls.isFormer.Load() {
+			instances = append(instances, member.Instance)
+		}
+	}
+	return instances, list.changed, sync.OnceFunc(func() {
+		for _, member := range list.members {
+			member.calls.open.Add(-1)
+		}
+	})
+}
+
 // Choose picks an instance at random by its weight, which rises during the app's warm-up. It makes no
 // request and takes no lock. Call done when the call to the instance has ended: a drain of the instance
 // waits for that, for up to 5 s. ok is false if there is no instance.

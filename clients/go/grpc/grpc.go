@@ -1,13 +1,18 @@
 // Package rostergrpc lets gRPC call the instances of an app in Roster, by the target roster:///APP.
 //
-//	conn, err := grpc.NewClient("roster:///pay", rostergrpc.WithClient(client), credentials)
+//	conn, err := rostergrpc.NewClient(client, "roster:///pay", credentials)
 //
 // Calls are balanced by [roster.Instances.Choose]. So weights and warm-up apply, and the drain of an
 // instance waits for the calls that are on their way to it.
+//
+// A service config of the caller applies as it does with dns:///, and so does its balancer, by default
+// pick_first. It gets the one of this package with "loadBalancingPolicy": "roster". With any other, a
+// drain waits only until gRPC has the new list.
 package rostergrpc
 
 import (
 	"context"
+	"math/rand/v2"
 	"time"
 
 	"google.golang.org/grpc"
@@ -26,7 +31,14 @@ func init() {
 	balancer.Register(base.NewBalancerBuilder(name, pickerBuilder{}, base.Config{HealthCheck: true}))
 }
 
-// WithClient makes a connection resolve roster:///APP with this client.
+// NewClient is [grpc.NewClient] with [WithClient], and with a service config that selects this package's
+// balancer. A [grpc.WithDefaultServiceConfig] among the options replaces that config.
+func NewClient(client *roster.Client, target string, options ...grpc.DialOption) (*grpc.ClientConn, error) {
+	own := []grpc.DialOption{WithClient(client), grpc.WithDefaultServiceConfig(`{"loadBalancingPolicy":"` + name + `"}`)}
+	return grpc.NewClient(target, append(own, options...)...)
+}
+
+// WithClient makes a connection resolve roster:///APP with this client. It selects no balancer.
 func WithClient(client *roster.Client) grpc.DialOption { return grpc.WithResolvers(builder{client}) }
 
 type builder struct{ client *roster.Client }
@@ -60,16 +72,19 @@ func follow(ctx context.Context, client *roster.Client, app string, conn resolve
 	if err != nil {
 		return err
 	}
-	config := conn.ParseServiceConfig(`{"loadBalancingConfig":[{"` + name + `":{}}]}`)
-	for {
-		instances, changed := cache.List()
-		state := resolver.State{ServiceConfig: config}
-		for _, instance := range instances {
-			address := resolver.Address{Addr: instance.Address(), Attributes: attributes.New(cacheKey{}, cache)}
+	for replaced := func() {}; ; {
+		instances, changed, done := cache.Borrow()
+		// A service config in here would replace that of the caller.
+		var state resolver.State
+		// With pick_first, not all callers must choose the same instance.
+		for _, at := range rand.Perm(len(instances)) {
+			address := resolver.Address{Addr: instances[at].Address(), Attributes: attributes.New(cacheKey{}, cache)}
 			state.Addresses = append(state.Addresses, address)
 		}
 		// An error asks for another resolution, which the next change brings.
 		_ = conn.UpdateState(state)
+		replaced()
+		replaced = done
 		select {
 		case <-changed:
 		case <-ctx.Done():

@@ -11,6 +11,7 @@
     <dependency><groupId>roster</groupId><artifactId>roster-grpc</artifactId><version>0.1.0</version></dependency>
     <dependency><groupId>io.grpc</groupId><artifactId>grpc-netty-shaded</artifactId><version>1.85.1</version></dependency>
     <dependency><groupId>io.grpc</groupId><artifactId>grpc-stub</artifactId><version>1.85.1</version></dependency>
+    <dependency><groupId>io.grpc</groupId><artifactId>grpc-services</artifactId><version>1.85.1</version></dependency>
   </dependencies>
   <!-- The class path is target/drivers-1.jar:target/dependency/* -->
   <build><plugins><plugin>

@@ -1,14 +1,17 @@
-// Calls roster:///pay from eight goroutines, without retries, and prints `ok` or `failed …` for each call.
+// Calls roster:///pay from eight goroutines, and prints `ok` or `failed …` for each call. An argument is its
+// service config; without one, no call is retried.
 package main
 
 import (
 	"context"
 	"fmt"
 	"log"
+	"os"
 	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
+	_ "google.golang.org/grpc/health"
 	"google.golang.org/grpc/health/grpc_health_v1"
 
 	"roster"
@@ -20,8 +23,11 @@ func main() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	conn, err := grpc.NewClient("roster:///pay", rostergrpc.WithClient(client),
-		grpc.WithDisableRetry(), grpc.WithTransportCredentials(insecure.NewCredentials()))
+	options := []grpc.DialOption{grpc.WithTransportCredentials(insecure.NewCredentials())}
+	if len(os.Args) > 1 {
+		options = append(options, grpc.WithDefaultServiceConfig(os.Args[1]))
+	}
+	conn, err := rostergrpc.NewClient(client, "roster:///pay", options...)
 	if err != nil {
 		log.Fatal(err)
 	}

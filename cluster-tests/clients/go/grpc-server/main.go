@@ -11,8 +11,11 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/health"
 	"google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
 
 	"roster"
 )
@@ -21,15 +24,27 @@ func main() {
 	id := flag.String("id", "", "the id of the instance")
 	wait := flag.Duration("wait", 0, "the longest wait for subscribers")
 	graceful := flag.Bool("graceful", false, "finish the calls that have begun; otherwise only the drain protects them")
+	flaky := flag.Bool("flaky", false, "fail each call that is no retry")
+	sick := flag.Bool("sick", false, "fail each call, and say so to health checks")
 	flag.Parse()
 	stopped, _ := signal.NotifyContext(context.Background(), syscall.SIGTERM)
 
 	listener := must(net.Listen("tcp", "127.0.0.1:0"))
 	server := grpc.NewServer(grpc.UnaryInterceptor(func(ctx context.Context, request any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
 		time.Sleep(20 * time.Millisecond)
+		if *sick {
+			return nil, status.Error(codes.Internal, "sick")
+		}
+		if *flaky && metadata.ValueFromIncomingContext(ctx, "grpc-previous-rpc-attempts") == nil {
+			return nil, status.Error(codes.Aborted, "flaky")
+		}
 		return next(ctx, request)
 	}))
-	grpc_health_v1.RegisterHealthServer(server, health.NewServer())
+	checks := health.NewServer()
+	if *sick {
+		checks.Shutdown()
+	}
+	grpc_health_v1.RegisterHealthServer(server, checks)
 	go server.Serve(listener)
 
 	config := roster.ConfigFromEnv()

@@ -17,6 +17,10 @@ import roster.client.RosterException;
 
 /** Passes the instances of an app to a channel. Its fields belong to the channel's synchronization context. */
 final class RosterResolver extends NameResolver {
+    /** An address to which no connection can be made. */
+    private static final List<EquivalentAddressGroup> NOWHERE =
+        Collections.singletonList(new EquivalentAddressGroup(InetSocketAddress.createUnresolved("no-instance.invalid", 0)));
+
     private final Roster roster;
     private final String app;
     private final String authority;
@@ -67,14 +71,23 @@ final class RosterResolver extends NameResolver {
     private void update(List<Instance> instances) {
         List<EquivalentAddressGroup> addresses = instances.stream().filter(it -> it.port() > 0 && it.port() < 65_536)
             .map(it -> new EquivalentAddressGroup(new InetSocketAddress(it.ip(), it.port()))).collect(Collectors.toList());
-        CompletableFuture.runAsync(() -> pass(StatusOr.fromValue(addresses)), args.getSynchronizationContext()).join();
+        // With pick_first, not all callers must choose the same instance.
+        Collections.shuffle(addresses);
+        CompletableFuture.runAsync(() -> replace(addresses), args.getSynchronizationContext()).join();
     }
 
+    private void replace(List<EquivalentAddressGroup> addresses) {
+        // After an empty list or an error, round_robin goes on calling the addresses that it had.
+        pass(StatusOr.fromValue(addresses.isEmpty() ? NOWHERE : addresses));
+        if (addresses.isEmpty()) {
+            pass(StatusOr.fromStatus(Status.UNAVAILABLE.withDescription("the app " + app + " has no instance in service")));
+        }
+    }
+
+    /** A service config in the result would replace that of the caller. */
     private void pass(StatusOr<List<EquivalentAddressGroup>> addresses) {
         if (!isShutDown) {
-            ConfigOrError config =
-                args.getServiceConfigParser().parseServiceConfig(Collections.singletonMap("loadBalancingPolicy", "round_robin"));
-            listener.onResult2(ResolutionResult.newBuilder().setAddressesOrError(addresses).setServiceConfig(config).build());
+            listener.onResult2(ResolutionResult.newBuilder().setAddressesOrError(addresses).build());
         }
     }
 

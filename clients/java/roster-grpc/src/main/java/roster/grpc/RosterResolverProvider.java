@@ -6,11 +6,13 @@ import java.net.URI;
 import roster.client.Roster;
 
 /**
- * Lets gRPC call the instances of an app in turn, by the target {@code roster:///APP}. Weights and warm-up do not apply.
+ * Lets gRPC call the instances of an app, by the target {@code roster:///APP}. Weights and warm-up do not apply. The
+ * channel's service config and balancer apply as they do with {@code dns:///}; the default is {@code pick_first}.
  *
  * <pre>{@code
  * NameResolverRegistry.getDefaultRegistry().register(new RosterResolverProvider(roster));
- * ManagedChannel channel = ManagedChannelBuilder.forTarget("roster:///pay").usePlaintext().build();
+ * ManagedChannel channel = ManagedChannelBuilder.forTarget("roster:///pay")
+ *     .defaultLoadBalancingPolicy("round_robin").usePlaintext().build();
  * }</pre>
  */
 public final class RosterResolverProvider extends NameResolverProvider {

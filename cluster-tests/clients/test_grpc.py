@@ -1,0 +1,53 @@
+"""The resolvers for gRPC leave a caller its service config, and follow an app that has no instance for a while."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+
+import pytest
+
+from cluster import Cluster, wait_until
+from conftest import Programs, endpoints, go, java
+
+pytestmark = pytest.mark.parametrize("language", ["go", "java"])
+
+
+def serve(cluster: Cluster, programs: Programs, name: str, *flags: str) -> None:
+    programs.start([*go("grpc-server"), "-id", name, *flags], endpoints(cluster))
+    wait_until(f"{name} is up", lambda: name in (it["id"] for it in cluster.get("/v1/instances")["instances"]))
+
+
+def call(language: str, cluster: Cluster, programs: Programs, config: dict) -> Callable[[], list[str]]:
+    """Starts a caller with this service config. The function returns the outcomes of its calls."""
+    calls = programs.folder / f"calls-{len(programs.started)}"
+    with open(calls, "a") as output:
+        programs.start([*(go("grpc-caller") if language == "go" else java("GrpcCaller")), json.dumps(config)], endpoints(cluster), output)
+    return lambda: calls.read_text().split("\n")[:-1]
+
+
+def test_deadlines_retries_and_health_checks_of_the_caller_apply(language: str, cluster: Cluster, programs: Programs) -> None:
+    serve(cluster, programs, "flaky", "-flaky")
+    serve(cluster, programs, "sick", "-sick")
+    retries = {"maxAttempts": 2, "initialBackoff": "0.01s", "maxBackoff": "0.01s", "backoffMultiplier": 1, "retryableStatusCodes": ["ABORTED"]}
+    careful = call(language, cluster, programs, {
+        "loadBalancingPolicy": "roster" if language == "go" else "round_robin",
+        "healthCheckConfig": {"serviceName": ""},
+        "methodConfig": [{"name": [{}], "retryPolicy": retries}],
+    })  # fmt: skip
+    hasty = call(language, cluster, programs, {"methodConfig": [{"name": [{}], "timeout": "0.005s"}]})
+    wait_until("calls are made", lambda: len(careful()) > 100 and len(hasty()) > 100)
+    assert set(careful()) == {"ok"}
+    assert "deadline" in hasty()[-1].lower()
+
+
+@pytest.mark.parametrize("policy", ["round_robin", "pick_first"])
+def test_the_last_instance_gets_no_call_after_its_drain(language: str, policy: str, cluster: Cluster, programs: Programs) -> None:
+    serve(cluster, programs, "last")
+    outcomes = call(language, cluster, programs, {"loadBalancingPolicy": policy})
+    wait_until("it is called", lambda: "ok" in outcomes())
+    assert cluster.call("PUT", "/v1/apps/pay/instances/last/health?wait=30s", {"status": "draining"})["drain"]["complete"]
+    wait_until("calls fail, although its server runs", lambda: all("unavailable" in it.lower() for it in outcomes()[-50:]))
+    print(outcomes()[-1])
+    serve(cluster, programs, "next")
+    wait_until("the next one is called", lambda: outcomes()[-1] == "ok")
