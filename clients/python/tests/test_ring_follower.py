@@ -72,6 +72,7 @@ def test_a_new_ring_replaces_the_view_and_polls_name_the_known_epoch() -> None:
         follower = follow(node, on_change=views.append)
         view = follower.wait_for(timeout=20)
         assert view is not None and (view.epoch, view.owner("k")) == (5, "a")
+        wait_until(lambda: views, "the callback")
         ring.wait_for_poll()
         ring.set(Reply(description(9, "a", "b")))
         later = follower.wait_for(9, timeout=20)
@@ -90,6 +91,7 @@ def test_an_older_ring_is_ignored() -> None:
     views: List[Optional[RingView]] = []
     with ScriptedServer(ring) as node:
         follower = follow(node, on_change=views.append)
+        wait_until(lambda: views, "the callback")
         ring.wait_for_poll()
         ring.set(Reply(description(4, "b")))
         wait_until(lambda: len(node.requests) >= 3, "the next poll")
@@ -121,6 +123,7 @@ def test_a_deleted_ring_clears_the_view_and_an_older_one_does_not_return() -> No
     views: List[Optional[RingView]] = []
     with ScriptedServer(ring) as node:
         follower = follow(node, on_change=views.append)
+        wait_until(lambda: views, "the callback")
         ring.wait_for_poll()
         ring.set(problem(404, "no-ring"))
         wait_until(lambda: len(views) == 2 and views[1] is None, "the end of the ring")
@@ -141,7 +144,7 @@ def test_an_exception_in_a_callback_is_logged_and_does_not_affect_others(
     views: List[Optional[RingView]] = []
 
     def fails(view: Optional[RingView]) -> None:
-        raise ValueError("a bug in the callback")
+        raise SystemExit("a bug in the callback")
 
     with ScriptedServer(ring) as node, caplog.at_level(logging.ERROR):
         follower = follow(node, on_change=fails)
@@ -149,8 +152,30 @@ def test_an_exception_in_a_callback_is_logged_and_does_not_affect_others(
         ring.wait_for_poll()
         ring.set(Reply(description(9, "a")))
         wait_until(lambda: bool(views and views[-1]), "the other callback")
+        wait_until(lambda: "a bug in the callback" in caplog.text, "the log")
         follower.stop()
-    assert "a bug in the callback" in caplog.text
+
+
+def test_a_callback_that_hangs_holds_up_nothing_else_and_skips_to_the_newest_ring() -> None:
+    ring, goes_on = Ring(), threading.Event()
+    slow: List[Optional[RingView]] = []
+    quick: List[Optional[RingView]] = []
+
+    def hangs(view: Optional[RingView]) -> None:
+        slow.append(view)
+        goes_on.wait()
+
+    with ScriptedServer(ring) as node:
+        follower = follow(node, on_change=hangs)
+        wait_until(lambda: slow, "the callback")
+        follower.on_change(quick.append)
+        for count, epoch in enumerate((6, 7), start=1):
+            ring.set(Reply(description(epoch, "a")))
+            wait_until(lambda: len(quick) == count, "the other callback")
+        goes_on.set()
+        wait_until(lambda: slow[-1] is follower.view, "the newest ring")
+        follower.stop()
+    assert [view.epoch for view in slow if view] == [5, 7]
 
 
 def test_no_callback_runs_after_the_stop() -> None:
@@ -158,6 +183,7 @@ def test_no_callback_runs_after_the_stop() -> None:
     views: List[Optional[RingView]] = []
     with ScriptedServer(ring) as node:
         follower = follow(node, on_change=views.append)
+        wait_until(lambda: views, "the callback")
         ring.wait_for_poll()
         follower.stop()
         ring.set(Reply(description(9, "a")))

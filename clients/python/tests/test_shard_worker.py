@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import math
 import threading
 import time
 from typing import Any, Callable, Dict, Iterator, List, Optional, Set, Tuple
@@ -150,7 +149,7 @@ def test_revoked_shards_are_stopped_and_then_released_in_one_call(harness: Harne
     assert harness.releases() == [
         [{"shard": "s1", "fencing_token": 5}, {"shard": "s2", "fencing_token": 5}]
     ]
-    assert harness.work.calls[3:] == ["stop s1", "stop s2", "start s4 12"]
+    assert sorted(harness.work.calls[3:]) == ["start s4 12", "stop s1", "stop s2"]
 
 
 def test_a_new_fencing_token_restarts_a_shard_and_kept_shards_are_left_alone(
@@ -242,6 +241,7 @@ def test_a_shard_that_fails_to_stop_is_not_released_before_it_stops(harness: Har
     harness.work.broken.add("stop s1")
     harness.shards.set(s1=(5, True), s2=(5, True), s3=(6, False))
     wait_until(lambda: harness.work.calls.count("stop s1") >= 2, "another attempt")
+    wait_until(harness.releases, "the release of the other shard")
     assert harness.releases() == [[{"shard": "s2", "fencing_token": 5}]]
     harness.work.broken.clear()
     harness.wait_for_running(s3=6)
@@ -264,7 +264,7 @@ def test_a_failed_start_is_retried(harness: Harness) -> None:
     harness.work.broken.add("start s4 12")
     harness.shards.set(s4=(12, False))
     wait_until(lambda: harness.work.calls.count("start s4 12") >= 2, "another attempt")
-    assert harness.worker.running == {}
+    harness.wait_for_running()
     harness.work.broken.clear()
     harness.wait_for_running(s4=12)
 
@@ -280,7 +280,7 @@ def test_a_failed_release_is_retried(harness: Harness) -> None:
 
 def test_a_callback_may_stop_the_worker() -> None:
     shards = Shards()
-    shards.set(s1=(5, False), s2=(5, False))
+    shards.set(s1=(5, False))
     with ScriptedServer(shards) as node:
         lease = FakeLease()
         lease.incarnation = None
@@ -288,8 +288,7 @@ def test_a_callback_may_stop_the_worker() -> None:
         harness.work.on_start = lambda: harness.worker.stop()
         lease.incarnation = 7
         wait_until(lambda: harness.work.calls[-1:] == ["stop s1"], "the stop")
-        harness.worker._threads[0].join(20)
-        assert harness.worker.running == {}
+        harness.wait_for_running()
     assert harness.work.calls == ["start s1 5", "stop s1"]
 
 
@@ -377,22 +376,20 @@ def test_a_failed_stop_after_the_end_of_the_lease_is_retried_with_backoff(
     harness.wait_for_running()
 
 
-def test_a_delayed_retry_does_not_delay_the_stop_of_other_shards(harness: Harness) -> None:
-    """Stopping shard s1 fails, and the retry is delayed. Shard s9, which the test adds as running
-    while the worker has no lease, must be stopped without that delay."""
-    harness.work.broken.add("stop s1")
+def test_a_start_that_hangs_does_not_delay_the_stop_of_other_shards(harness: Harness) -> None:
+    goes_on = threading.Event()
+
+    def hang() -> None:
+        goes_on.wait(30)
+
+    harness.work.on_start = hang
+    harness.shards.set(**harness.shards.held, s4=(12, False))
+    wait_until(lambda: "start s4 12" in harness.work.calls, "the start")
     harness.lease.incarnation = None
-    harness.wait_for_running(s1=5)
-    with harness.worker._lock:
-        failures = harness.worker._failures["s1"]
-        failures.retry_stop_at = math.inf
-        harness.worker._running["s9"] = 30
-    wait_until(lambda: "stop s9" in harness.work.calls, "the stop of the newer shard")
-    harness.work.broken.clear()
-    harness.lease.incarnation = 7
-    wait_until(lambda: failures.retry_stop_at == 0.0, "the end of the delay")
-    harness.lease.incarnation = None
-    harness.wait_for_running()
+    wait_until(lambda: len(harness.work.calls) >= 7, "three stops")
+    assert sorted(harness.work.calls[4:]) == ["stop s1", "stop s2", "stop s3"]
+    goes_on.set()
+    wait_until(lambda: harness.work.calls[7:] == ["stop s4"], "its own stop")
 
 
 def test_each_type_of_exception_is_logged_once(
@@ -408,10 +405,8 @@ def test_each_type_of_exception_is_logged_once(
     def logged_types() -> List[Any]:
         return [record.exc_info[0] for record in caplog.records if record.exc_info]
 
-    # Hold the worker's mutex, so that it calls no `start` between these two changes.
-    with harness.worker._lock:
-        harness.work.on_start = fail
-        harness.work.broken.clear()
+    harness.work.on_start = fail
+    harness.work.broken.clear()
     wait_until(lambda: KeyError in logged_types(), "the other type")
     assert logged_types() == [RuntimeError, KeyError]
     harness.work.on_start = lambda: None

@@ -34,7 +34,8 @@ class RingFollower:
     Read it once for a batch of keys, not once per key. ``view`` is ``None`` before the first answer
     and while the app has no ring.
 
-    Callbacks run in the follower's thread, after ``view`` is replaced. Their exceptions are logged.
+    Each callback runs in a thread of its own, after ``view`` is replaced. Its exceptions are logged.
+    A slow callback skips to the newest view, and holds up nothing else.
 
     A forked child gets a thread of its own when it first uses the follower. Until that thread has
     an answer, the view is the parent's last one.
@@ -63,6 +64,8 @@ class RingFollower:
 
     def _follow(self) -> threading.Condition:
         """Starts the thread of this process. Returns the condition that it notifies of changes."""
+        for callback in self._callbacks:
+            self._start_telling(callback)
         name = f"roster-ring-{self._app}"
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
         self._thread.start()
@@ -82,6 +85,7 @@ class RingFollower:
         """Adds a callback for new views. It gets ``None`` if the ring was deleted."""
         with self._changed:
             self._callbacks = [*self._callbacks, callback]
+            self._start_telling(callback)
 
     def wait_for(self, epoch: int = 0, timeout: Optional[float] = None) -> Optional[RingView]:
         """Waits for a view of the ring whose epoch (the revision of the ring's last change) is at
@@ -138,11 +142,19 @@ class RingFollower:
         with self._changed:
             self._view = view
             self._changed.notify_all()
-            callbacks = self._callbacks
-        for callback in callbacks:
-            if self._stopped.is_set():
+
+    def _start_telling(self, callback: OnChange) -> None:
+        name, arguments = f"roster-ring-{self._app}-callback", (callback, self._view, Process())
+        threading.Thread(target=self._tell, args=arguments, name=name, daemon=True).start()
+
+    def _tell(self, callback: OnChange, told: Optional[RingView], process: Process) -> None:
+        while process.is_current:
+            with self._changed:
+                self._changed.wait_for(lambda: self._view is not told or self._stopped.is_set())
+                told = self._view
+            if self._stopped.is_set() or not process.is_current:
                 return
             try:
-                callback(view)
-            except Exception:
+                callback(told)
+            except BaseException:
                 _log.exception("callback for the ring of %s failed", self._app)

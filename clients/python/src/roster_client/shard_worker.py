@@ -5,8 +5,20 @@ from __future__ import annotations
 import logging
 import threading
 import time
+from collections import deque
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Callable, Dict, List, Optional, Protocol, Sequence, Set, Tuple
+from typing import (
+    TYPE_CHECKING,
+    Callable,
+    Deque,
+    Dict,
+    List,
+    Optional,
+    Protocol,
+    Sequence,
+    Set,
+    Tuple,
+)
 
 from .errors import Outcome, RosterError, Unavailable
 from .forks import Process
@@ -32,10 +44,13 @@ _UNCHANGED_INTERVAL_SECONDS = 1.0
 # Maximum number of shards that nodes accept in one release.
 _RELEASES_MAX = 10_000
 
-# Limits of the pause between attempts to stop a shard whose ``stop`` keeps failing after the lease
-# has ended. The pause doubles with each failure.
-_STOP_RETRY_SECONDS_MIN = 0.2
-_STOP_RETRY_SECONDS_MAX = 5.0
+# Time for which shards that have stopped wait for the others, to be released in one call.
+_RELEASE_DELAY_SECONDS = 0.5
+
+# Limits of the pause before a ``start`` or ``stop`` that has failed is called again. The pause
+# doubles with each failure.
+_RETRY_SECONDS_MIN = 0.2
+_RETRY_SECONDS_MAX = 5.0
 
 # Error codes which mean that this worker holds no shards. It must stop all work, since other
 # workers may have its shards.
@@ -56,25 +71,19 @@ class Lease(Protocol):
 
 
 @dataclass
-class _ShardFailures:
-    """Exceptions of ``start`` and ``stop`` for one shard since either last succeeded."""
+class _Work:
+    """The work on one assignment of a shard, until it has stopped."""
 
-    logged: Set[Tuple[str, str]] = field(default_factory=set)
-    """The logged failures, by action and type of exception."""
-    pause: float = 0.0
-    retry_stop_at: float = 0.0
-    """Monotonic time at which ``stop`` may be retried after the end of the lease."""
-
-    def is_new(self, action: str, error: Exception) -> bool:
-        kind = (action, type(error).__qualname__)
-        if kind in self.logged:
-            return False
-        self.logged.add(kind)
-        return True
-
-    def delay_retry(self) -> None:
-        self.pause = min(max(self.pause * 2, _STOP_RETRY_SECONDS_MIN), _STOP_RETRY_SECONDS_MAX)
-        self.retry_stop_at = time.monotonic() + self.pause
+    incarnation: int
+    fencing_token: int
+    is_started: bool = False
+    is_revoked: bool = False
+    is_due: bool = False
+    """Whether it is queued for a call of ``start`` or ``stop``, or a thread is making that call."""
+    hurry: threading.Event = field(default_factory=threading.Event)
+    """Ends the pause after a failure."""
+    has_failed: bool = False
+    """Whether a call has failed that began after ``hurry`` was last set."""
 
 
 class ShardWorker:
@@ -87,9 +96,10 @@ class ShardWorker:
       every external side effect.
     - ``stop(shard)``: stops the work on a shard and returns when it has stopped
 
-    ``start`` and ``stop`` are called one at a time and must be quick, so ``start`` should only
-    start a thread. Stopping all shards must take less than the ``margin`` of the
-    :class:`KeepAlive`, since the cluster may reassign them after that.
+    The calls for one shard come one after the other, those for different shards at the same time,
+    in different threads. So a call that hangs holds up only its shard. ``start`` should only
+    start a thread. ``stop`` must take less than the ``margin`` of the :class:`KeepAlive`, since the
+    cluster may reassign the shard after that.
 
     All work stops when the lease ends, when the worker is registered anew (as another incarnation),
     and when another process takes over the id of the worker.
@@ -112,8 +122,6 @@ class ShardWorker:
         lease: Lease,
         wait: float = 10.0,
     ) -> None:
-        self.error: Optional[RosterError] = None
-        """The failure of the last call to the cluster; ``None`` after a success."""
         self._client = client
         self._process = Process()
         self._name = name
@@ -122,46 +130,65 @@ class ShardWorker:
         self._stop_shard = stop
         self._lease = lease
         self._wait = wait
-        # Guards the state of the shards, and is held during `start` and `stop`.
-        self._lock = threading.RLock()
-        self._running: Dict[str, int] = {}
-        # The worker's registration (incarnation) to which the running shards were assigned.
-        self._incarnation: Optional[int] = None
-        # Shards whose release was sent, with their fencing tokens. They are not started again under
-        # the same token.
-        self._released: Dict[str, int] = {}
-        self._failures: Dict[str, _ShardFailures] = {}
+        self._read_error: Optional[RosterError] = None
+        self._release_error: Optional[RosterError] = None
+        # Guards the state of the shards. It is never held during `start` and `stop`.
+        self._changed = threading.Condition()
+        self._work: Dict[str, _Work] = {}
+        # The shards whose call no thread has taken yet.
+        self._due: Deque[str] = deque()
+        self._is_thread_coming = False
+        self._callers: Set[threading.Thread] = set()
+        # The shards to work on, with their fencing tokens.
+        self._wanted: Dict[str, int] = {}
+        # Shards that are to be released, with their fencing tokens. They are not started again under
+        # the same token, even if the cluster cancels the revocation: a release may yet take effect.
+        self._spent: Dict[str, int] = {}
+        # Those of them whose release is not confirmed.
+        self._unreleased: Dict[str, int] = {}
         # Identifies the newest list of assigned shards (view) that was applied: the worker's
         # registration (incarnation), and the version of the assignments (epoch).
-        self._applied: Optional[Tuple[int, int]] = None
+        self._incarnation, self._epoch = 0, 0
         self._stopped = threading.Event()
+        roles = {"follow": self._follow, "lease": self._watch_lease, "release": self._release}
         self._threads = [
             threading.Thread(target=run, name=f"roster-shards-{role}-{name}", daemon=True)
-            for run, role in ((self._follow, "follow"), (self._watch_lease, "lease"))
+            for role, run in roles.items()
         ]
         for thread in self._threads:
             thread.start()
+
+    @property
+    def error(self) -> Optional[RosterError]:
+        """The failure of the last read or release of shards; ``None`` after their success."""
+        return self._read_error or self._release_error
 
     @property
     def running(self) -> Dict[str, int]:
         """The shards that this worker is working on, with their fencing tokens."""
         if not self._process.is_current:
             return {}
-        with self._lock:
-            return dict(self._running)
+        with self._changed:
+            return {shard: it.fencing_token for shard, it in self._work.items() if it.is_started}
 
     def stop(self) -> None:
         """Stops the work on all shards. No work starts after this. The worker still holds the
         shards until it deregisters (:meth:`KeepAlive.leave`). Raises :class:`RuntimeError` if your
         callback for stopping a shard fails. That shard's work may still be running, so call this
-        method again before the worker deregisters."""
+        method again before the worker deregisters. In a callback, it does not wait for the work."""
         if not self._process.is_current:
             return
-        self._stopped.set()
-        with self._lock:
-            self._stop_all()
-            if self._running:
-                raise RuntimeError(f"the work on these shards has not stopped: {list(self._running)}")
+        with self._changed:
+            self._stopped.set()
+            for work in self._work.values():
+                work.has_failed = False
+                work.hurry.set()
+            self._want({})
+            if threading.current_thread() in self._callers:
+                return
+            self._changed.wait_for(lambda: all(work.has_failed for work in self._work.values()))
+            if self._work:
+                raise RuntimeError(f"the work on these shards has not stopped: {list(self._work)}")
 
     def _is_active(self) -> bool:
         return self._process.is_current and not self._stopped.is_set()
@@ -169,28 +196,17 @@ class ShardWorker:
     def _watch_lease(self) -> None:
         """Stops all work when the lease ends, even while :meth:`_follow` waits for the cluster."""
         while self._is_active():
-            with self._lock:
-                if self._lease.safe_incarnation() == self._incarnation:
-                    # The lease is valid. Reset the backoff of failed `stop` calls, so that all
-                    # shards stop at once when it next ends.
-                    for failures in self._failures.values():
-                        failures.pause = failures.retry_stop_at = 0.0
-                else:
-                    self._stop_after_lease()
+            with self._changed:
+                self._check_lease()
+                # A thread may have failed to start.
+                self._add_thread()
             pause = max(self._lease.safe_for(), _LEASE_CHECK_SECONDS_MIN)
             self._stopped.wait(min(pause, _LEASE_CHECK_SECONDS_MAX))
 
-    def _stop_after_lease(self) -> None:
-        """Stops all running shards except those whose ``stop`` has failed and whose retry is not
-        due."""
-        now = time.monotonic()
-        delayed = {shard for shard, known in self._failures.items() if known.retry_stop_at > now}
-        due = [shard for shard in self._running if shard not in delayed]
-        if any(shard not in self._failures for shard in due):
+    def _check_lease(self) -> None:
+        if self._wanted and self._lease.safe_incarnation() != self._incarnation:
             _log.warning("lease of worker %s has ended; stopping all shards", self._worker)
-        for shard in due:
-            if not self._stop_one(shard):
-                self._failures[shard].delay_retry()
+            self._want({})
 
     def _follow(self) -> None:
         """Long-polls the list of this worker's shards, and starts and stops work to match it."""
@@ -207,18 +223,19 @@ class ShardWorker:
             started_at = time.monotonic()
             try:
                 view = self._poll(incarnation, index)
-                if not self._process.is_current:
-                    return
-                complete = self._apply(view, incarnation)
-                self.error = None
+                self._read_error = None
             except RosterError as error:
-                self.error = error
+                self._read_error = error
                 index = None
-                if error.code in _HOLDS_NOTHING:
-                    self._stop_lost(WorkerView(0, self._worker, (), 0), incarnation)
+                if error.code in _HOLDS_NOTHING and self._process.is_current:
+                    with self._changed:
+                        self._unreleased = {}
+                        self._want({})
                 self._stopped.wait(backoff.next(error.retry_after))
                 continue
-            if not complete:
+            if not self._process.is_current:
+                return
+            if not self._apply(view, incarnation):
                 # Retry after a pause, with a fresh list of this worker's shards.
                 index = None
                 self._stopped.wait(backoff.next())
@@ -238,132 +255,152 @@ class ShardWorker:
         )
 
     def _apply(self, view: WorkerView, incarnation: int) -> bool:
-        """Starts, stops and releases shards to match ``view``, the cluster's list of this worker's
-        shards. Returns whether all of it succeeded.
-
-        Releases come last, and raise an exception if they fail."""
-        if self._applied is not None:
-            applied_incarnation, epoch = self._applied
-            if applied_incarnation == incarnation and view.epoch < epoch:
-                # Ignore an outdated list: other workers may hold its shards by now.
+        """Begins to start, stop and release shards to match ``view``, the cluster's list of this
+        worker's shards. Returns false if the list is outdated: others may hold its shards by now."""
+        with self._changed:
+            if not self._is_active() or self._lease.safe_incarnation() != incarnation:
                 return False
-        self._applied = (incarnation, view.epoch)
-        self._forget(view)
-        stopped = self._stop_lost(view, incarnation)
-        # Start new shards first, because the release is a network call that may be slow or fail.
-        started = self._start_assigned(view, incarnation)
-        self._release(view)
-        return started and stopped
-
-    def _forget(self, view: WorkerView) -> None:
-        """Drops the records of releases and failures for shards that the cluster no longer lists
-        for this worker."""
-        with self._lock:
-            listed = {held.shard: held.fencing_token for held in view.shards}
-            self._released = {
-                shard: fencing_token
-                for shard, fencing_token in self._released.items()
-                if listed.get(shard) == fencing_token
-            }
-            known = listed.keys() | self._running.keys()
-            self._failures = {s: failed for s, failed in self._failures.items() if s in known}
-
-    def _stop_lost(self, view: WorkerView, incarnation: int) -> bool:
-        """Stops shards that are revoked, no longer listed, or assigned again under another fencing
-        token. Returns whether all have stopped."""
-        with self._lock:
-            if self._incarnation != incarnation:
-                self._stop_all()
-                if self._running:
-                    return False
-                self._incarnation = incarnation
-                self._released.clear()
-            kept = {held.shard: held.fencing_token for held in view.shards if not held.revoking}
-            lost = [
-                shard
-                for shard, fencing_token in self._running.items()
-                if kept.get(shard) != fencing_token
-            ]
-        return all([self._stop_one(shard) for shard in lost])
-
-    def _release(self, view: WorkerView) -> None:
-        """Releases all revoked shards that have stopped, in as few calls as possible. Repeats a
-        release while ``view`` still lists the shard, even if the cluster has cancelled the
-        revocation: the earlier release may yet take effect, so resuming the work is unsafe."""
-        with self._lock:
-            releasing: List[Tuple[str, int]] = [
-                (held.shard, held.fencing_token)
+            if self._incarnation == incarnation and view.epoch < self._epoch:
+                return False
+            self._incarnation, self._epoch = incarnation, view.epoch
+            self._spent = {
+                held.shard: held.fencing_token
                 for held in view.shards
-                if (held.revoking or held.shard in self._released)
-                and held.shard not in self._running
-            ]
-            self._released.update(releasing)
-        results: List[Released] = []
-        for first in range(0, len(releasing), _RELEASES_MAX):
-            batch = releasing[first : first + _RELEASES_MAX]
-            results += self._client.release_shards(self._name, self._worker, batch)
-        _check_released(releasing, results)
-
-    def _start_assigned(self, view: WorkerView, incarnation: int) -> bool:
-        with self._lock:
-            released = set(self._released)
-        assigned = [
-            held for held in view.shards if not held.revoking and held.shard not in released
-        ]
-        return all(
-            [self._start_one(held.shard, held.fencing_token, incarnation) for held in assigned]
-        )
-
-    def _start_one(self, shard: str, fencing_token: int, incarnation: int) -> bool:
-        """Starts a shard. Returns whether it is running under this fencing token."""
-        with self._lock:
-            if shard in self._running:
-                return self._running[shard] == fencing_token
-            safe = self._incarnation == incarnation == self._lease.safe_incarnation()
-            if not (self._is_active() and safe):
-                return False
-            # Record the shard before calling `start`, which may itself stop this worker.
-            self._running[shard] = fencing_token
-            try:
-                self._start_shard(shard, fencing_token)
-            except Exception as error:
-                self._log_once("start", shard, error)
-                self._running.pop(shard, None)
-                return False
-            self._failures.pop(shard, None)
+                if held.revoking or self._spent.get(held.shard) == held.fencing_token
+            }
+            self._unreleased = dict(self._spent)
+            kept = (held for held in view.shards if held.shard not in self._spent)
+            self._want({held.shard: held.fencing_token for held in kept})
             return True
 
-    def _stop_one(self, shard: str) -> bool:
-        """Stops a shard. Returns whether it has stopped."""
-        with self._lock:
-            if shard not in self._running:
-                return True
+    def _want(self, shards: Dict[str, int]) -> None:
+        """Begins to start these shards, and to stop all others."""
+        self._wanted = shards
+        for shard in {**self._work, **shards}:
+            self._adjust(shard)
+        self._add_thread()
+        self._changed.notify_all()
+
+    def _adjust(self, shard: str) -> None:
+        """Queues a shard if a call is due. New work waits until the earlier has stopped."""
+        wanted = self._wanted.get(shard)
+        if wanted is not None and shard not in self._work:
+            self._work[shard] = _Work(self._incarnation, wanted)
+        work = self._work.get(shard)
+        if work is None:
+            return
+        is_wanted = (work.incarnation, work.fencing_token) == (self._incarnation, wanted)
+        if not is_wanted and not work.is_revoked:
+            work.is_revoked = True
+            work.hurry.set()
+        if not work.is_due and (work.is_revoked or not work.is_started):
+            work.is_due = True
+            self._due.append(shard)
+
+    def _add_thread(self) -> None:
+        """Keeps one thread on its way to the queue, since all others may hang in their calls."""
+        if self._due and not self._is_thread_coming:
+            name = f"roster-shards-call-{self._name}"
             try:
-                self._stop_shard(shard)
-            except Exception as error:
-                self._log_once("stop", shard, error)
-                return False
-            del self._running[shard]
-            self._failures.pop(shard, None)
-            return True
+                threading.Thread(target=self._call_due, name=name, daemon=True).start()
+                self._is_thread_coming = True
+            except RuntimeError as error:
+                _log.error("worker %s needs another thread; retrying: %s", self._worker, error)
+                for shard in self._due:
+                    self._work[shard].has_failed = True
 
-    def _log_once(self, action: str, shard: str, error: Exception) -> None:
-        if self._failures.setdefault(shard, _ShardFailures()).is_new(action, error):
-            message = "%s of shard %s failed; retrying (further errors of this type are not logged)"
-            _log.error(message, action, shard, exc_info=error)
+    def _call_due(self) -> None:
+        with self._changed:
+            self._is_thread_coming = False
+            self._callers.add(threading.current_thread())
+        while self._process.is_current:
+            with self._changed:
+                if not self._due:
+                    self._callers.remove(threading.current_thread())
+                    return
+                shard = self._due.popleft()
+                self._add_thread()
+            self._call(shard)
 
-    def _stop_all(self) -> None:
-        for shard in list(self._running):
-            self._stop_one(shard)
+    def _call(self, shard: str) -> None:
+        """Calls ``start`` and ``stop`` for a shard until neither is due."""
+        pause = _RETRY_SECONDS_MIN
+        logged: Set[type] = set()
+        while self._process.is_current:
+            with self._changed:
+                # This process may have stood still since it read the assignment.
+                self._check_lease()
+                work = self._work[shard]
+                if work.is_started != work.is_revoked:
+                    work.is_due = False
+                    if work.is_revoked:
+                        del self._work[shard]
+                        self._adjust(shard)
+                        self._changed.notify_all()
+                    return
+                work.hurry.clear()
+            try:
+                if work.is_started:
+                    self._stop_shard(shard)
+                else:
+                    self._start_shard(shard, work.fencing_token)
+            except BaseException as error:
+                if type(error) not in logged:
+                    logged.add(type(error))
+                    _log.exception(
+                        "%s of shard %s failed; retrying (further errors of this type are not logged)",
+                        "stop" if work.is_started else "start",
+                        shard,
+                    )
+                with self._changed:
+                    work.has_failed = not work.hurry.is_set()
+                    self._changed.notify_all()
+                work.hurry.wait(pause)
+                pause = min(pause * 2, _RETRY_SECONDS_MAX)
+            else:
+                work.is_started = not work.is_started
+                pause, logged = _RETRY_SECONDS_MIN, set()
+
+    def _release(self) -> None:
+        """Releases the revoked shards that have stopped, in as few calls as possible."""
+        backoff = Backoff(1)
+        while self._is_active():
+            shards = self._await_stopped()
+            if not (shards and self._is_active()):
+                continue
+            try:
+                results = self._client.release_shards(self._name, self._worker, shards)
+                # With `stale-fencing-token` the worker no longer holds the shard, as intended.
+                done = {it.shard for it in results if it.code in ("", "stale-fencing-token")}
+                with self._changed:
+                    for shard, fencing_token in shards:
+                        if shard in done and self._unreleased.get(shard) == fencing_token:
+                            del self._unreleased[shard]
+                _check_released([shard for shard, _ in shards if shard not in done], results)
+                self._release_error = None
+                backoff.reset()
+            except RosterError as error:
+                self._release_error = error
+                self._stopped.wait(backoff.next(error.retry_after))
+
+    def _await_stopped(self) -> List[Tuple[str, int]]:
+        """Waits for shards to release, or for the end of the worker."""
+        with self._changed:
+            if not self._unreleased:
+                self._release_error = None
+            self._changed.wait_for(
+                lambda: not self._is_active() or any(it not in self._work for it in self._unreleased)
+            )
+            self._changed.wait_for(
+                lambda: self._work.keys().isdisjoint(self._unreleased), _RELEASE_DELAY_SECONDS
+            )
+            return [it for it in self._unreleased.items() if it[0] not in self._work][:_RELEASES_MAX]
 
 
-def _check_released(shards: Sequence[Tuple[str, int]], results: Sequence[Released]) -> None:
-    """Raises :class:`Unavailable` if the worker may still hold one of the shards."""
-    by_shard = {result.shard: result for result in results}
-    for shard, _ in shards:
-        result = by_shard.get(shard)
-        # With `stale-fencing-token` the worker no longer holds the shard, as intended.
-        if result is None or result.code not in ("", "stale-fencing-token"):
-            code, why = (result.code, result.detail) if result else ("", "no result")
-            detail = f"shard {shard} was not released: {why}"
-            raise Unavailable(detail, code=code, outcome=Outcome.UNKNOWN, retryable=True)
+def _check_released(kept: Sequence[str], results: Sequence[Released]) -> None:
+    """Raises :class:`Unavailable` if there are shards that the worker may still hold."""
+    if kept:
+        result = next((result for result in results if result.shard == kept[0]), None)
+        code, why = (result.code, result.detail) if result else ("", "no result")
+        detail = f"shard {kept[0]} was not released: {why}"
+        raise Unavailable(detail, code=code, outcome=Outcome.UNKNOWN, retryable=True)
