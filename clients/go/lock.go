@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"iter"
 	"math/rand/v2"
 	"net"
 	"net/http"
@@ -71,6 +72,30 @@ func (c *Client) Leader(ctx context.Context, election string) (string, error) {
 	return answer.Value, err
 }
 
+// FollowLeader yields the value that the leader of an election publishes, and whether there is a leader:
+// at first, and after each change, until ctx ends. While no node answers, it yields nothing. A slow loop
+// skips to the newest value.
+func (c *Client) FollowLeader(ctx context.Context, election string) iter.Seq2[string, bool] {
+	return func(yield func(string, bool) bool) {
+		type leader struct {
+			Value  string
+			exists bool
+		}
+		var last *leader
+		poll(ctx, c, path("elections", election), nil, func(next leader, err error) bool {
+			if next.exists = err == nil; !next.exists && !hasCode(err, "unknown-election") {
+				c.config.Logger.Warn("the leader may be outdated", "election", election, "error", err)
+				return true
+			}
+			if last != nil && *last == next {
+				return true
+			}
+			last = &next
+			return yield(next.Value, next.exists)
+		})
+	}
+}
+
 // hold opens a session, and keeps it while get waits and afterwards.
 func (c *Client) hold(ctx context.Context, lock string, options LockOptions, get func(context.Context, *Lock) error) (*Lock, error) {
 	body, key := map[string]string{}, fmt.Sprintf("%016x%016x", rand.Uint64(), rand.Uint64())
@@ -91,7 +116,12 @@ func (c *Client) hold(ctx context.Context, lock string, options LockOptions, get
 	waiting, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	defer context.AfterFunc(l.lease.ctx, func() { cancel(context.Cause(l.lease.ctx)) })()
-	if err := get(waiting, l); err != nil {
+	err := get(waiting, l)
+	// After a pause of this process, a grant may be read before the lease's timer fires.
+	if err == nil && !l.IsSafe() {
+		err = ErrLeaseLost
+	}
+	if err != nil {
 		// If this fails, too, the session expires.
 		_ = l.Release(context.WithoutCancel(ctx))
 		return nil, err

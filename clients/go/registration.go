@@ -85,9 +85,20 @@ type registered struct {
 // Register registers an instance, in place of any process that has its id, and sends heartbeats until
 // [Registration.Close]. ctx limits only this call.
 func (c *Client) Register(ctx context.Context, instance Instance) (*Registration, error) {
+	return c.keepRegistered(ctx, instance, (*Registration).takeOver)
+}
+
+// RegisterIfAbsent is like [Client.Register], but fails with the [Code] "instance-exists" if a live
+// instance has the id. If that [Error] has MayHaveApplied, the instance may come from this call, and
+// expires after its TTL.
+func (c *Client) RegisterIfAbsent(ctx context.Context, instance Instance) (*Registration, error) {
+	return c.keepRegistered(ctx, instance, func(r *Registration, ctx context.Context) (registered, error) { return r.register(ctx, 0) })
+}
+
+func (c *Client) keepRegistered(ctx context.Context, instance Instance, first func(*Registration, context.Context) (registered, error)) (*Registration, error) {
 	r := &Registration{client: c, path: path("apps", instance.App, "instances", instance.ID), instance: instance}
 	r.done, r.changed = make(chan struct{}), make(chan struct{})
-	answer, err := r.takeOver(ctx)
+	answer, err := first(r, ctx)
 	if err != nil {
 		return nil, err
 	}

@@ -53,6 +53,8 @@ func run(ctx context.Context, command string, words []string) (answer any, err e
 	switch command {
 	case "register":
 		registration, err = client.Register(ctx, roster.Instance{App: words[0], ID: words[1], IP: "127.0.0.1", Port: number(2), TTL: ttl})
+	case "register-if-absent":
+		registration, err = client.RegisterIfAbsent(ctx, roster.Instance{App: words[0], ID: words[1], IP: "127.0.0.1", Port: number(2), TTL: ttl})
 	case "registration":
 		if errors.Is(registration.Err(), roster.ErrReplaced) {
 			return "replaced", nil
@@ -84,6 +86,8 @@ func run(ctx context.Context, command string, words []string) (answer any, err e
 		var instance roster.Instance
 		instance, callEnded, _ = cache.Choose()
 		return instance.ID, nil
+	case "borrow": // Borrows the list until call-ended.
+		_, _, callEnded = cache.Borrow()
 	case "call-ended":
 		callEnded()
 	case "unfollow":
@@ -97,6 +101,13 @@ func run(ctx context.Context, command string, words []string) (answer any, err e
 		return hold(client.Lock(waiting, words[0], roster.LockOptions{TTL: ttl}))
 	case "lead":
 		return hold(client.Lead(ctx, words[0], words[1], roster.LockOptions{TTL: ttl}))
+	case "follow-leader": // Has an answer for each value.
+		for value, exists := range client.FollowLeader(ctx, words[0]) {
+			if value == words[1] { // The last one.
+				break
+			}
+			fmt.Println(exists, value)
+		}
 	case "held":
 		return lock.IsSafe(), nil
 	case "release":
@@ -123,6 +134,11 @@ func hold(held *roster.Lock, err error) (any, error) {
 	return held.FencingToken, nil
 }
 
+func exists(path string) bool {
+	_, err := os.Stat(path)
+	return err == nil
+}
+
 func work(ctx context.Context, set string, worker roster.Instance, path string) error {
 	journal, err := os.OpenFile(path, os.O_WRONLY|os.O_APPEND, 0)
 	if err != nil {
@@ -138,6 +154,12 @@ func work(ctx context.Context, set string, worker roster.Instance, path string) 
 			}
 			fmt.Fprintln(journal, "start", worker.ID, shard.Name, shard.FencingToken)
 			<-ctx.Done()
+			if exists(path + "." + shard.Name) {
+				fmt.Fprintln(journal, "hangs", worker.ID, shard.Name, shard.FencingToken)
+			}
+			for exists(path + "." + shard.Name) {
+				time.Sleep(20 * time.Millisecond)
+			}
 			fmt.Fprintln(journal, "stop", worker.ID, shard.Name, shard.FencingToken)
 		})
 	}()
