@@ -36,6 +36,12 @@ def endpoints(cluster: Cluster, first: str = "1") -> str:
     return ",".join(f"127.0.0.1:{cluster.api[node]}" for node in sorted(cluster.api, key=lambda node: node != first))
 
 
+def drain(cluster: Cluster, instance: str, wait: str) -> bool:
+    """Drains an instance of the app pay. Returns whether all subscribers have acknowledged, and none is passed over as stalled."""
+    answer = cluster.call("PUT", f"/v1/apps/pay/instances/{instance}/health?wait={wait}", {"status": "draining"})["drain"]
+    return answer["complete"] and not answer["lacking"]
+
+
 class Driver:
     """A client in one of the languages. driver.py describes the commands."""
 

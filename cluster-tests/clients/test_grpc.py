@@ -8,7 +8,7 @@ from collections.abc import Callable
 import pytest
 
 from cluster import Cluster, wait_until
-from conftest import Programs, endpoints, go, java
+from conftest import Programs, drain, endpoints, go, java
 
 pytestmark = pytest.mark.parametrize("language", ["go", "java"])
 
@@ -46,8 +46,7 @@ def test_the_last_instance_gets_no_call_after_its_drain(language: str, policy: s
     serve(cluster, programs, "last")
     outcomes = call(language, cluster, programs, {"loadBalancingPolicy": policy})
     wait_until("it is called", lambda: "ok" in outcomes())
-    assert cluster.call("PUT", "/v1/apps/pay/instances/last/health?wait=30s", {"status": "draining"})["drain"]["complete"]
+    assert drain(cluster, "last", "30s")
     wait_until("calls fail, although its server runs", lambda: all("unavailable" in it.lower() for it in outcomes()[-50:]))
-    print(outcomes()[-1])
     serve(cluster, programs, "next")
     wait_until("the next one is called", lambda: outcomes()[-1] == "ok")

@@ -1,14 +1,19 @@
 package drivers;
 
 import java.io.BufferedReader;
+import java.io.File;
 import java.io.FileOutputStream;
 import java.io.IOException;
 import java.io.InputStreamReader;
 import java.io.UncheckedIOException;
 import java.time.Duration;
+import java.util.Arrays;
+import java.util.List;
 import java.util.Objects;
+import java.util.Optional;
 import java.util.Set;
 import java.util.concurrent.ConcurrentHashMap;
+import java.util.concurrent.locks.LockSupport;
 import java.util.function.Supplier;
 import java.util.stream.Collectors;
 import roster.client.Drain;
@@ -27,29 +32,46 @@ public final class Driver {
 
     private final Roster roster = Roster.fromEnvironment("driver");
     private Registration registration;
+    private Thread aside;
+    private volatile String heard = "";
     private volatile boolean isReplaced;
     private Instances cache;
     private Instances.Choice choice;
     private Lock lock;
     private Supplier<Ring> ring;
+    private Supplier<Optional<String>> leader;
     private ShardWorker worker;
 
     public static void main(String[] arguments) throws IOException {
         Driver driver = new Driver();
         BufferedReader lines = new BufferedReader(new InputStreamReader(System.in));
         for (String line = lines.readLine(); line != null; line = lines.readLine()) {
-            try {
-                System.out.println(driver.run(line.split(" ")));
-            } catch (RosterException e) {
-                System.out.println("error " + e.code() + " " + e.getMessage());
+            String[] words = line.split(" ");
+            switch (words[0]) {
+                // Runs the command that follows in another thread, which answers it.
+                case "aside" -> (driver.aside = new Thread(() -> driver.answer(Arrays.copyOfRange(words, 1, words.length)))).start();
+                // Interrupts that thread, and has no answer.
+                case "interrupt" -> driver.aside.interrupt();
+                default -> driver.answer(words);
             }
+        }
+    }
+
+    private void answer(String[] words) {
+        try {
+            System.out.println(run(words));
+        } catch (RosterException e) {
+            System.out.println("error " + e.code() + " " + e.getMessage());
+        } catch (IOException e) {
+            throw new UncheckedIOException(e);
         }
     }
 
     private Object run(String[] words) throws IOException {
         switch (words[0]) {
-            case "register" -> {
-                registration = roster.register(Instance.of(words[1], words[2], "127.0.0.1", Integer.parseInt(words[3])).withTtl(TTL));
+            case "register", "register-if-absent" -> {
+                Instance instance = Instance.of(words[1], words[2], "127.0.0.1", Integer.parseInt(words[3])).withTtl(TTL);
+                registration = words[0].equals("register") ? roster.register(instance) : roster.registerIfAbsent(instance);
                 registration.onEnded(why -> isReplaced = true);
             }
             case "registration" -> {
@@ -60,10 +82,42 @@ public final class Driver {
                 return drain.isComplete() + " " + drain.lacking().size();
             }
             case "leave" -> registration.close();
+            case "leave-interrupted" -> {
+                Thread.currentThread().interrupt();
+                registration.close();
+                return Thread.interrupted() ? "ok" : "error the interrupt is lost";
+            }
             case "follow" -> cache = roster.follow(words[1]);
             case "instances" -> {
-                return cache.list().stream().map(Instance::id).collect(Collectors.joining(" "));
+                return ids(cache.list());
             }
+            // Adds three listeners to the empty cache: one fails, one hangs while a file exists, and one notes the ids.
+            case "listen" -> {
+                cache.addListener(instances -> {
+                    if (!instances.isEmpty()) {
+                        Thread.currentThread().interrupt();
+                        throw new AssertionError("a listener fails");
+                    }
+                });
+                cache.addListener(instances -> hangWhile(new File(words[1])));
+                cache.addListener(instances -> heard = ids(instances));
+            }
+            // Follows an election with a listener that notes the value, and then hangs while a file exists.
+            case "follow-leader" -> leader = roster.followLeader(words[1], value -> {
+                heard = value.orElse("nobody");
+                hangWhile(new File(words[2]));
+            });
+            case "leader" -> {
+                return leader.get().orElse("nobody");
+            }
+            case "heard" -> {
+                return heard;
+            }
+            // Adds a listener for the end of the registration, which hangs while a file exists.
+            case "on-ended" -> registration.onEnded(why -> {
+                heard = why.code();
+                hangWhile(new File(words[1]));
+            });
             case "old" -> {
                 return cache.isOld();
             }
@@ -92,11 +146,21 @@ public final class Driver {
                 return Objects.requireNonNullElse(ring.get().owner(words[1]), "");
             }
             case "work" -> worker = roster.work(words[1], Instance.of(words[2], words[3], "", 0).withTtl(TTL),
-                new Journal(new FileOutputStream(words[4], true), words[3], ConcurrentHashMap.newKeySet()));
+                new Journal(words[4], new FileOutputStream(words[4], true), words[3], ConcurrentHashMap.newKeySet()));
             case "stop-working" -> worker.close();
             default -> throw new IllegalArgumentException(words[0]);
         }
         return "ok";
+    }
+
+    private static String ids(List<Instance> instances) {
+        return instances.stream().map(Instance::id).collect(Collectors.joining(" "));
+    }
+
+    private static void hangWhile(File obstacle) {
+        while (obstacle.exists()) {
+            LockSupport.parkNanos(20_000_000);
+        }
     }
 
     private void endCall() {
@@ -106,15 +170,20 @@ public final class Driver {
     }
 
     private Object hold(Lock request, Duration wait) throws RosterException {
-        if (!request.acquire(wait)) {
-            request.close();
-            return "error lock-held";
+        try {
+            if (!request.acquire(wait)) {
+                return "error lock-held";
+            }
+            lock = request;
+            return lock.fencingToken();
+        } finally {
+            if (lock != request) {
+                request.close();
+            }
         }
-        lock = request;
-        return lock.fencingToken();
     }
 
-    private record Journal(FileOutputStream file, String worker, Set<String> tried) implements ShardWorker.Listener {
+    private record Journal(String path, FileOutputStream file, String worker, Set<String> tried) implements ShardWorker.Listener {
         @Override
         public void start(String shard, long fencingToken) {
             write("start", shard, fencingToken);
@@ -122,6 +191,11 @@ public final class Driver {
 
         @Override
         public void stop(String shard, long fencingToken) {
+            File obstacle = new File(path + "." + shard);
+            if (obstacle.exists()) {
+                write("hangs", shard, fencingToken);
+            }
+            hangWhile(obstacle);
             write("stop", shard, fencingToken);
         }
 

@@ -1,6 +1,12 @@
 package roster.client;
 
 import com.google.gson.JsonObject;
+import java.io.IOException;
+import java.util.concurrent.Callable;
+import java.util.concurrent.ExecutionException;
+import java.util.concurrent.Executor;
+import java.util.concurrent.Executors;
+import java.util.concurrent.FutureTask;
 import java.util.function.BiPredicate;
 import java.util.function.BooleanSupplier;
 import java.util.function.Supplier;
@@ -10,6 +16,8 @@ import java.util.logging.Logger;
 /** Work that goes on beside the caller's threads. */
 final class Background {
     static final Logger LOG = Logger.getLogger("roster.client");
+    /** Has a thread for each task, so that none waits for another. */
+    static final Executor THREADS = Executors.newCachedThreadPool(work -> thread("task", work));
 
     private Background() {
     }
@@ -35,6 +43,24 @@ final class Background {
         } catch (Throwable e) {
             LOG.log(Level.WARNING, "a listener has failed", e);
             return false;
+        } finally {
+            // A listener may have interrupted this thread, which would end all its later waits.
+            Thread.interrupted();
+        }
+    }
+
+    /**
+     * Does work on a socket, which ignores interrupts, in another thread.
+     *
+     * @throws InterruptedException if this thread is interrupted. The work then goes on to its own time limit
+     */
+    static <T> T interruptibly(Callable<T> work) throws IOException, InterruptedException {
+        FutureTask<T> task = new FutureTask<>(work);
+        THREADS.execute(task);
+        try {
+            return task.get();
+        } catch (ExecutionException e) {
+            throw e.getCause() instanceof IOException ? (IOException) e.getCause() : new IOException(e.getCause());
         }
     }
 

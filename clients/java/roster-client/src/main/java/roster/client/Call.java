@@ -108,6 +108,8 @@ final class Call {
                     return answer;
                 }
                 failure = refusal(node, response, answer);
+            } catch (InterruptedException e) {
+                throw interrupted("an answer of " + node, e);
             } catch (IOException e) {
                 failure = unanswered(node + ": " + Nodes.reason(e), e);
             } catch (RuntimeException e) {
@@ -138,7 +140,7 @@ final class Call {
         }
     }
 
-    private Nodes.Response attempt(String node, long leftMs, int timeoutMs) throws IOException {
+    private Nodes.Response attempt(String node, long leftMs, int timeoutMs) throws IOException, InterruptedException {
         // A wait of 0 would take a waiter out of the queue of its lock.
         String wait = Math.max(leftMs, 1) + "ms";
         String all = query;
@@ -148,7 +150,12 @@ final class Call {
             all += "&wait=" + wait;
         }
         String text = body == null ? null : body.toString();
-        return nodes.sendTo(node, method, path + all.replaceFirst("&", "?"), timeoutMs, "application/json", text, headers);
+        String target = path + all.replaceFirst("&", "?");
+        // A thread that cleans up after an interrupt gets one attempt, unless that would wait.
+        if (waitMs == 0 && Thread.currentThread().isInterrupted()) {
+            return nodes.sendTo(node, method, target, timeoutMs, "application/json", text, headers);
+        }
+        return Background.interruptibly(() -> nodes.sendTo(node, method, target, timeoutMs, "application/json", text, headers));
     }
 
     private static RosterException refusal(String node, Nodes.Response response, JsonObject problem) {
@@ -164,6 +171,12 @@ final class Call {
         failure.mayHaveApplied = !(cause instanceof ConnectException || cause instanceof UnknownHostException
             || cause instanceof SSLHandshakeException);
         return failure;
+    }
+
+    /** Returns the failure of a wait. The thread stays interrupted. */
+    static RosterException interrupted(String awaited, InterruptedException cause) {
+        Thread.currentThread().interrupt();
+        return unanswered("interrupted while waiting for " + awaited, cause);
     }
 
     /** Returns the time on a monotonic clock. */

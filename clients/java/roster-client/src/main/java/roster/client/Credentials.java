@@ -12,6 +12,9 @@ import java.security.KeyStore;
 import java.security.cert.Certificate;
 import java.security.cert.CertificateFactory;
 import java.util.Objects;
+import java.util.logging.Filter;
+import java.util.logging.Logger;
+import java.util.regex.Pattern;
 import javax.net.ssl.HttpsURLConnection;
 import javax.net.ssl.SSLContext;
 import javax.net.ssl.SSLSocketFactory;
@@ -22,6 +25,18 @@ import javax.net.ssl.TrustManagerFactory;
  * the next request tries again.
  */
 final class Credentials {
+    /** From the level FINE, the JDK logs each request here. A logger that nobody refers to would lose its filter. */
+    private static final Logger JDK_LOG = Logger.getLogger("sun.net.www.protocol.http.HttpURLConnection");
+    private static final Pattern SECRET = Pattern.compile("(Bearer |/v1/sessions/\\d+\\.)[^\\s/}]+");
+
+    static {
+        Filter earlier = JDK_LOG.getFilter();
+        JDK_LOG.setFilter(record -> {
+            record.setMessage(SECRET.matcher(String.valueOf(record.getMessage())).replaceAll("$1***"));
+            return earlier == null || earlier.isLoggable(record);
+        });
+    }
+
     private final Path tokenFile;
     private final Path caFile;
     private volatile String token;

@@ -15,7 +15,8 @@ import java.util.Map;
 import java.util.Optional;
 import java.util.TreeMap;
 import java.util.concurrent.CompletableFuture;
-import java.util.concurrent.CompletionException;
+import java.util.concurrent.CopyOnWriteArrayList;
+import java.util.concurrent.ExecutionException;
 import java.util.concurrent.ThreadLocalRandom;
 import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.concurrent.atomic.AtomicInteger;
@@ -36,14 +37,14 @@ public final class Instances implements AutoCloseable {
     /** Nodes send a subscriber a line every second. */
     private static final int SILENCE_MS_MAX = 2_000;
     private static final long START_WITHIN_MS = 5_000;
+    private static final int LINE_CHARS_MAX = 1 << 20;
 
     private final Nodes nodes;
     private final String app;
     private final String ownApp;
     private final String id;
     private final CompletableFuture<Void> loaded = new CompletableFuture<>();
-    /** Its monitor puts the calls of the listeners in order. */
-    private final List<Consumer<List<Instance>>> listeners = new ArrayList<>();
+    private final List<Notifier> listeners = new CopyOnWriteArrayList<>();
     private volatile Map<String, Member> members = Collections.emptyMap();
     private volatile long warmUpMs;
     private volatile IOException failure;
@@ -56,6 +57,8 @@ public final class Instances implements AutoCloseable {
     /** The number of streams in a row that fell silent before they confirmed the list. */
     private int silences;
     private final List<Calls> former = new ArrayList<>();
+    /** What the last request for an acknowledgement waits for. */
+    private CompletableFuture<Void> listenersTold = CompletableFuture.completedFuture(null);
 
     /** Counts those who have chosen one incarnation of an instance. */
     private static final class Calls {
@@ -118,8 +121,11 @@ public final class Instances implements AutoCloseable {
         id = String.format("%.100s-%012x", app, Call.random(1L << 47));
         Background.start("watch", this::follow);
         try {
-            loaded.join();
-        } catch (CompletionException e) {
+            loaded.get();
+        } catch (InterruptedException e) {
+            isClosed = true;
+            throw Call.interrupted("the instances of " + app, e);
+        } catch (ExecutionException e) {
             throw Call.unanswered("cannot follow " + app + ": " + e.getCause().getMessage(), e);
         }
     }
@@ -157,11 +163,17 @@ public final class Instances implements AutoCloseable {
         }
     }
 
-    /** Calls a listener with the instances now, and after each change. Drains wait until it has returned. */
+    /**
+     * Calls a listener with the instances now, and in another thread after each change. Drains wait until it has
+     * returned; the cache and other listeners do not. A slow listener skips to the newest list.
+     */
     public void addListener(Consumer<List<Instance>> listener) {
-        synchronized (listeners) {
-            listeners.add(listener);
+        CompletableFuture<Void> first = new CompletableFuture<>();
+        listeners.add(new Notifier(() -> listener.accept(list()), first));
+        try {
             listener.accept(list());
+        } finally {
+            first.complete(null);
         }
     }
 
@@ -231,7 +243,7 @@ public final class Instances implements AutoCloseable {
     private boolean read(BufferedReader lines, int silenceMs) throws IOException {
         List<JsonObject> events = new ArrayList<>();
         long heardMs = Call.nowMs();
-        for (String line = lines.readLine(); line != null && !isClosed; line = lines.readLine()) {
+        for (String line = readLine(lines); line != null && !isClosed; line = readLine(lines)) {
             if (Call.nowMs() - heardMs > Math.max(silenceMs, LEASE_MS)) {
                 throw new SocketTimeoutException("this process has paused, so the lines in the connection are old");
             }
@@ -255,9 +267,11 @@ public final class Instances implements AutoCloseable {
                 events.clear();
             } else if (type.equals("bookmark")) {
                 position = event.get("revision").getAsString();
-            } else if (type.equals("ack-request")) {
+            } else if (type.equals("ack-request") && listenersTold.isDone()) {
+                // Requests must not pile up behind a listener that hangs. The node asks again.
                 List<Calls> open = new ArrayList<>(former);
-                Background.start("ack", () -> acknowledge(event.get("revision").getAsLong(), open));
+                listenersTold = CompletableFuture.allOf(listeners.stream().map(Notifier::told).toArray(CompletableFuture<?>[]::new));
+                listenersTold.thenRunAsync(() -> acknowledge(event.get("revision").getAsLong(), open), Background.THREADS);
             } else if (type.equals("bye")) {
                 return true;
             }
@@ -267,6 +281,20 @@ public final class Instances implements AutoCloseable {
             }
         }
         return false;
+    }
+
+    /** Returns null at the end of the stream. */
+    private static String readLine(BufferedReader lines) throws IOException {
+        StringBuilder line = new StringBuilder();
+        for (int next = lines.read(); next != '\n'; next = lines.read()) {
+            if (next < 0) {
+                return null;
+            }
+            if (line.append((char) next).length() > LINE_CHARS_MAX) {
+                throw new IOException("a line of the watch is longer than " + LINE_CHARS_MAX + " characters; check that the address is a node's");
+            }
+        }
+        return line.toString();
     }
 
     private void publish(List<JsonObject> events, boolean isInitial) {
@@ -300,10 +328,8 @@ public final class Instances implements AutoCloseable {
             }
         });
         former.removeIf(Calls::areOver);
+        listeners.forEach(Notifier::changed);
         loaded.complete(null);
-        synchronized (listeners) {
-            listeners.forEach(listener -> Background.notify(() -> listener.accept(list())));
-        }
     }
 
     private void acknowledge(long revision, List<Calls> former) {

@@ -39,7 +39,8 @@ public final class Lock implements AutoCloseable {
      * and a waiter for a lock loses it.
      *
      * @return false if the wait is over
-     * @throws RosterException if the session is lost or closed, after which only a new request can get the lock
+     * @throws RosterException if the session is lost or closed, after which only a new request can get the lock.
+     *                         Also after an interrupt: close this request then, or it may still get the lock
      */
     public boolean acquire(Duration wait) throws RosterException {
         long until = Call.nowMs() + wait.toMillis();

@@ -33,10 +33,18 @@ public final class Registration implements AutoCloseable {
     }
 
     Registration(Nodes nodes, Instance instance) throws RosterException {
+        this(nodes, instance, false);
+    }
+
+    Registration(Nodes nodes, Instance instance, boolean isOnlyIfAbsent) throws RosterException {
         this.nodes = nodes;
         this.path = Call.path("apps", instance.app(), "instances", instance.id());
         this.instance = new AtomicReference<>(instance);
-        takeOver();
+        if (isOnlyIfAbsent) {
+            register(0);
+        } else {
+            takeOver();
+        }
         heartbeats = Background.start("heartbeats", this::keep);
     }
 
@@ -46,12 +54,12 @@ public final class Registration implements AutoCloseable {
     }
 
     /**
-     * Calls the listener if the cluster refuses the instance for good. The code is {@code stale-incarnation} or
-     * {@code instance-exists} if another process has taken its id. Do not register again then: the two would replace
-     * each other for ever.
+     * Calls the listener, in a thread of its own, if the cluster refuses the instance for good. The code is
+     * {@code stale-incarnation} or {@code instance-exists} if another process has taken its id. Do not register again
+     * then: the two would replace each other for ever.
      */
     public void onEnded(Consumer<RosterException> listener) {
-        refusal.thenAccept(why -> Background.notify(() -> listener.accept(why)));
+        refusal.thenAcceptAsync(why -> Background.notify(() -> listener.accept(why)), Background.THREADS);
     }
 
     /** Says whether the instance can serve. Only a change is written. */
@@ -75,10 +83,13 @@ public final class Registration implements AutoCloseable {
     @Override
     public void close() throws RosterException {
         closed.countDown();
+        // A thread that cleans up after an interrupt must still deregister.
+        boolean wasInterrupted = Thread.interrupted();
         try {
             // No registration may arrive after the deregistration.
-            if (Thread.currentThread() != heartbeats) {
-                heartbeats.join();
+            heartbeats.join();
+            if (wasInterrupted) {
+                Thread.currentThread().interrupt();
             }
             new Call(nodes, "DELETE", path).query("incarnation", current.number).send();
         } catch (InterruptedException e) {

@@ -6,6 +6,7 @@ import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.Optional;
+import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.concurrent.atomic.AtomicReference;
 import java.util.function.Consumer;
@@ -14,6 +15,9 @@ import java.util.function.Supplier;
 /**
  * The client of a Roster cluster. Threads may share it. A call goes to one node after the other, for 5 s, before it
  * throws a {@link RosterException}. The client has nothing to close; what its methods return has.
+ *
+ * <p>An interrupt ends a call at once, with a {@link RosterException}; its request may still take effect. The thread
+ * stays interrupted, and can close what it has: each call that does not wait then asks one node.
  */
 public final class Roster {
     private final Nodes nodes;
@@ -37,6 +41,16 @@ public final class Roster {
     /** Registers an instance, in place of any process that has its id, and sends its heartbeats. */
     public Registration register(Instance instance) throws RosterException {
         return new Registration(nodes, instance);
+    }
+
+    /**
+     * Like {@link #register}, but leaves a live instance with that id alone.
+     *
+     * @throws RosterException with the code {@code instance-exists} if there is one. If the exception also says
+     *                         {@code mayHaveApplied}, that may come from this call, and expires after its TTL
+     */
+    public Registration registerIfAbsent(Instance instance) throws RosterException {
+        return new Registration(nodes, instance, true);
     }
 
     /** Keeps the instances of an app in memory, and returns once it has them. The app need not exist yet. */
@@ -75,14 +89,22 @@ public final class Roster {
         return new Lock(nodes, Call.path("elections", election), "/campaign", object("value", value), ttl);
     }
 
-    /** Follows an election. The listener gets the leader's value at first and when it changes; nothing without one. */
+    /**
+     * Follows an election. The listener gets the leader's value at first and when it changes; nothing without one. A
+     * slow listener skips to the newest value.
+     */
     public Follower<Optional<String>> followLeader(String election, Consumer<Optional<String>> listener) {
         Follower<Optional<String>> follower = new Follower<>();
+        Notifier notifier = new Notifier(() -> {
+            if (follower.isOpen.get()) {
+                listener.accept(follower.get());
+            }
+        }, CompletableFuture.completedFuture(null));
         follower.start(Call.path("elections", election), view -> {
             Optional<String> value = Optional.ofNullable(view).map(it -> it.get("value"))
                 .filter(JsonElement::isJsonPrimitive).map(JsonElement::getAsString);
             if (!value.equals(follower.newest.getAndSet(value))) {
-                listener.accept(value);
+                notifier.changed();
             }
         });
         return follower;

@@ -1,0 +1,80 @@
+"""What only the Java client has: interrupts, listeners, and the log of the JDK."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import re
+import secrets
+from pathlib import Path
+
+from cluster import NODES, Cluster, SecuredCluster, running_cluster, wait_until
+from conftest import Programs, drain, endpoints
+
+
+def test_an_interrupt_ends_a_wait_and_the_thread_can_still_clean_up(cluster: Cluster, programs: Programs) -> None:
+    client = programs.driver("java", endpoints(cluster))
+    assert client.ask("lock job 0").isdigit()
+    client.begin("aside lock job 600")
+    wait_until("it waits", lambda: cluster.get("/v1/locks/job")["waiting"] == 1)
+    assert "interrupted" in client.ask("interrupt")
+    assert cluster.get("/v1/locks/job")["waiting"] == 0
+    client.do("register pay a 80", "leave-interrupted")
+    assert cluster.get("/v1/instances")["instances"] == []
+
+    with contextlib.ExitStack() as frozen:
+        for node in NODES:
+            frozen.enter_context(cluster.frozen(node))
+        client.begin("aside follow pay")
+        assert "interrupted" in client.ask("interrupt")
+
+
+def test_the_log_of_the_jdk_has_neither_the_token_nor_the_secret_of_a_session(programs: Programs, tmp_path: Path) -> None:
+    with running_cluster(SecuredCluster) as cluster:
+        token = f"rst_pay_{secrets.token_hex(32)}"
+        cluster.call("PUT", "/v1/tokens/pay", {"grants": ["join pay"], "sha256": hashlib.sha256(token.encode()).hexdigest()})
+        (tmp_path / "token").write_text(token)
+        (tmp_path / "logging").write_text("handlers=java.util.logging.ConsoleHandler\n.level=ALL\njava.util.logging.ConsoleHandler.level=ALL\n")
+        client = programs.driver(
+            "java", endpoints(cluster), ROSTER_TOKEN_FILE=str(tmp_path / "token"), ROSTER_CA_FILE=str(cluster.ca_file),
+            JAVA_TOOL_OPTIONS=f"-Djava.util.logging.config.file={tmp_path}/logging",
+        ).do("follow pay")  # fmt: skip
+        assert client.ask("lock pay 0").isdigit()
+        client.do("release")
+    log = (tmp_path / "0.log").read_text()
+    assert "Authorization" in log and token not in log
+    assert "DELETE /v1/sessions/" in log and not re.search(r"/v1/sessions/\d+\.\w", log)
+
+
+def test_a_listener_that_fails_or_hangs_holds_up_only_drains(cluster: Cluster, programs: Programs, tmp_path: Path) -> None:
+    obstacle = tmp_path / "obstacle"
+    caller = programs.driver("java", endpoints(cluster)).do("follow pay", f"listen {obstacle}")
+    cluster.register("pay", "a")
+    caller.until("heard", "a")
+
+    wait_until("all nodes know their subscribers", lambda: not cluster.get("/v1/apps/pay/subscribers")["unanswered_nodes"])
+    obstacle.touch()
+    cluster.register("pay", "b")
+    caller.until("heard", "a b")
+    assert not drain(cluster, "a", "1s")
+    caller.until("heard", "b")
+    assert caller.ask("choose") == "b"
+    obstacle.unlink()
+    assert drain(cluster, "a", "30s")
+
+
+def test_listeners_of_an_election_and_of_a_registration_may_hang(cluster: Cluster, programs: Programs, tmp_path: Path) -> None:
+    obstacle = tmp_path / "obstacle"
+    obstacle.touch()
+    client = programs.driver("java", endpoints(cluster)).do(f"follow-leader boss {obstacle}")
+    client.until("heard", "nobody")
+    assert client.ask("lead boss one").isdigit()
+    client.until("leader", "one")
+
+    client.do("register pay a 80", f"on-ended {obstacle}")
+    programs.driver("java", endpoints(cluster)).do("register pay a 81")
+    client.until("heard", "stale-incarnation")
+    client.until("registration", "replaced")
+    client.do("leave")
+    obstacle.unlink()
+    client.until("heard", "one")
