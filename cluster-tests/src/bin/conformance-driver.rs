@@ -6,6 +6,7 @@ use std::error::Error;
 use std::fs::File;
 use std::future::pending;
 use std::io::{Write, stdin, stdout};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ use roster_client::{
     Token,
 };
 use tokio::task::block_in_place;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 type Failure = Box<dyn Error>;
 
@@ -37,6 +38,7 @@ struct Driver {
 /// Appends a line to a file whenever work begins or ends.
 struct Journal {
     file: File,
+    path: String,
     worker: String,
     tried: Mutex<BTreeSet<String>>,
 }
@@ -57,6 +59,13 @@ impl ShardWork for Journal {
     }
 
     async fn stop(&self, shard: &ShardToken) {
+        let obstacle = PathBuf::from(format!("{}.{}", self.path, shard.shard));
+        if obstacle.exists() {
+            self.write("hangs", shard);
+        }
+        while obstacle.exists() {
+            sleep(Duration::from_millis(20)).await;
+        }
         self.write("stop", shard);
     }
 }
@@ -69,9 +78,11 @@ impl Driver {
     async fn run(&mut self, client: &Client, words: &[&str]) -> Result<String, Failure> {
         let session = SessionSettings { ttl: TTL, ..SessionSettings::default() };
         match *words {
-            ["register", app, id, port] => {
+            [verb @ ("register" | "register-if-absent"), app, id, port] => {
                 let (ip, port) = ("127.0.0.1".into(), port.parse()?);
-                let registration = Registration { ip, port, ttl: TTL, ..Registration::default() };
+                let only_if_absent = verb == "register-if-absent";
+                let registration =
+                    Registration { ip, port, ttl: TTL, only_if_absent, ..Registration::default() };
                 self.registration = Some(client.keep_alive(app, id, registration).await?);
             }
             ["registration"] => {
@@ -123,9 +134,10 @@ impl Driver {
                 let view = some(self.ring.as_ref())?.view();
                 return Ok(view.owner(key.as_bytes()).unwrap_or_default().into());
             }
-            ["work", set, app, id, journal] => {
-                let file = File::options().append(true).open(journal)?;
-                let journal = Journal { file, worker: id.into(), tried: Mutex::default() };
+            ["work", set, app, id, path] => {
+                let file = File::options().append(true).open(path)?;
+                let journal =
+                    Journal { file, path: path.into(), worker: id.into(), tried: Mutex::default() };
                 let registration = Registration { ttl: TTL, ..Registration::default() };
                 let (set, app, id) = (set.into(), app.into(), id.into());
                 let settings = ShardWorkerSettings { set, app, id, registration };
