@@ -4,6 +4,7 @@ A driver takes its settings from ROSTER_ENDPOINT, ROSTER_CA_FILE and ROSTER_TOKE
 It reads commands, one per line, and answers each with one line: as below, `ok`, or `error CODE TEXT`. Each TTL is 5 s.
 
     register APP ID PORT        begins a registration with heartbeats
+    register-if-absent APP ID PORT
     registration                `safe`, `unsafe` or `replaced`
     drain SECONDS               whether it is complete, and how many subscribers lack it: `false 1`
     leave
@@ -21,13 +22,17 @@ It reads commands, one per line, and answers each with one line: as below, `ok`,
     ring APP                    begins to follow a ring
     owner KEY
     work SET APP ID JOURNAL     begins a worker, which appends `start|stop ID SHARD TOKEN` to the file JOURNAL. If ID
-                                is `clumsy`, its first start and its first stop of each shard fail without any effect
+                                is `clumsy`, its first start and its first stop of each shard fail without any effect.
+                                While the file JOURNAL.SHARD exists, a stop hangs, and has appended `hangs ID SHARD TOKEN`
     stop-working
+
+The commands of test_go.py and test_java.py are described in those drivers.
 """
 
 import contextlib
 import os
 import sys
+import time
 
 from roster_client import Client, Ended, Registration, RingFollower, RosterError, ShardWorker
 
@@ -40,8 +45,11 @@ class Driver:
         self.client = Client(os.environ["ROSTER_ENDPOINT"], app="driver", **settings)
         self.call = contextlib.ExitStack()
 
-    def register(self, app, instance, port):
-        self.kept = self.client.keep_alive(app, instance, Registration("127.0.0.1", int(port), ttl=TTL))
+    def register(self, app, instance, port, if_absent=False):
+        self.kept = self.client.keep_alive(app, instance, Registration("127.0.0.1", int(port), ttl=TTL), if_absent=if_absent)
+
+    def register_if_absent(self, app, instance, port):
+        self.register(app, instance, port, if_absent=True)
 
     def registration(self):
         return "replaced" if self.kept.ended is Ended.REPLACED else "safe" if self.kept.is_safe() else "unsafe"
@@ -104,7 +112,7 @@ class Driver:
         def stumble(*call):
             if worker == "clumsy" and call not in tried:
                 tried.add(call)
-                raise RuntimeError("a callback fails")
+                raise SystemExit("a callback fails")
 
         def start(shard, token):
             stumble("start", shard)
@@ -113,6 +121,10 @@ class Driver:
 
         def stop(shard):
             stumble("stop", shard)
+            if os.path.exists(f"{path}.{shard}"):
+                os.write(journal, f"hangs {worker} {shard} {tokens[shard]}\n".encode())
+            while os.path.exists(f"{path}.{shard}"):
+                time.sleep(0.02)
             os.write(journal, f"stop {worker} {shard} {tokens.pop(shard)}\n".encode())
 
         self.register(app, worker, 0)

@@ -18,6 +18,14 @@ class Journal:
         with open(self.path, "a") as file:
             file.write(f"died {worker} - 0\n")
 
+    def obstacle(self, shard: str) -> Path:
+        """Returns the file that makes the stop of a shard hang while it exists."""
+        return self.path.with_name(f"journal.{shard}")
+
+    def hanging(self) -> list[str]:
+        """Returns the shards whose stops have met an obstacle."""
+        return [line.split()[2] for line in self.path.read_text().split("\n")[:-1] if line.startswith("hangs")]
+
     def holders(self) -> dict[str, str]:
         """Returns who works on each shard now. Fails if a shard ever had two workers, or its token fell."""
         holders: dict[str, str] = {}
@@ -28,7 +36,7 @@ class Journal:
                 holders = {shard: holder for shard, holder in holders.items() if holder != worker}
             elif what == "stop":
                 assert holders.pop(shard) == worker, line
-            else:
+            elif what == "start":
                 assert shard not in holders, f"{line}, while {holders[shard]} works on it"
                 # A worker whose heartbeats have failed for a while may go on with its token.
                 assert int(token) > last.get(shard, (0, ""))[0] or (int(token), worker) == last[shard], line

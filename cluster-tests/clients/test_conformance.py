@@ -1,4 +1,4 @@
-"""The scenarios that the clients of all languages must pass."""
+"""The scenarios that the clients of all languages must pass. docs/client-rules.md has the rule of each."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from cluster import NODES, ApiError, Cluster, SecuredCluster, running_cluster, wait_until
-from conftest import LANGUAGES, Driver, Programs, endpoints
+from conftest import LANGUAGES, Driver, Programs, drain, endpoints
 from journal import Journal
 from load_balancer import LoadBalancer
 
@@ -60,6 +60,17 @@ def test_a_drain_waits_for_calls_and_names_a_subscriber_that_hangs(language: str
     assert cluster.get("/v1/apps/pay/subscribers")["subscribers"] == []
     service.do("leave")
     assert not record(cluster, "pay", "a")
+
+
+def test_a_call_that_never_ends_delays_only_the_drain_of_its_instance(language: str, cluster: Cluster, programs: Programs) -> None:
+    cluster.register("pay", "a")
+    caller = programs.driver(language, endpoints(cluster)).do("follow pay")
+    assert caller.ask("choose") == "a"
+    assert drain(cluster, "a", "30s")
+    cluster.register("pay", "b")
+    caller.until("instances", "b")
+    # A call delays a drain for 5 s.
+    assert drain(cluster, "b", "4900ms")
 
 
 def test_a_caller_leaves_a_frozen_node_before_a_drain_is_complete(language: str, cluster: Cluster, programs: Programs) -> None:
@@ -169,6 +180,15 @@ def test_a_twin_takes_over(language: str, cluster: Cluster, programs: Programs) 
     assert (newer.ask("registration"), record(cluster, "pay", "a")["port"]) == ("safe", 81)
 
 
+def test_a_twin_that_registers_only_if_absent_is_refused(language: str, cluster: Cluster, programs: Programs) -> None:
+    older = programs.driver(language, endpoints(cluster)).do("register-if-absent pay a 80")
+    newer = programs.driver(language, endpoints(cluster))
+    assert newer.ask("register-if-absent pay a 81").startswith("error instance-exists")
+    assert record(cluster, "pay", "a")["port"] == 80
+    older.do("leave")
+    newer.do("register-if-absent pay a 81")
+
+
 def test_an_instance_that_was_removed_returns_with_the_changes_of_others(language: str, cluster: Cluster, programs: Programs) -> None:
     programs.driver(language, endpoints(cluster)).do("register pay a 80")
     cluster.call("PATCH", "/v1/apps/pay/instances/a", {"weight": 7})
@@ -244,6 +264,17 @@ def test_an_operator_takes_a_lock_away(language: str, cluster: Cluster, programs
     holder.until("held", "false")
 
 
+def test_a_grant_that_is_read_after_the_lease_is_an_error(language: str, cluster: Cluster, programs: Programs) -> None:
+    holder, waiter = (programs.driver(language, endpoints(cluster)) for _ in range(2))
+    assert holder.ask("lock job 0").isdigit()
+    waiter.begin("lock job 600")
+    until_queued(cluster, "locks/job", 1)
+    with waiter.frozen():
+        holder.do("release")
+        assert holder.ask("lock job 600").isdigit(), "the waiter's session has expired"
+    assert waiter.answer().startswith("error")
+
+
 def test_a_ring_has_the_owners_that_the_nodes_compute(language: str, cluster: Cluster, programs: Programs) -> None:
     for weight, worker in enumerate("abc", 1):
         cluster.register("cache", worker, weight=weight)
@@ -285,3 +316,30 @@ def test_a_start_or_stop_that_fails_is_repeated_and_no_shard_passes_on_before(la
     journal.until_shared(8, ["clumsy"])
     programs.driver(language, endpoints(cluster)).do(f"work jobs workers other {journal.path}")
     journal.until_shared(8, ["clumsy", "other"])
+
+
+def test_shards_stop_at_the_same_time_and_a_stop_that_hangs_holds_up_only_its_shard(language: str, cluster: Cluster, programs: Programs, tmp_path: Path) -> None:
+    journal, shards = Journal(tmp_path), list("abcdefgh")
+    cluster.call("PUT", "/v1/apps/workers", {})
+    cluster.call("PUT", "/v1/shard-sets/jobs", {"workers": "workers", "shards": shards})
+    programs.driver(language, endpoints(cluster)).do(f"work jobs workers first {journal.path}")
+    journal.until_shared(8, ["first"])
+    for shard in shards:
+        journal.obstacle(shard).touch()
+    second = programs.driver(language, endpoints(cluster)).do(f"work jobs workers second {journal.path}")
+    wait_until("four shards are stopping", lambda: len(journal.hanging()) == 4)
+
+    stuck, *moving = journal.hanging()
+    for shard in set(shards) - {stuck}:
+        journal.obstacle(shard).unlink()
+    wait_until("the other three have passed on", lambda: all(journal.holders().get(shard) == "second" for shard in moving))
+    second.do("stop-working")
+    journal.until_shared(8, ["first"])
+
+    cluster.stop()
+    wait_until("all other work has stopped", lambda: list(journal.holders()) == [stuck])
+    cluster.start()
+    journal.until_shared(8, ["first"])
+    journal.obstacle(stuck).unlink()
+    wait_until("it has stopped", lambda: f"stop first {stuck} " in journal.path.read_text())
+    journal.until_shared(8, ["first"])
