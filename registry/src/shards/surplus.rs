@@ -11,7 +11,7 @@ use crate::names::InstanceId;
 pub struct Surplus(BTreeMap<InstanceId, i64>);
 
 impl Surplus {
-    /// Counts a set, unless its loads are not even: its next plan changes them anyway.
+    /// Counts a set, unless shards are unassigned or its loads are not even: its next plan changes them anyway.
     pub fn add(&mut self, table: &ShardTable) {
         self.count(table, 1);
     }
@@ -34,7 +34,8 @@ impl Surplus {
         let weights: i64 = workers.iter().map(|(.., weight)| weight).sum();
         let surplus =
             workers.iter().map(|(id, load, weight)| (*id, load * weights - shards * weight));
-        if surplus.clone().all(|(_, surplus)| surplus.abs() < weights) {
+        let is_even = surplus.clone().all(|(_, surplus)| surplus.abs() < weights);
+        if is_even && table.index.unassigned.is_empty() {
             surplus
                 .for_each(|(id, surplus)| *self.0.entry(id.clone()).or_default() += sign * surplus);
         }
