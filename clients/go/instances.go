@@ -11,6 +11,7 @@ import (
 	"math/rand/v2"
 	"net/http"
 	"net/url"
+	"os"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -72,7 +73,9 @@ func (c *calls) areOver() bool { return c.open.Load() == 0 || time.Now().After(c
 // Follow keeps the instances of an app in memory, and returns once it has them. The app need not exist
 // yet. ctx limits only this call.
 func (c *Client) Follow(ctx context.Context, app string) (*Instances, error) {
-	i := &Instances{client: c, app: app, id: fmt.Sprintf("%.100s-%012x", app, rand.Uint64()>>16)}
+	// Operators find a stalled subscriber by its host, or else by its address.
+	host, _ := os.Hostname()
+	i := &Instances{client: c, app: app, id: fmt.Sprintf("%.100s-%012x", host, rand.Uint64()>>16)}
 	empty, failed := &list{changed: make(chan struct{})}, make(chan error, 1)
 	i.list.Store(empty)
 	watching, stop := context.WithCancel(context.WithoutCancel(ctx))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import secrets
+import socket
 import time
 from collections import Counter
 from pathlib import Path
@@ -46,6 +47,7 @@ def test_a_drain_waits_for_calls_and_names_a_subscriber_that_hangs(language: str
     caller = programs.driver(language, endpoints(cluster, "2")).do("follow pay")
     wait_until("all nodes know their subscribers", lambda: not cluster.get("/v1/apps/pay/subscribers")["unanswered_nodes"])
     assert cluster.get("/v1/dependencies")["dependencies"] == [{"from": "driver", "to": "pay", "subscribers": 1}]
+    assert cluster.get("/v1/apps/pay/subscribers")["subscribers"][0]["id"].startswith(f"{socket.gethostname()}-")
 
     assert caller.ask("choose") == "a"
     assert service.ask("drain 1") == "false 1"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import random
+import socket
 import threading
 import time
 import uuid
@@ -132,7 +133,7 @@ class _Subscription:
         self.error: Optional[RosterError] = None
         self.confirmed_at = 0.0
         self._client, self._app, self._process = client, app, Process()
-        self._id = f"{app:.100}-{uuid.uuid4().hex[:12]}"
+        self._id = f"{socket.gethostname():.100}-{uuid.uuid4().hex[:12]}"
         self._warm_up = 0.0
         self._former: List[_Calls] = []
         self._events: List[Event] = []

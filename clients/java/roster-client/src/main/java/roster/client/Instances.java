@@ -7,6 +7,8 @@ import java.io.IOException;
 import java.io.InputStreamReader;
 import java.net.SocketTimeoutException;
 import java.nio.charset.StandardCharsets;
+import java.nio.file.Files;
+import java.nio.file.Paths;
 import java.time.Instant;
 import java.util.ArrayList;
 import java.util.Collections;
@@ -118,7 +120,7 @@ public final class Instances implements AutoCloseable {
         this.nodes = nodes;
         this.app = app;
         this.ownApp = ownApp;
-        id = String.format("%.100s-%012x", app, Call.random(1L << 47));
+        id = String.format("%.100s-%012x", hostName(), Call.random(1L << 47));
         Background.start("watch", this::follow);
         try {
             loaded.get();
@@ -281,6 +283,15 @@ public final class Instances implements AutoCloseable {
             }
         }
         return false;
+    }
+
+    /** Operators find a stalled subscriber by its host. {@code InetAddress} would wait for DNS. */
+    private static String hostName() {
+        try {
+            return new String(Files.readAllBytes(Paths.get("/proc/sys/kernel/hostname")), StandardCharsets.UTF_8).trim();
+        } catch (IOException e) {
+            return System.getenv().getOrDefault("HOSTNAME", System.getenv().getOrDefault("COMPUTERNAME", "java"));
+        }
     }
 
     /** Returns null at the end of the stream. */
