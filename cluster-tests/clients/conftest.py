@@ -16,6 +16,7 @@ import pytest
 from cluster import TIMEOUT, Cluster, end_with_parent, running_cluster, wait_until
 
 LANGUAGES = ["rust", "python", "go", "java"]
+BOOTS = ["boot-3", "boot-4"]
 
 
 def pytest_configure() -> None:
@@ -27,9 +28,15 @@ def go(program: str) -> list[str]:
     return [f"{os.environ['GO_PROGRAMS']}/{program}"]
 
 
-def java(main: str) -> list[str]:
+def java(main: str, classes: str | None = None) -> list[str]:
     options = ["-Xmx128m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-Djdk.httpclient.disableRetryConnect=true"]
-    return ["java", *options, "-cp", os.environ["JAVA_CLASSES"], f"drivers.{main}"]
+    return ["java", *options, "-cp", classes or os.environ["JAVA_CLASSES"], f"drivers.{main}"]
+
+
+def spring(boot: str, app: str, name: str, *more: str) -> list[str]:
+    built = f"{os.environ['SPRING_BUILDS']}/{boot}/target"
+    service = java("Service", f"{built}/classes:{built}/dependency/*")
+    return [*service, f"--spring.application.name={app}", f"--roster.instance.id={name}", *more]
 
 
 def endpoints(cluster: Cluster, first: str = "1") -> str:

@@ -9,15 +9,14 @@ import socket
 import subprocess
 import threading
 import time
-import urllib.request
 from collections import Counter
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 
-from cluster import NODES, TIMEOUT, ApiError, Cluster, RelayedCluster, free_ports, running_cluster, wait_until
-from conftest import Programs, endpoints, go, java
+from cluster import NODES, TIMEOUT, ApiError, Cluster, RelayedCluster, running_cluster, wait_until
+from conftest import BOOTS, Programs, endpoints, go, java, spring
 from journal import Journal
 
 # The time that changes take from the nodes to the callers, in seconds: a far network, or a pause of the caller.
@@ -101,16 +100,11 @@ def roll_out(cluster: Cluster, programs: Programs, count: int, service: Callable
     return lines("failed")
 
 
-def spring(app: str, name: str, *more: str) -> list[str]:
-    own = [f"--spring.application.name={app}", f"--roster.instance.id={name}", "--roster.instance.ip=127.0.0.1"]
-    return [*java("Service"), "--server.address=127.0.0.1", "--logging.level.root=warn", "--spring.main.banner-mode=off", *own, *more]
-
-
 @pytest.mark.parametrize("wait", ["30s", "0s"])
 def test_spring_boot_services_lose_calls_only_without_the_wait(wait: str, cluster: Cluster, programs: Programs) -> None:
     count = int(os.environ.get("SPRING_SERVICES", 2))
-    caller = spring("shop", "shop", "--server.port=0", "--calls=true")
-    service = lambda name: spring("pay", name, "--server.port=0", f"--roster.drain-wait={wait}")  # noqa: E731
+    caller = spring("boot-4", "shop", "shop", "--calls=true")
+    service = lambda name: spring(BOOTS[int(name[-1]) % 2], "pay", name, f"--roster.drain-wait={wait}")  # noqa: E731
     failed = roll_out(cluster, programs, count, service, caller, until_a_failure=True)
     assert bool(failed) == (wait == "0s"), failed[:5]
 
@@ -156,17 +150,6 @@ def test_no_call_fails_while_the_node_of_the_caller_is_broken(fault: str, progra
 def test_a_java_client_of_grpc_loses_no_call(cluster: Cluster, programs: Programs) -> None:
     service = lambda name: [*go("grpc-server"), "-id", name, "-wait", "30s", "-graceful"]  # noqa: E731
     assert roll_out(cluster, programs, 2, service, java("GrpcCaller")) == []
-
-
-def test_a_spring_boot_service_finds_others_and_reports_its_readiness(cluster: Cluster, programs: Programs) -> None:
-    [port] = free_ports(1)
-    group = "--management.endpoint.health.group.readiness.include=readinessState,database"
-    programs.start(spring("pay", "a", f"--server.port={port}", group), endpoints(cluster))
-    wait_until("it is up", lambda: state(cluster, "a") == "up")
-    http = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    assert http.open(f"http://127.0.0.1:{port}/found").read() == b"[pay] [a]"
-    http.open(f"http://127.0.0.1:{port}/lose-database")
-    wait_until("it is unhealthy", lambda: state(cluster, "a") == "unhealthy")
 
 
 def test_workers_in_go_and_java_share_64_static_shards_under_kills(cluster: Cluster, programs: Programs, tmp_path: Path) -> None:

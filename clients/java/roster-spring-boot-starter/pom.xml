@@ -7,10 +7,10 @@
     <version>0.1.0</version>
   </parent>
   <artifactId>roster-spring-boot-starter</artifactId>
-  <description>Registration, discovery, load balancing and drains for Spring Boot 4</description>
+  <description>Registration, discovery, load balancing and drains for Spring Boot 3.5 and 4</description>
 
   <properties>
-    <!-- That of Spring Boot 4. -->
+    <!-- That of Spring Boot. -->
     <maven.compiler.release>17</maven.compiler.release>
   </properties>
 
@@ -20,27 +20,11 @@
       <artifactId>roster-client</artifactId>
       <version>${project.version}</version>
     </dependency>
+    <!-- The application's BOM of Spring Cloud replaces this version. Use only classes that all supported ones have. -->
     <dependency>
       <groupId>org.springframework.cloud</groupId>
       <artifactId>spring-cloud-starter-loadbalancer</artifactId>
-      <version>5.0.0</version>
-    </dependency>
-    <dependency>
-      <groupId>org.springframework.boot</groupId>
-      <artifactId>spring-boot-starter-actuator</artifactId>
-      <version>4.0.0</version>
-    </dependency>
-    <dependency>
-      <groupId>org.springframework.boot</groupId>
-      <artifactId>spring-boot-web-server</artifactId>
-      <version>4.0.0</version>
-    </dependency>
-    <!-- The actuator's classes have these annotations, and javac warns without them. -->
-    <dependency>
-      <groupId>com.fasterxml.jackson.core</groupId>
-      <artifactId>jackson-annotations</artifactId>
-      <version>2.20</version>
-      <scope>provided</scope>
+      <version>5.1.1</version>
     </dependency>
   </dependencies>
 </project>

@@ -1,17 +1,18 @@
 package roster.spring;
 
-import org.springframework.beans.factory.ObjectProvider;
 import org.springframework.boot.autoconfigure.AutoConfiguration;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnMissingBean;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnProperty;
 import org.springframework.boot.availability.ApplicationAvailability;
 import org.springframework.boot.context.properties.EnableConfigurationProperties;
-import org.springframework.boot.health.actuate.endpoint.HealthEndpoint;
 import org.springframework.cloud.client.CommonsClientAutoConfiguration;
 import org.springframework.cloud.client.ConditionalOnDiscoveryEnabled;
+import org.springframework.cloud.client.ConditionalOnReactiveDiscoveryEnabled;
 import org.springframework.cloud.commons.util.InetUtils;
 import org.springframework.cloud.loadbalancer.annotation.LoadBalancerClients;
+import org.springframework.context.ApplicationContext;
 import org.springframework.context.annotation.Bean;
+import org.springframework.context.annotation.Configuration;
 import org.springframework.core.env.Environment;
 import roster.client.Nodes;
 import roster.client.Roster;
@@ -32,18 +33,27 @@ public class RosterAutoConfiguration {
     }
 
     @Bean
-    RosterDiscoveryClient rosterDiscoveryClient(Roster roster) {
-        return new RosterDiscoveryClient(roster);
+    RosterDiscoveryClient rosterDiscoveryClient(Roster roster, ApplicationContext context) {
+        return new RosterDiscoveryClient(roster, context);
+    }
+
+    @Configuration(proxyBeanMethods = false)
+    @ConditionalOnReactiveDiscoveryEnabled
+    static class Reactive {
+        @Bean
+        RosterReactiveDiscoveryClient rosterReactiveDiscoveryClient(RosterDiscoveryClient discovery) {
+            return new RosterReactiveDiscoveryClient(discovery);
+        }
     }
 
     @Bean
     @ConditionalOnProperty(name = "roster.register", matchIfMissing = true)
-    RosterRegistration rosterRegistration(Roster roster, RosterProperties settings, Environment environment, InetUtils host,
-                                          ApplicationAvailability availability, ObjectProvider<HealthEndpoint> health) {
-        String app = environment.getProperty(APP);
+    RosterRegistration rosterRegistration(Roster roster, RosterProperties settings, ApplicationContext context, InetUtils host,
+                                          ApplicationAvailability availability) {
+        String app = context.getEnvironment().getProperty(APP);
         if (app == null) {
             throw new IllegalStateException("set " + APP + " to the name of the app in Roster, or roster.register=false");
         }
-        return new RosterRegistration(roster, settings, app, host, availability, health);
+        return new RosterRegistration(roster, settings, app, host, availability, context);
     }
 }

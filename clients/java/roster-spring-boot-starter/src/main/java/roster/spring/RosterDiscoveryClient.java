@@ -1,25 +1,76 @@
 package roster.spring;
 
-import java.io.UncheckedIOException;
 import java.util.List;
 import java.util.Map;
+import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
+import java.util.concurrent.CountDownLatch;
+import java.util.concurrent.TimeUnit;
+import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.concurrent.atomic.AtomicLong;
+import org.apache.commons.logging.Log;
 import org.apache.commons.logging.LogFactory;
 import org.springframework.cloud.client.DefaultServiceInstance;
 import org.springframework.cloud.client.ServiceInstance;
 import org.springframework.cloud.client.discovery.DiscoveryClient;
+import org.springframework.cloud.client.discovery.event.HeartbeatEvent;
+import org.springframework.context.ApplicationEventPublisher;
+import reactor.core.publisher.Mono;
 import roster.client.Instance;
 import roster.client.Instances;
 import roster.client.Roster;
 import roster.client.RosterException;
 
-/** Finds the instances that may be called. The first request for an app begins to follow it; later ones read memory. */
+/**
+ * Finds the instances that may be called. The first request for an app begins to follow it; later ones read memory.
+ *
+ * <p>Until a node has answered, the lists are empty: after an exception, Spring would ask no other {@code DiscoveryClient}.
+ */
 public final class RosterDiscoveryClient implements DiscoveryClient, AutoCloseable {
-    private final Roster roster;
-    private final Map<String, Instances> caches = new ConcurrentHashMap<>();
+    private static final Log LOG = LogFactory.getLog(RosterDiscoveryClient.class);
+    /** The time between two reads of the names of the apps, and between two attempts to follow an app. */
+    private static final long PAUSE_MS = 2_000;
 
-    RosterDiscoveryClient(Roster roster) {
+    private final Roster roster;
+    private final ApplicationEventPublisher events;
+    private final Map<String, Loaded<Instances>> caches = new ConcurrentHashMap<>();
+    private final Loaded<List<String>> apps = new Loaded<>();
+    /** Rises when the names of the apps change, and when an app without instances gets one. */
+    private final AtomicLong changes = new AtomicLong();
+    private final CountDownLatch closed = new CountDownLatch(1);
+
+    RosterDiscoveryClient(Roster roster, ApplicationEventPublisher events) {
         this.roster = roster;
+        this.events = events;
+    }
+
+    /** What a thread of its own reads from Roster. Requests wait together for its first attempt, and for no later one. */
+    private static final class Loaded<T> {
+        private final AtomicBoolean isStarted = new AtomicBoolean();
+        private final CompletableFuture<Void> tried = new CompletableFuture<>();
+        volatile T value;
+
+        /** Starts the loader, unless that is done. The result is empty while there is no value. */
+        Mono<T> get(Runnable loader) {
+            if (!isStarted.get() && !isStarted.getAndSet(true)) {
+                Thread thread = new Thread(loader, "roster-discovery");
+                thread.setDaemon(true);
+                thread.start();
+            }
+            return tried.isDone() ? Mono.justOrEmpty(value) : Mono.fromFuture(tried.thenApply(done -> value));
+        }
+
+        void set(T loaded) {
+            value = loaded;
+            tried.complete(null);
+        }
+
+        void fail(Exception why) {
+            if (!tried.isDone()) {
+                LOG.warn("Going on without Roster's list until a node sends it: " + why.getMessage());
+            }
+            tried.complete(null);
+        }
     }
 
     /** An instance for Spring. It is called with TLS if its metadata has {@code secure=true}. */
@@ -34,18 +85,21 @@ public final class RosterDiscoveryClient implements DiscoveryClient, AutoCloseab
         return "Roster";
     }
 
+    /** Spring takes the instances of the first client that has some. As for the load balancer, that is this one. */
+    @Override
+    public int getOrder() {
+        return DEFAULT_ORDER - 1;
+    }
+
     @Override
     public List<ServiceInstance> getInstances(String app) {
-        return follow(app).list().stream().<ServiceInstance>map(Found::new).toList();
+        // `block` would refuse an event loop, even if the list is in memory.
+        return follow(app).map(RosterDiscoveryClient::found).defaultIfEmpty(List.of()).toFuture().join();
     }
 
     @Override
     public List<String> getServices() {
-        try {
-            return roster.apps();
-        } catch (RosterException e) {
-            throw new UncheckedIOException(e);
-        }
+        return followApps().defaultIfEmpty(List.of()).toFuture().join();
     }
 
     /** Makes no request: a service that has its lists stays healthy while Roster is not. */
@@ -53,30 +107,88 @@ public final class RosterDiscoveryClient implements DiscoveryClient, AutoCloseab
     public void probe() {
     }
 
-    boolean follows(String app) {
-        return caches.containsKey(app);
+    static List<ServiceInstance> found(Instances cache) {
+        return cache.list().stream().<ServiceInstance>map(Found::new).toList();
     }
 
-    Instances follow(String app) {
+    Mono<Instances> follow(String app) {
         // `computeIfAbsent` may take a lock even if the app is there.
-        Instances known = caches.get(app);
-        return known != null ? known : caches.computeIfAbsent(app, name -> {
+        Loaded<Instances> known = caches.get(app);
+        Loaded<Instances> cache = known != null ? known : caches.computeIfAbsent(app, name -> new Loaded<>());
+        return cache.get(() -> load(app, cache));
+    }
+
+    Mono<List<String>> followApps() {
+        return apps.get(this::pollApps);
+    }
+
+    private void load(String app, Loaded<Instances> cache) {
+        do {
             try {
-                return roster.follow(name);
-            } catch (RosterException e) {
-                throw new UncheckedIOException(e);
+                cache.set(roster.follow(app));
+            } catch (RosterException | RuntimeException e) {
+                cache.fail(e);
             }
-        });
+        } while (cache.value == null && pause());
+        if (closed.getCount() == 0) {
+            unfollow(cache);
+        } else if (cache.value != null) {
+            AtomicBoolean wasEmpty = new AtomicBoolean(true);
+            cache.value.addListener(instances -> {
+                if (wasEmpty.getAndSet(instances.isEmpty()) && !instances.isEmpty()) {
+                    changes.incrementAndGet();
+                }
+            });
+        }
+    }
+
+    /** A {@link HeartbeatEvent} with a new value makes Spring Cloud Gateway look for apps again. */
+    private void pollApps() {
+        long announced = 0;
+        do {
+            try {
+                List<String> names = List.copyOf(roster.apps());
+                long count = names.equals(apps.value) ? changes.get() : changes.incrementAndGet();
+                apps.set(names);
+                if (count != announced) {
+                    events.publishEvent(new HeartbeatEvent(this, count));
+                    announced = count;
+                }
+            } catch (RosterException | RuntimeException e) {
+                apps.fail(e);
+            }
+        } while (pause());
+    }
+
+    /** Returns false once this is closed. */
+    private boolean pause() {
+        try {
+            return !closed.await(PAUSE_MS, TimeUnit.MILLISECONDS);
+        } catch (InterruptedException e) {
+            return false;
+        }
+    }
+
+    /** Returns false if no node answers. */
+    private static boolean unfollow(Loaded<Instances> cache) {
+        try {
+            if (cache.value != null) {
+                cache.value.close();
+            }
+            return true;
+        } catch (RosterException e) {
+            LOG.info("Drains wait a little longer for this process: " + e.getMessage());
+            return false;
+        }
     }
 
     @Override
     public void close() {
-        try {
-            for (Instances cache : caches.values()) {
-                cache.close();
+        closed.countDown();
+        for (Loaded<Instances> cache : caches.values()) {
+            if (!unfollow(cache)) {
+                return;
             }
-        } catch (RosterException e) {
-            LogFactory.getLog(getClass()).info("Drains wait a little longer for this process: " + e.getMessage());
         }
     }
 }

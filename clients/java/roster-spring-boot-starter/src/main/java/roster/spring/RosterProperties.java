@@ -26,7 +26,7 @@ public record RosterProperties(
      *
      * @param id   by default {@code ip:port}
      * @param ip   by default the first address of the host that is not one of loopback
-     * @param port by default that of the web server
+     * @param port by default that of the web server, or without one that of the gRPC server
      * @param ttl  by default that of the app
      */
     public record Own(

@@ -5,18 +5,20 @@ import java.util.concurrent.ScheduledExecutorService;
 import java.util.concurrent.TimeUnit;
 import org.apache.commons.logging.Log;
 import org.apache.commons.logging.LogFactory;
-import org.springframework.beans.factory.ObjectProvider;
 import org.springframework.boot.availability.ApplicationAvailability;
 import org.springframework.boot.availability.AvailabilityChangeEvent;
 import org.springframework.boot.availability.ReadinessState;
-import org.springframework.boot.health.actuate.endpoint.HealthDescriptor;
-import org.springframework.boot.health.actuate.endpoint.HealthEndpoint;
-import org.springframework.boot.health.contributor.Status;
-import org.springframework.boot.web.server.context.WebServerApplicationContext;
-import org.springframework.boot.web.server.context.WebServerInitializedEvent;
 import org.springframework.cloud.commons.util.InetUtils;
+import org.springframework.context.ApplicationContext;
+import org.springframework.context.ApplicationEvent;
 import org.springframework.context.SmartLifecycle;
+import org.springframework.context.event.ContextClosedEvent;
+import org.springframework.context.event.ContextRefreshedEvent;
 import org.springframework.context.event.EventListener;
+import org.springframework.core.Ordered;
+import org.springframework.core.annotation.Order;
+import org.springframework.expression.Expression;
+import org.springframework.expression.spel.standard.SpelExpressionParser;
 import org.springframework.scheduling.concurrent.CustomizableThreadFactory;
 import roster.client.Drain;
 import roster.client.Health;
@@ -26,19 +28,26 @@ import roster.client.Roster;
 import roster.client.RosterException;
 
 /**
- * Keeps this process registered with the readiness of its actuator, drains it before the graceful shutdown of its web
- * server, and deregisters it afterwards. The application starts even while no node answers.
+ * Keeps this process registered with the readiness of its actuator, drains it before the graceful shutdown of its
+ * servers, and deregisters it afterwards. The application starts even while no node answers.
  */
 final class RosterRegistration implements SmartLifecycle, AutoCloseable {
     private static final Log LOG = LogFactory.getLog(RosterRegistration.class);
+    // The classes of the actuator differ between the versions of Spring Boot, and those of gRPC between its starters.
+    private static final Expression READINESS = new SpelExpressionParser().parseRaw("healthForPath('readiness')?.status?.code");
+    private static final Expression PORT = new SpelExpressionParser().parseRaw("port");
+    private static final String HEALTH_ENDPOINT = "healthEndpoint";
+    private static final String GRPC_STARTED = "GrpcServerStartedEvent";
+    private static final String UP = "UP";
 
     private final Roster roster;
     private final RosterProperties settings;
     private final String app;
     private final InetUtils host;
     private final ApplicationAvailability availability;
-    private final ObjectProvider<HealthEndpoint> endpoint;
+    private final ApplicationContext context;
     private final ScheduledExecutorService reporter;
+    private volatile int grpcPort;
     private volatile Instance instance;
     private volatile boolean isRunning;
     private Registration registration;
@@ -46,26 +55,38 @@ final class RosterRegistration implements SmartLifecycle, AutoCloseable {
     private boolean wasReady;
 
     RosterRegistration(Roster roster, RosterProperties settings, String app, InetUtils host,
-                       ApplicationAvailability availability, ObjectProvider<HealthEndpoint> endpoint) {
+                       ApplicationAvailability availability, ApplicationContext context) {
         this.roster = roster;
         this.settings = settings;
         this.app = app;
         this.host = host;
         this.availability = availability;
-        this.endpoint = endpoint;
+        this.context = context;
         CustomizableThreadFactory threads = new CustomizableThreadFactory("roster-readiness-");
         threads.setDaemon(true);
         reporter = Executors.newSingleThreadScheduledExecutor(threads);
     }
 
     @EventListener
-    void listening(WebServerInitializedEvent event) {
-        if (event.getApplicationContext().getServerNamespace() != null) {
-            return; // The port of the actuator.
+    void listening(ApplicationEvent event) {
+        if (event.getClass().getSimpleName().equals(GRPC_STARTED) && grpcPort <= 0) {
+            grpcPort = PORT.getValue(event, Integer.class); // A server within the process has -1.
+        }
+    }
+
+    @EventListener
+    void started(ContextRefreshedEvent event) {
+        if (event.getApplicationContext() != context) {
+            return; // That of the actuator, or of a load balancer.
         }
         RosterProperties.Own own = settings.instance();
+        int port = own.port() != null ? own.port()
+            : context.getEnvironment().getProperty("local.server.port", Integer.class, grpcPort);
+        if (own.port() == null && port <= 0) {
+            LOG.info("Not registered in Roster, since no web or gRPC server listens; for another one, set roster.instance.port");
+            return;
+        }
         String ip = own.ip() != null ? own.ip() : host.findFirstNonLoopbackHostInfo().getIpAddress();
-        int port = own.port() != null ? own.port() : event.getWebServer().getPort();
         Instance described = Instance.of(app, own.id() != null ? own.id() : ip + ":" + port, ip, port)
             .withVersion(own.version()).withZone(own.zone()).withWeight(own.weight()).withMetadata(own.metadata());
         instance = own.ttl() != null ? described.withTtl(own.ttl()) : described;
@@ -80,24 +101,33 @@ final class RosterRegistration implements SmartLifecycle, AutoCloseable {
         }
     }
 
+    /** Drains before any phase of the shutdown, since gRPC's servers stop in the very first. */
+    @EventListener
+    @Order(Ordered.HIGHEST_PRECEDENCE)
+    void closing(ContextClosedEvent event) {
+        if (event.getApplicationContext() == context && isRunning) {
+            stop();
+        }
+    }
+
     private void report() {
         try {
-            Status status = readiness();
-            wasReady |= status.equals(Status.UP);
-            Health health = status.equals(Status.UP) ? Health.HEALTHY : wasReady ? Health.UNHEALTHY : Health.STARTING;
-            report(health, health == Health.HEALTHY ? "" : "readiness is " + status.getCode());
+            String status = readiness();
+            wasReady |= status.equals(UP);
+            Health health = status.equals(UP) ? Health.HEALTHY : wasReady ? Health.UNHEALTHY : Health.STARTING;
+            report(health, health == Health.HEALTHY ? "" : "readiness is " + status);
         } catch (RosterException | RuntimeException e) {
             LOG.warn("Cannot report to Roster; trying on: " + e.getMessage());
         }
     }
 
-    private Status readiness() {
+    private String readiness() {
         if (availability.getReadinessState() != ReadinessState.ACCEPTING_TRAFFIC) {
-            return Status.OUT_OF_SERVICE;
+            return "OUT_OF_SERVICE";
         }
-        HealthEndpoint health = endpoint.getIfAvailable();
-        HealthDescriptor group = health == null ? null : health.healthForPath("readiness");
-        return group == null ? Status.UP : group.getStatus();
+        String group = context.containsBean(HEALTH_ENDPOINT)
+            ? READINESS.getValue(context.getBean(HEALTH_ENDPOINT), String.class) : null;
+        return group == null ? UP : group;
     }
 
     private synchronized void report(Health health, String detail) throws RosterException {
@@ -135,12 +165,6 @@ final class RosterRegistration implements SmartLifecycle, AutoCloseable {
     @Override
     public boolean isRunning() {
         return isRunning;
-    }
-
-    /** A higher phase stops earlier. */
-    @Override
-    public int getPhase() {
-        return WebServerApplicationContext.GRACEFUL_SHUTDOWN_PHASE + 1;
     }
 
     @Override

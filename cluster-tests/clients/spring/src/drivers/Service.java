@@ -1,17 +1,19 @@
 package drivers;
 
+import io.grpc.BindableService;
+import io.grpc.ServerServiceDefinition;
 import org.springframework.beans.factory.ObjectProvider;
 import org.springframework.boot.ApplicationRunner;
 import org.springframework.boot.SpringApplication;
 import org.springframework.boot.autoconfigure.SpringBootApplication;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnProperty;
-import org.springframework.boot.health.contributor.Health;
-import org.springframework.boot.health.contributor.HealthIndicator;
 import org.springframework.cloud.client.ServiceInstance;
 import org.springframework.cloud.client.discovery.DiscoveryClient;
 import org.springframework.cloud.client.loadbalancer.LoadBalanced;
 import org.springframework.context.annotation.Bean;
+import org.springframework.context.annotation.Profile;
 import org.springframework.web.bind.annotation.GetMapping;
+import org.springframework.web.bind.annotation.PathVariable;
 import org.springframework.web.bind.annotation.PostMapping;
 import org.springframework.web.bind.annotation.RestController;
 import org.springframework.web.client.RestClient;
@@ -21,10 +23,11 @@ import org.springframework.web.client.RestClient;
 @RestController
 public class Service {
     private final ObjectProvider<DiscoveryClient> discovery;
-    private volatile boolean hasDatabase = true;
+    private final ObjectProvider<RestClient.Builder> http;
 
-    Service(ObjectProvider<DiscoveryClient> discovery) {
+    Service(ObjectProvider<DiscoveryClient> discovery, ObjectProvider<RestClient.Builder> http) {
         this.discovery = discovery;
+        this.http = http;
     }
 
     public static void main(String[] arguments) {
@@ -36,20 +39,26 @@ public class Service {
         return "paid";
     }
 
-    @GetMapping("/found")
-    String found() {
-        DiscoveryClient client = discovery.getObject();
-        return client.getServices() + " " + client.getInstances("pay").stream().map(ServiceInstance::getInstanceId).toList();
+    @GetMapping("/services")
+    String services() {
+        return discovery.getObject().getServices().toString();
     }
 
-    @GetMapping("/lose-database")
-    void loseDatabase() {
-        hasDatabase = false;
+    @GetMapping("/instances/{app}")
+    String instances(@PathVariable String app) {
+        return discovery.getObject().getInstances(app).stream().map(ServiceInstance::getInstanceId).toList().toString();
     }
 
+    @GetMapping("/call/{app}")
+    String call(@PathVariable String app) {
+        return http.getObject().build().get().uri("http://" + app + "/name").retrieve().body(String.class);
+    }
+
+    /** Spring Boot starts no gRPC server without a service. */
     @Bean
-    HealthIndicator database() {
-        return () -> (hasDatabase ? Health.up() : Health.down()).build();
+    @Profile("grpc")
+    BindableService payments() {
+        return () -> ServerServiceDefinition.builder("Payments").build();
     }
 
     @Bean

@@ -1,0 +1,31 @@
+<project xmlns="http://maven.apache.org/POM/4.0.0">
+  <modelVersion>4.0.0</modelVersion>
+  <parent>
+    <groupId>org.springframework.boot</groupId><artifactId>spring-boot-starter-parent</artifactId><version>4.2.1</version><relativePath/>
+  </parent>
+  <groupId>drivers</groupId><artifactId>boot-4</artifactId><version>1</version>
+  <dependencyManagement><dependencies><dependency>
+    <groupId>org.springframework.cloud</groupId><artifactId>spring-cloud-dependencies</artifactId><version>2026.0.1</version>
+    <type>pom</type><scope>import</scope>
+  </dependency></dependencies></dependencyManagement>
+  <dependencies>
+    <dependency><groupId>roster</groupId><artifactId>roster-spring-boot-starter</artifactId><version>0.1.0</version></dependency>
+    <dependency><groupId>org.springframework.boot</groupId><artifactId>spring-boot-starter-web</artifactId></dependency>
+    <dependency><groupId>org.springframework.boot</groupId><artifactId>spring-boot-starter-actuator</artifactId></dependency>
+    <dependency><groupId>org.springframework.cloud</groupId><artifactId>spring-cloud-starter-gateway-server-webflux</artifactId></dependency>
+    <dependency><groupId>org.springframework.boot</groupId><artifactId>spring-boot-starter-grpc-server</artifactId></dependency>
+    <dependency>
+      <groupId>drivers</groupId><artifactId>drivers</artifactId><version>1</version>
+      <exclusions><exclusion><groupId>*</groupId><artifactId>*</artifactId></exclusion></exclusions>
+    </dependency>
+  </dependencies>
+  <!-- The class path is target/classes:target/dependency/* -->
+  <build>
+    <sourceDirectory>../src</sourceDirectory>
+    <resources><resource><directory>../resources</directory></resource></resources>
+    <plugins><plugin>
+      <artifactId>maven-dependency-plugin</artifactId>
+      <executions><execution><phase>package</phase><goals><goal>copy-dependencies</goal></goals></execution></executions>
+    </plugin></plugins>
+  </build>
+</project>

@@ -1,0 +1,129 @@
+"""The starter, in applications on the oldest and the newest Spring Boot that it supports."""
+
+from __future__ import annotations
+
+import contextlib
+import signal
+import socket
+import threading
+import urllib.request
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor, as_completed
+from functools import partial
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+import pytest
+
+from cluster import NODES, TIMEOUT, Cluster, free_ports, wait_until
+from conftest import BOOTS, Programs, endpoints, go, spring
+from test_rollouts import state
+
+Serve = Callable[[str], int]
+
+
+@pytest.fixture
+def serve(tmp_path: Path) -> Iterator[Serve]:
+    """Starts web servers that answer /name with their name, and returns their ports."""
+
+    def start(name: str) -> int:
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "name").write_text(name)
+        handler = partial(SimpleHTTPRequestHandler, directory=tmp_path / name)
+        server = servers.enter_context(ThreadingHTTPServer(("127.0.0.1", 0), handler))
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        servers.callback(server.shutdown)
+        return server.server_port
+
+    with contextlib.ExitStack() as servers:
+        yield start
+
+
+def elsewhere(app: str, port: int) -> str:
+    """Returns the setting by which another DiscoveryClient, Spring's simple one, knows an instance."""
+    return f"--spring.cloud.discovery.client.simple.instances.{app}[0].uri=http://127.0.0.1:{port}"
+
+
+def get(port: int, path: str) -> str:
+    """Returns the text of the answer, or of the failure."""
+    http = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    try:
+        return http.open(f"http://127.0.0.1:{port}{path}", timeout=TIMEOUT).read().decode()
+    except OSError as failure:
+        return str(failure)
+
+
+@pytest.mark.parametrize("boot", BOOTS)
+def test_a_service_finds_others_and_reports_its_readiness(boot: str, cluster: Cluster, programs: Programs, serve: Serve, tmp_path: Path) -> None:  # fmt: skip
+    [port], disk = free_ports(1), tmp_path / "disk"
+    disk.mkdir()
+    readiness = ["--management.endpoint.health.group.readiness.include=diskSpace", f"--management.health.diskspace.path={disk}"]
+    programs.start(spring(boot, "pay", "a", f"--server.port={port}", elsewhere("stock", serve("old")), *readiness), endpoints(cluster))
+    wait_until("it is up", lambda: state(cluster, "a") == "up")
+    assert cluster.get("/v1/apps/pay/instances/a")["port"] == port
+    assert get(port, "/services") == "[pay, stock]"
+    assert get(port, "/instances/pay") == "[a]"
+
+    assert get(port, "/call/stock") == "old"
+    cluster.register("stock", "new", ip="127.0.0.1", port=serve("new"))
+    wait_until("the app is called where it has moved", lambda: get(port, "/call/stock") == "new")
+    cluster.call("DELETE", "/v1/apps/stock/instances/new")
+    wait_until("the move is undone", lambda: get(port, "/call/stock") == "old")
+
+    disk.rmdir()
+    wait_until("it is unhealthy", lambda: state(cluster, "a") == "unhealthy")
+
+
+@pytest.mark.parametrize("boot", BOOTS)
+def test_a_gateway_has_a_route_to_each_app(boot: str, cluster: Cluster, programs: Programs, serve: Serve) -> None:
+    [port] = free_ports(1)
+    cluster.register("early", "a", ip="127.0.0.1", port=serve("early"))
+    cluster.call("PUT", "/v1/apps/empty", {})
+    settings = ["--spring.profiles.active=gateway", f"--server.port={port}", "--roster.register=false", elsewhere("stock", serve("old"))]
+    programs.start(spring(boot, "edge", "a", *settings), endpoints(cluster))
+    wait_until("an app in Roster has a route", lambda: get(port, "/early/name") == "early")
+    assert get(port, "/stock/name") == "old"
+
+    for app in ["late", "empty"]:
+        assert "404" in get(port, f"/{app}/name")
+        cluster.register(app, "a", ip="127.0.0.1", port=serve(app))
+        wait_until(f"{app} has a route", lambda: get(port, f"/{app}/name") == app)
+
+
+@pytest.mark.parametrize("boot", BOOTS)
+def test_a_service_with_only_a_grpc_server_listens_until_it_is_drained(boot: str, cluster: Cluster, programs: Programs) -> None:
+    service = programs.start(spring(boot, "pay", "a", "--spring.profiles.active=grpc", "--roster.drain-wait=60s"), endpoints(cluster))
+    wait_until("it is up", lambda: state(cluster, "a") == "up")
+    port, calls = cluster.get("/v1/apps/pay/instances/a")["port"], programs.folder / "calls"
+    with open(calls, "a") as output:
+        caller = programs.start(go("grpc-caller"), endpoints(cluster), output)
+    wait_until("it is called", lambda: "ok" in calls.read_text().split("\n"))
+
+    caller.send_signal(signal.SIGSTOP)
+    service.terminate()
+    wait_until("its drain waits for the caller", lambda: state(cluster, "a") == "draining")
+    socket.create_connection(("127.0.0.1", port)).close()
+
+    caller.send_signal(signal.SIGCONT)
+    assert service.wait(TIMEOUT) == 143
+    assert state(cluster, "a") is None
+
+
+def test_first_calls_wait_together_while_no_node_answers(cluster: Cluster, programs: Programs, serve: Serve) -> None:
+    [port] = free_ports(1)
+    cluster.register("stock", "new", ip="127.0.0.1", port=serve("new"))
+    programs.start(spring("boot-4", "pay", "a", f"--server.port={port}", elsewhere("stock", serve("old"))), endpoints(cluster))
+    wait_until("it is up", lambda: state(cluster, "a") == "up")
+
+    with ThreadPoolExecutor(9) as threads, contextlib.ExitStack() as outage:
+        for node in NODES:
+            outage.enter_context(cluster.frozen(node))
+        found = threads.submit(get, port, "/services")
+        calls = [threads.submit(get, port, "/call/stock") for _ in range(8)]
+        assert found.result() == "[stock]"
+        next(as_completed(calls))
+        # A call that now began an attempt of its own would get the instance in Roster.
+        outage.close()
+    assert [call.result() for call in calls] == ["old"] * 8
+    wait_until("Roster's instance is called", lambda: get(port, "/call/stock") == "new")
+    wait_until("Roster's apps are listed", lambda: get(port, "/services") == "[pay, stock]")
