@@ -23,7 +23,7 @@ import roster.client.Nodes;
 /**
  * Polls the machines that are assigned to this dashboard: fetches their metrics, sends heartbeats for machines that
  * cannot reach a node themselves, and has {@link RuleDelivery} deliver their rules. Only the poller's thread uses the
- * {@link Assigned} objects; periodic queries and heartbeats run on a background thread.
+ * {@link Assigned} objects; periodic queries and heartbeats run on background threads.
  */
 final class Poller {
     private static final Logger LOG = LoggerFactory.getLogger(Poller.class);
@@ -45,11 +45,10 @@ final class Poller {
      * polls. Such a machine has probably lost the connection to its node.
      */
     private static final long PROXY_HEARTBEAT_AFTER_MS = 20_000;
-    private static final int TIMEOUT_MS = 3_000;
     private static final Set<String> NO_RESOURCES = new HashSet<>(Arrays.asList(
         Constants.TOTAL_IN_RESOURCE_NAME, Constants.SYSTEM_LOAD_RESOURCE_NAME, Constants.CPU_USAGE_RESOURCE_NAME));
 
-    private final Nodes nodes;
+    private final ObservedHeartbeats heartbeats;
     private final MachineClient client;
     private final Worker worker;
     private final Machines machines;
@@ -64,7 +63,6 @@ final class Poller {
      * dashboard that dies, so that this dashboard can take over from it.
      */
     private final Map<String, MetricLog> peerProgress = new ConcurrentHashMap<>();
-    private volatile boolean canProxyHeartbeats = true;
     private boolean isAskingForHeartbeats;
     private long takeoverCheckedAt;
     private final ScheduledExecutorService thread = daemon("roster-poller");
@@ -72,7 +70,7 @@ final class Poller {
 
     Poller(Nodes nodes, MachineClient client, Worker worker, Machines machines, Rules rules, Metrics metrics,
            Others others, boolean adoptRules) {
-        this.nodes = nodes;
+        this.heartbeats = new ObservedHeartbeats(nodes);
         this.client = client;
         this.worker = worker;
         this.machines = machines;
@@ -332,20 +330,8 @@ final class Poller {
     private void proxyHeartbeat(Assigned machine) {
         boolean isSilent =
             System.currentTimeMillis() - machines.lastHeartbeat(machine) > PROXY_HEARTBEAT_AFTER_MS;
-        if (!canProxyHeartbeats || !isSilent) {
-            return;
+        if (isSilent) {
+            heartbeats.send(machine.app(), machine.address(), machine.record.getLong("incarnation"));
         }
-        String path = "/v1/apps/" + Nodes.encode(machine.app()) + "/instances/" + Nodes.encode(machine.address())
-            + "/heartbeat?observed=true&incarnation=" + machine.record.getString("incarnation");
-        background.execute(guarded(() -> {
-            try {
-                if (nodes.send("PUT", path, TIMEOUT_MS).status == 400) {
-                    LOG.info("These Roster nodes are too old to accept heartbeats on behalf of machines");
-                    canProxyHeartbeats = false;
-                }
-            } catch (IOException e) {
-                LOG.debug("Cannot send a heartbeat on behalf of {}: {}", machine.address(), e.toString());
-            }
-        }));
     }
 }
