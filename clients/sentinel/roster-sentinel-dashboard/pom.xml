@@ -68,8 +68,7 @@
                 <filter>
                   <artifact>roster:roster-client</artifact>
                   <includes>
-                    <include>roster/client/Credentials.class</include>
-                    <include>roster/client/Nodes*.class</include>
+                    <include>roster/**</include>
                   </includes>
                 </filter>
                 <filter>

@@ -62,6 +62,11 @@ public final class Registration implements AutoCloseable {
         refusal.thenAcceptAsync(why -> Background.notify(() -> listener.accept(why)), Background.THREADS);
     }
 
+    /** Returns the number of the instance's incarnation, which changes when it registers again after an eviction. */
+    public long incarnation() {
+        return current.number;
+    }
+
     /** Says whether the instance can serve. Only a change is written. */
     public void setHealth(Health status, String detail) throws RosterException {
         putHealth(status, detail).send();

@@ -69,6 +69,15 @@ final class DashboardProcess implements AutoCloseable {
         Runtime.getRuntime().addShutdownHook(new Thread(process::destroyForcibly));
     }
 
+    /** Returns the path of the dashboard's own instance in Roster's API. */
+    String instance() {
+        return "/v1/apps/sentinel-dashboard-workers/instances/127.0.0.1:" + port;
+    }
+
+    String log() throws Exception {
+        return Files.readString(output);
+    }
+
     /** Calls the dashboard's HTTP API, as its web UI does. */
     JSONObject call(String method, String path, JSONObject body) throws Exception {
         return JSON.parseObject(send(method, path, body).body());

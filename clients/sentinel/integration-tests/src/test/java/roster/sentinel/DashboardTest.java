@@ -177,6 +177,29 @@ class DashboardTest {
     }
 
     @Test
+    @Order(4)
+    void an_evicted_dashboard_joins_again_and_no_call_is_counted_twice() throws Exception {
+        assertEquals(200, new Nodes(cluster.nodes()).send("DELETE", second.instance(), 5_000).status);
+        long evicted = System.currentTimeMillis() / 1000 * 1000;
+        eventually("it is registered again", Duration.ofSeconds(30),
+            () -> cluster.get(second.instance()).containsKey("incarnation"));
+        awaitChart(services, evicted - 15_000, evicted + 1_000);
+    }
+
+    /** Waits until the second dashboard shows exactly the calls that the machines have logged between two times. */
+    private static void awaitChart(List<SampleProcess> machines, long fromMs, long toMs) throws Exception {
+        Map<Long, Long> logged = new TreeMap<>();
+        for (SampleProcess service : machines) {
+            eventually("the machine logs the last second", Duration.ofSeconds(60),
+                () -> !service.calls(toMs, toMs + 60_000).isEmpty());
+            service.calls(fromMs, toMs).forEach((second, calls) -> logged.merge(second, calls, Long::sum));
+        }
+        assertFalse(logged.isEmpty());
+        eventually("the chart shows " + logged, Duration.ofSeconds(60),
+            () -> logged.equals(second.chart(machines.get(0), fromMs, toMs)));
+    }
+
+    @Test
     @Order(5)
     void another_app_at_the_address_of_a_dead_machine_does_not_get_its_rules() throws Exception {
         SampleProcess dead = services.get(2);
@@ -212,6 +235,11 @@ class DashboardTest {
         assertEquals(0, third.call("POST", "/authority/rule", authorityRule(silent, "e", "x")).getIntValue("code"));
         eventually("the machine gets the rule", Duration.ofSeconds(15),
             () -> silent.command("getRules?type=authority").contains("\"e\""));
+
+        // A dashboard gives way to another process with its address.
+        String rival = "{\"ip\":\"127.0.0.1\",\"ttl\":\"3s\",\"metadata\":{\"key\":\"other\",\"path\":\"\"}}";
+        new Nodes(cluster.nodes()).send("PUT", second.instance() + "?takeover=true", 5_000, "application/json", rival);
+        eventually("it says so", Duration.ofSeconds(60), () -> second.log().contains("polls no machines any more"));
         second.close();
         second = third;
     }
@@ -270,6 +298,7 @@ class DashboardTest {
         List<Integer> known = second.machines("shop");
         cluster.kill(1);
         cluster.kill(2);
+        long lost = System.currentTimeMillis() / 1000 * 1000;
         assertEquals(known, second.machines("shop"));
         assertEquals(5, second.authorityRules(services.get(0)).size());
         JSONObject refusal = second.call("POST", "/authority/rule", authorityRule(services.get(0), "late", "x"));
@@ -280,5 +309,7 @@ class DashboardTest {
         assertTrue(refusal.getString("msg").startsWith("Roster: no answer from http://"), refusal.toString());
         eventually("pages say how old the state is", Duration.ofSeconds(30), () -> second
             .send("GET", "/app/shop/machines.json", null).headers().firstValue("Roster-Silent-Since").isPresent());
+        // It goes on polling after its TTL has passed.
+        awaitChart(services.subList(0, 2), lost + 3_000, lost + 6_000);
     }
 }

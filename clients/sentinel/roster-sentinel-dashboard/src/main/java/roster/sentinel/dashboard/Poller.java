@@ -65,6 +65,10 @@ final class Poller {
     private final Map<String, MetricLog> peerProgress = new ConcurrentHashMap<>();
     private boolean isAskingForHeartbeats;
     private long takeoverCheckedAt;
+    /** The last time in ms at which the other dashboards cannot have had this one's machines. */
+    private long safeAt;
+    /** The incarnation of this dashboard that has stored the metrics; 0 for none. */
+    private long incarnation;
     private final ScheduledExecutorService thread = daemon("roster-poller");
     private final ScheduledExecutorService background = daemon("roster-background");
 
@@ -115,13 +119,11 @@ final class Poller {
      * Drops all machines and metrics. Called when the other dashboards have taken over this one's machines: they fetch
      * the same metrics again, so the charts would otherwise count them twice.
      */
-    void evicted() {
-        thread.execute(() -> {
-            assigned.clear();
-            peerProgress.putAll(progress);
-            progress.clear();
-            metrics.clear();
-        });
+    private void evicted() {
+        assigned.clear();
+        peerProgress.putAll(progress);
+        progress.clear();
+        metrics.clear();
     }
 
     /** Returns how far this dashboard has read each machine's metric log. */
@@ -144,6 +146,11 @@ final class Poller {
         long now = System.currentTimeMillis();
         progress.values().removeIf(log -> log.until < now - Metrics.KEPT_MS);
         peerProgress.values().removeIf(log -> log.until < now - Metrics.KEPT_MS);
+        long current = worker.incarnation();
+        if (current != incarnation) {
+            incarnation = current;
+            evicted();
+        }
         noticeTakeover(now);
         followAssignments(now);
         Set<Long> alive = worker.incarnations();
@@ -194,8 +201,9 @@ final class Poller {
      * because a dashboard that cannot reach any Roster node does not learn of its eviction.
      */
     private void noticeTakeover(long now) {
-        long confirmed = worker.confirmedAt();
-        if (now - confirmed < WINDOW_MS || now - takeoverCheckedAt < WINDOW_MS) {
+        safeAt = worker.isSafe() ? now : safeAt;
+        long confirmed = safeAt - worker.safeMs();
+        if (safeAt == now || now - takeoverCheckedAt < WINDOW_MS) {
             return;
         }
         takeoverCheckedAt = now;
@@ -204,7 +212,7 @@ final class Poller {
         // A takeover also shows in machines that this dashboard polled earlier. If the other dashboards consider this
         // one dead, they fetch those old metrics again and remove its entries from storedBy.
         Predicate<String> isReadAgain =
-            key -> progress.containsKey(key) && !present.get(key).storedBy.containsValue(worker.incarnation());
+            key -> progress.containsKey(key) && !present.get(key).storedBy.containsValue(incarnation);
         if (present.keySet().stream().anyMatch(isReadAgain.or(assigned::containsKey))) {
             LOG.warn("The other dashboards took over this one's machines, because it reaches no Roster node");
             worker.suspend();
@@ -215,20 +223,14 @@ final class Poller {
     private void followAssignments(long now) {
         Map<String, JSONObject> records = machines.records();
         Map<String, String> owners = owners(records);
-        List<JSONObject> revoked = new ArrayList<>();
         List<String> added = new ArrayList<>();
-        Map<String, JSONObject> assignments = worker.assignments();
+        Set<String> assignments = worker.assignments();
         assigned.values().removeIf(machine -> !machine.isBusy
-            && !(assignments.containsKey(machine.key) && records.containsKey(machine.key)));
-        assignments.forEach((key, assignment) -> {
+            && !(assignments.contains(machine.key) && records.containsKey(machine.key)));
+        assignments.forEach(key -> {
             Assigned machine = assigned.get(key);
             JSONObject record = records.get(key);
-            if (assignment.getBooleanValue("revoking")) {
-                if (machine == null || !machine.isBusy) {
-                    assigned.remove(key);
-                    revoked.add(assignment);
-                }
-            } else if (record != null && key.equals(owners.get(record.getString("id")))) {
+            if (record != null && key.equals(owners.get(record.getString("id")))) {
                 if (machine == null) {
                     added.add(key);
                     return;
@@ -239,9 +241,6 @@ final class Poller {
                 machine.record = record;
             }
         });
-        if (!revoked.isEmpty()) {
-            worker.release(revoked);
-        }
         if (!added.isEmpty()) {
             Map<String, MetricLog> present = others.progress();
             for (String key : added) {
@@ -250,6 +249,7 @@ final class Poller {
                 assigned.put(key, new Assigned(key, records.get(key), log == null ? new MetricLog() : log, now));
             }
         }
+        worker.releaseAllBut(assigned.keySet());
     }
 
     /** Maps each address to the key of the machine that registered there most recently. */
@@ -265,7 +265,7 @@ final class Poller {
      * metrics that a live dashboard already stores.
      */
     private void fetch(Assigned machine, long window, Set<Long> alive) {
-        long self = worker.incarnation();
+        long self = incarnation;
         long from = Math.max(machine.log.missingFrom(alive), window - Metrics.KEPT_MS);
         machine.asked = window;
         if (machine.log.until >= window) {

@@ -1,7 +1,6 @@
 package roster.sentinel.dashboard;
 
 import com.alibaba.csp.sentinel.util.HostNameUtil;
-import java.util.function.Supplier;
 import org.springframework.beans.factory.ObjectProvider;
 import org.springframework.beans.factory.config.ConfigurableListableBeanFactory;
 import org.springframework.beans.factory.support.BeanDefinitionRegistry;
@@ -114,9 +113,7 @@ public class RosterAutoConfiguration implements ApplicationListener<WebServerIni
     public void onApplicationEvent(WebServerInitializedEvent event) {
         String address = settings.getAddress() == null ? HostNameUtil.getIp() : settings.getAddress();
         String path = event.getApplicationContext().getEnvironment().getProperty("server.servlet.context-path", "");
-        Supplier<Poller> current = () -> poller;
-        worker = new Worker(nodes, settings, address, event.getWebServer().getPort(), path.replaceAll("/+$", ""),
-            () -> current.get().evicted());
+        worker = new Worker(nodes, settings, address, event.getWebServer().getPort(), path.replaceAll("/+$", ""));
         poller = new Poller(nodes, client, worker, machines, rules, metrics, others, settings.isAdoptRules());
     }
 

@@ -49,9 +49,7 @@ final class Watch {
         thread.start();
     }
 
-    /**
-     * Returns the watched objects by {@link #key}. A shard has the key of the instance that it stands for.
-     */
+    /** Returns the watched objects by {@link #key}. */
     Map<String, JSONObject> values() {
         return values;
     }
@@ -135,12 +133,6 @@ final class Watch {
     }
 
     private static String key(JSONObject event) {
-        String shard = event.getString("shard");
-        if (shard == null) {
-            return key(event.getString("app"), event.getString("id"));
-        }
-        // A shard's id is `app/instance`, in which only the app is percent-encoded.
-        int slash = shard.indexOf('/');
-        return key(Nodes.decode(shard.substring(0, slash)), shard.substring(slash + 1));
+        return key(event.getString("app"), event.getString("id"));
     }
 }

@@ -1,26 +1,31 @@
 package roster.sentinel.dashboard;
 
 import com.alibaba.fastjson.JSON;
-import com.alibaba.fastjson.JSONArray;
 import com.alibaba.fastjson.JSONObject;
 import com.alibaba.fastjson.serializer.SerializerFeature;
 import java.io.IOException;
 import java.util.ArrayList;
 import java.util.Collections;
+import java.util.HashMap;
 import java.util.HashSet;
 import java.util.List;
 import java.util.Map;
 import java.util.Set;
 import java.util.UUID;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ConcurrentHashMap;
 import org.slf4j.Logger;
 import org.slf4j.LoggerFactory;
+import roster.client.Instance;
 import roster.client.Nodes;
+import roster.client.Registration;
+import roster.client.Roster;
+import roster.client.ShardWorker;
 
 /** This dashboard as a worker of a shard set: its registration, and the Sentinel machines that it must poll. */
-final class Worker {
+final class Worker implements ShardWorker.Listener {
     private static final Logger LOG = LoggerFactory.getLogger(Worker.class);
     private static final int TIMEOUT_MS = 3_000;
-    private static final int ATTEMPTS_MAX = 10;
     private static final String JSON_TYPE = "application/json";
 
     /**
@@ -30,54 +35,93 @@ final class Worker {
     final String key = UUID.randomUUID().toString();
     private final Nodes nodes;
     private final RosterProperties settings;
-    private final String address;
-    private final int port;
-    private final String path;
     private final String id;
-    private final Runnable evicted;
-    private final Watch assignments;
     private final Watch dashboards;
-    /** The number by which Roster identifies this dashboard's current registration, or 0 while it has none. */
-    private volatile long incarnation;
-    private volatile boolean replaced;
-    /** True if this dashboard cannot reach any node, and the other dashboards have taken over its machines. */
-    private volatile boolean suspended;
-    private volatile long confirmedAt = System.currentTimeMillis();
-
+    /** The machines whose shards this dashboard holds, by {@link Watch#key}. */
+    private final Set<String> held = ConcurrentHashMap.newKeySet();
     /**
-     * @param path    this dashboard's servlet context path, without a trailing slash
-     * @param evicted runs when the other dashboards have taken over this one's machines
+     * The machines that it held when its heartbeats failed. It goes on polling them, so that the charts have no gap
+     * while no node answers any dashboard.
      */
-    Worker(Nodes nodes, RosterProperties settings, String address, int port, String path, Runnable evicted) {
+    private final Set<String> kept = ConcurrentHashMap.newKeySet();
+    /** The machines that move to another dashboard as soon as the poller has let go of them. */
+    private final Map<String, CompletableFuture<Void>> revoked = new ConcurrentHashMap<>();
+    /** Null until a node has answered, and after another dashboard has taken this one's id. */
+    private volatile Registration registration;
+
+    /** @param path this dashboard's servlet context path, without a trailing slash */
+    Worker(Nodes nodes, RosterProperties settings, String address, int port, String path) {
         this.nodes = nodes;
         this.settings = settings;
-        this.address = address;
-        this.port = port;
-        this.path = path;
         this.id = Nodes.address(address, port);
-        this.evicted = evicted;
-        String group = Nodes.encode(settings.getGroup());
-        this.assignments = new Watch(nodes, "kind=worker&app=" + group + "&set=" + group + "&id=" + Nodes.encode(id),
-            () -> { });
-        this.dashboards = new Watch(nodes, "kind=instance&app=" + group, () -> { });
-        Thread thread = new Thread(this::run, "roster-worker");
+        this.dashboards = new Watch(nodes, "kind=instance&app=" + Nodes.encode(settings.getGroup()), () -> { });
+        Map<String, String> metadata = new HashMap<>();
+        metadata.put("key", key);
+        metadata.put("path", path);
+        Instance self =
+            Instance.of(settings.getGroup(), id, address, port).withTtl(settings.getTtl()).withMetadata(metadata);
+        Thread thread = new Thread(() -> run(self), "roster-worker");
         thread.setDaemon(true);
         thread.start();
     }
 
-    /** Returns the shards assigned to this dashboard, one per machine to poll, by the machine's {@link Watch#key}. */
-    Map<String, JSONObject> assignments() {
-        return replaced || suspended ? Collections.emptyMap() : assignments.values();
+    @Override
+    public void start(String shard, long fencingToken) {
+        held.add(machine(shard));
     }
 
-    /** Returns when a node last confirmed this dashboard's registration, in ms since 1970. */
-    long confirmedAt() {
-        return confirmedAt;
+    @Override
+    public void stop(String shard, long fencingToken) {
+        String machine = machine(shard);
+        if (isSafe()) {
+            held.remove(machine);
+            revoked.computeIfAbsent(machine, unused -> new CompletableFuture<>()).join();
+            revoked.remove(machine);
+        } else {
+            kept.add(machine);
+            held.remove(machine);
+        }
+    }
+
+    /** A shard's id is {@code app/instance}, in which only the app is percent-encoded. */
+    private static String machine(String shard) {
+        int slash = shard.indexOf('/');
+        return Watch.key(Nodes.decode(shard.substring(0, slash)), shard.substring(slash + 1));
+    }
+
+    /** Returns the machines to poll, by {@link Watch#key}. */
+    Set<String> assignments() {
+        if (registration == null || isSafe()) {
+            kept.clear();
+        }
+        Set<String> machines = new HashSet<>(held);
+        machines.addAll(kept);
+        return machines;
+    }
+
+    /** Lets the revoked machines move to their next worker, except those that are still polled. */
+    void releaseAllBut(Set<String> polled) {
+        revoked.forEach((machine, released) -> {
+            if (!polled.contains(machine)) {
+                released.complete(null);
+            }
+        });
+    }
+
+    /** Returns whether the other dashboards cannot have taken over this one's machines. */
+    boolean isSafe() {
+        Registration current = registration;
+        return current != null && current.isSafe();
+    }
+
+    /** Returns for how many ms after a heartbeat {@link #isSafe} is true. */
+    long safeMs() {
+        return settings.getTtl().toMillis() * 4 / 5;
     }
 
     /** Stops polling the Sentinel machines until a Roster node answers again. */
     void suspend() {
-        suspended = true;
+        kept.clear();
     }
 
     /** Returns the instance records of the other dashboards. */
@@ -87,50 +131,37 @@ final class Worker {
         return others;
     }
 
+    /** Returns the number by which Roster identifies this dashboard's current registration, or 0 while it has none. */
     long incarnation() {
-        return incarnation;
+        Registration current = registration;
+        return current == null ? 0 : current.incarnation();
     }
 
     /** Returns the numbers that identify the current registrations of all dashboards, including this one. */
     Set<Long> incarnations() {
         Set<Long> all = new HashSet<>();
         others().forEach(record -> all.add(record.getLong("incarnation")));
-        all.add(incarnation);
+        all.add(incarnation());
         return all;
     }
 
-    /**
-     * Releases revoked shards, so that their machines move to the next worker. If the request fails, the assignments
-     * remain marked as revoked, so the poller calls this method again on its next tick.
-     */
-    void release(List<JSONObject> revoked) {
-        JSONArray shards = new JSONArray();
-        for (JSONObject assignment : revoked) {
-            shards.add(new JSONObject()
-                .fluentPut("shard", assignment.getString("shard"))
-                .fluentPut("fencing_token", assignment.getLong("fencing_token")));
-        }
-        String body = new JSONObject().fluentPut("shards", shards).toJSONString();
-        String group = Nodes.encode(settings.getGroup());
-        try {
-            nodes.send("POST", "/v1/shard-sets/" + group + "/workers/" + Nodes.encode(id) + "/release", TIMEOUT_MS,
-                JSON_TYPE, body);
-        } catch (IOException e) {
-            LOG.warn("Machines are handed over later: {}", e.getMessage());
-        }
-    }
-
-    private void run() {
-        while (!replaced) {
-            long now = System.currentTimeMillis();
+    /** Begins to work as soon as a node answers. Each new incarnation may be in a new cluster, which lacks the set. */
+    private void run(Instance self) {
+        Registration own = null;
+        long served = 0;
+        while (own == null || registration != null) {
             try {
-                if (incarnation == 0) {
-                    register();
-                } else {
-                    heartbeat();
+                if (own == null) {
+                    own = new Roster(nodes, null).work(settings.getGroup(), self, this).registration();
+                    registration = own;
+                    own.onEnded(this::ended);
                 }
-                confirmedAt = now;
-                suspended = false;
+                long incarnation = own.incarnation();
+                if (incarnation != served) {
+                    createShardSet();
+                    served = incarnation;
+                    LOG.info("Registered in Roster as {}, incarnation {}", id, incarnation);
+                }
             } catch (IOException | RuntimeException e) {
                 LOG.warn("This dashboard shows what it knew, and saves no rules, until a Roster node answers: {}",
                     e.getMessage());
@@ -141,51 +172,12 @@ final class Worker {
                 return;
             }
         }
-        LOG.error("Another dashboard registered with the same address {}, so this one polls no machines any more. "
-            + "Set roster.address to an address of its own and restart it", id);
     }
 
-    private String instance() {
-        return "/v1/apps/" + Nodes.encode(settings.getGroup()) + "/instances/" + Nodes.encode(id);
-    }
-
-    private void register() throws IOException {
-        String record = new JSONObject()
-            .fluentPut("ip", address)
-            .fluentPut("port", port)
-            .fluentPut("ttl", settings.getTtl().toMillis() + "ms")
-            .fluentPut("metadata", new JSONObject().fluentPut("key", key).fluentPut("path", path)).toJSONString();
-        Nodes.Response response = takeOver(record);
-        for (int i = 1; i < ATTEMPTS_MAX && response.status == 412; i++) {
-            response = takeOver(record);
-        }
-        if (response.status >= 400) {
-            throw new IOException("not registered: " + response);
-        }
-        createShardSet();
-        incarnation = JSON.parseObject(response.body).getLong("incarnation");
-        LOG.info("Registered in Roster as {}, incarnation {}", id, incarnation);
-    }
-
-    /**
-     * Registers this process, replacing the current registration of its id, if any. The write is conditional, and
-     * returns 412 if that registration has changed since it was read. Without the condition, a delayed request could
-     * take effect after its retry on another node has succeeded, and replace the new registration.
-     */
-    private Nodes.Response takeOver(String record) throws IOException {
-        JSONObject present = present();
-        return nodes.send("PUT", instance() + "?takeover=true", TIMEOUT_MS, JSON_TYPE, record,
-            present == null ? "If-None-Match" : "If-Match",
-            present == null ? "*" : "\"r" + present.getLong("revision") + "\"");
-    }
-
-    /** Reads the instance that is registered under this dashboard's id. Returns null if there is none. */
-    private JSONObject present() throws IOException {
-        Nodes.Response response = nodes.send("GET", instance(), TIMEOUT_MS);
-        if (response.status != 200 && response.status != 404) {
-            throw new IOException("GET " + instance() + ": " + response);
-        }
-        return response.status == 404 ? null : JSON.parseObject(response.body);
+    private void ended(IOException refusal) {
+        registration = null;
+        LOG.error("This dashboard polls no machines any more: {}. If another one has registered with the same address "
+            + "{}, set roster.address to an address of its own and restart it", refusal.getMessage(), id);
     }
 
     /** Creates the shard set of all machines. If it exists, its settings stay as they are. */
@@ -210,29 +202,5 @@ final class Worker {
     private Nodes.Response create(String set, JSONObject body) throws IOException {
         String text = JSON.toJSONString(body, SerializerFeature.WriteMapNullValue);
         return nodes.send("PUT", set, TIMEOUT_MS, JSON_TYPE, text, "If-None-Match", "*");
-    }
-
-    private void heartbeat() throws IOException {
-        Nodes.Response response =
-            nodes.send("PUT", instance() + "/heartbeat?incarnation=" + incarnation, TIMEOUT_MS);
-        if (response.status == 409 && !isOwn(present())) {
-            evicted.run();
-            replaced = true;
-        } else if (response.status == 404 || response.status == 409) {
-            LOG.warn("The other dashboards took over this one's machines; it registers again");
-            incarnation = 0;
-            evicted.run();
-            register();
-        } else if (response.status >= 400) {
-            throw new IOException("heartbeat refused: " + response);
-        }
-    }
-
-    /**
-     * Returns whether this process registered the given instance. Compares the secret key, not {@link #incarnation}:
-     * a delayed request of this process may have registered it again after an eviction, with another incarnation.
-     */
-    private boolean isOwn(JSONObject record) {
-        return record != null && key.equals(record.getJSONObject("metadata").getString("key"));
     }
 }
