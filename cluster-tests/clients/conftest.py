@@ -33,10 +33,10 @@ def java(main: str, classes: str | None = None) -> list[str]:
     return ["java", *options, "-cp", classes or os.environ["JAVA_CLASSES"], f"drivers.{main}"]
 
 
-def spring(boot: str, app: str, name: str, *more: str) -> list[str]:
+def spring(boot: str, app: str, name: str, *more: str, profile: str = "web") -> list[str]:
     built = f"{os.environ['SPRING_BUILDS']}/{boot}/target"
-    service = java("Service", f"{built}/classes:{built}/dependency/*")
-    return [*service, f"--spring.application.name={app}", f"--roster.instance.id={name}", *more]
+    service = java("Service", f"{built}/classes:{built}/{'web' if profile == 'web' else 'dependency'}/*")
+    return [*service, f"--spring.profiles.active={profile}", f"--spring.application.name={app}", f"--roster.instance.id={name}", *more]
 
 
 def endpoints(cluster: Cluster, first: str = "1") -> str:

@@ -79,8 +79,8 @@ def test_a_gateway_has_a_route_to_each_app(boot: str, cluster: Cluster, programs
     [port] = free_ports(1)
     cluster.register("early", "a", ip="127.0.0.1", port=serve("early"))
     cluster.call("PUT", "/v1/apps/empty", {})
-    settings = ["--spring.profiles.active=gateway", f"--server.port={port}", "--roster.register=false", elsewhere("stock", serve("old"))]
-    programs.start(spring(boot, "edge", "a", *settings), endpoints(cluster))
+    settings = [f"--server.port={port}", "--roster.register=false", elsewhere("stock", serve("old"))]
+    programs.start(spring(boot, "edge", "a", *settings, profile="gateway"), endpoints(cluster))
     wait_until("an app in Roster has a route", lambda: get(port, "/early/name") == "early")
     assert get(port, "/stock/name") == "old"
 
@@ -92,7 +92,7 @@ def test_a_gateway_has_a_route_to_each_app(boot: str, cluster: Cluster, programs
 
 @pytest.mark.parametrize("boot", BOOTS)
 def test_a_service_with_only_a_grpc_server_listens_until_it_is_drained(boot: str, cluster: Cluster, programs: Programs) -> None:
-    service = programs.start(spring(boot, "pay", "a", "--spring.profiles.active=grpc", "--roster.drain-wait=60s"), endpoints(cluster))
+    service = programs.start(spring(boot, "pay", "a", "--roster.drain-wait=60s", profile="grpc"), endpoints(cluster))
     wait_until("it is up", lambda: state(cluster, "a") == "up")
     port, calls = cluster.get("/v1/apps/pay/instances/a")["port"], programs.folder / "calls"
     with open(calls, "a") as output:

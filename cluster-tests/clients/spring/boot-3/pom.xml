@@ -12,20 +12,32 @@
     <dependency><groupId>roster</groupId><artifactId>roster-spring-boot-starter</artifactId><version>0.1.0</version></dependency>
     <dependency><groupId>org.springframework.boot</groupId><artifactId>spring-boot-starter-web</artifactId></dependency>
     <dependency><groupId>org.springframework.boot</groupId><artifactId>spring-boot-starter-actuator</artifactId></dependency>
-    <dependency><groupId>org.springframework.cloud</groupId><artifactId>spring-cloud-starter-gateway-server-webflux</artifactId></dependency>
-    <dependency><groupId>net.devh</groupId><artifactId>grpc-server-spring-boot-starter</artifactId><version>3.1.0.RELEASE</version></dependency>
+    <dependency>
+      <groupId>org.springframework.cloud</groupId><artifactId>spring-cloud-starter-gateway-server-webflux</artifactId>
+      <scope>provided</scope>
+    </dependency>
+    <dependency>
+      <groupId>net.devh</groupId><artifactId>grpc-server-spring-boot-starter</artifactId><version>3.1.0.RELEASE</version>
+      <scope>provided</scope>
+    </dependency>
     <dependency>
       <groupId>drivers</groupId><artifactId>drivers</artifactId><version>1</version>
       <exclusions><exclusion><groupId>*</groupId><artifactId>*</artifactId></exclusion></exclusions>
     </dependency>
   </dependencies>
-  <!-- The class path is target/classes:target/dependency/* -->
+  <!-- The class path is target/classes:target/dependency/*. With target/web/* instead, a web service starts sooner. -->
   <build>
     <sourceDirectory>../src</sourceDirectory>
     <resources><resource><directory>../resources</directory></resource></resources>
     <plugins><plugin>
       <artifactId>maven-dependency-plugin</artifactId>
-      <executions><execution><phase>package</phase><goals><goal>copy-dependencies</goal></goals></execution></executions>
+      <executions>
+        <execution><goals><goal>copy-dependencies</goal></goals><phase>package</phase></execution>
+        <execution>
+          <id>web</id><goals><goal>copy-dependencies</goal></goals><phase>package</phase>
+          <configuration><includeScope>runtime</includeScope><outputDirectory>target/web</outputDirectory></configuration>
+        </execution>
+      </executions>
     </plugin></plugins>
   </build>
 </project>

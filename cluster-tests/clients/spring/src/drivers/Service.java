@@ -1,7 +1,5 @@
 package drivers;
 
-import io.grpc.BindableService;
-import io.grpc.ServerServiceDefinition;
 import org.springframework.beans.factory.ObjectProvider;
 import org.springframework.boot.ApplicationRunner;
 import org.springframework.boot.SpringApplication;
@@ -11,7 +9,6 @@ import org.springframework.cloud.client.ServiceInstance;
 import org.springframework.cloud.client.discovery.DiscoveryClient;
 import org.springframework.cloud.client.loadbalancer.LoadBalanced;
 import org.springframework.context.annotation.Bean;
-import org.springframework.context.annotation.Profile;
 import org.springframework.web.bind.annotation.GetMapping;
 import org.springframework.web.bind.annotation.PathVariable;
 import org.springframework.web.bind.annotation.PostMapping;
@@ -52,13 +49,6 @@ public class Service {
     @GetMapping("/call/{app}")
     String call(@PathVariable String app) {
         return http.getObject().build().get().uri("http://" + app + "/name").retrieve().body(String.class);
-    }
-
-    /** Spring Boot starts no gRPC server without a service. */
-    @Bean
-    @Profile("grpc")
-    BindableService payments() {
-        return () -> ServerServiceDefinition.builder("Payments").build();
     }
 
     @Bean
