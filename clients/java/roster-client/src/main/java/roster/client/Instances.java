@@ -1,11 +1,7 @@
 package roster.client;
 
 import com.google.gson.JsonObject;
-import com.google.gson.JsonParser;
-import java.io.BufferedReader;
 import java.io.IOException;
-import java.io.InputStreamReader;
-import java.net.SocketTimeoutException;
 import java.nio.charset.StandardCharsets;
 import java.nio.file.Files;
 import java.nio.file.Paths;
@@ -34,30 +30,16 @@ public final class Instances implements AutoCloseable {
     private static final double COLD = 0.1;
     /** The longest time for which a call to an instance that is out of service delays a drain. */
     private static final long CALLS_END_WITHIN_MS = 5_000;
-    /** Drains pass over a subscriber that no node has served for this long. */
-    private static final long LEASE_MS = 5_000;
-    /** Nodes send a subscriber a line every second. */
-    private static final int SILENCE_MS_MAX = 2_000;
-    private static final long START_WITHIN_MS = 5_000;
-    private static final int LINE_CHARS_MAX = 1 << 20;
 
     private final Nodes nodes;
     private final String app;
-    private final String ownApp;
     private final String id;
-    private final CompletableFuture<Void> loaded = new CompletableFuture<>();
+    private final Watch watch;
     private final List<Notifier> listeners = new CopyOnWriteArrayList<>();
     private volatile Map<String, Member> members = Collections.emptyMap();
     private volatile long warmUpMs;
-    private volatile IOException failure;
-    private volatile boolean isClosed;
-    /** The last time at which a node said that the list lacks no change. */
-    private volatile long confirmedMs;
 
     // Only the thread of the watch uses these.
-    private String position;
-    /** The number of streams in a row that fell silent before they confirmed the list. */
-    private int silences;
     private final List<Calls> former = new ArrayList<>();
     /** What the last request for an acknowledgement waits for. */
     private CompletableFuture<Void> listenersTold = CompletableFuture.completedFuture(null);
@@ -119,15 +101,17 @@ public final class Instances implements AutoCloseable {
     Instances(Nodes nodes, String app, String ownApp) throws RosterException {
         this.nodes = nodes;
         this.app = app;
-        this.ownApp = ownApp;
         id = String.format("%.100s-%012x", hostName(), Call.random(1L << 47));
-        Background.start("watch", this::follow);
+        String query = "kind=app,instance&app=" + Nodes.encode(app)
+            + "&subscriber=" + Nodes.encode(id) + (ownApp == null ? "" : "&subscriber_app=" + Nodes.encode(ownApp));
+        watch = new Watch(nodes, query, this::publish, this::asked);
         try {
-            loaded.get();
+            watch.loaded.get();
         } catch (InterruptedException e) {
-            isClosed = true;
+            watch.close();
             throw Call.interrupted("the instances of " + app, e);
         } catch (ExecutionException e) {
+            watch.close();
             throw Call.unanswered("cannot follow " + app + ": " + e.getCause().getMessage(), e);
         }
     }
@@ -181,12 +165,12 @@ public final class Instances implements AutoCloseable {
 
     /** Returns whether no node has confirmed the list for 5 s, so that drains may have passed this cache over. */
     public boolean isOld() {
-        return Call.nowMs() - confirmedMs > LEASE_MS;
+        return Call.nowMs() - watch.confirmedMs > Watch.LEASE_MS;
     }
 
     /** Returns why the list may be outdated, such as a revoked token or an outage. The cache keeps trying. */
     public Optional<IOException> failure() {
-        return Optional.ofNullable(failure);
+        return Optional.ofNullable(watch.failure);
     }
 
     /**
@@ -196,93 +180,8 @@ public final class Instances implements AutoCloseable {
      */
     @Override
     public void close() throws RosterException {
-        isClosed = true;
+        watch.close();
         new Call(nodes, "DELETE", Call.path("subscribers", id)).send();
-    }
-
-    private void follow() {
-        String watch = "/v1/watch?kind=app,instance&restart=initial-state&app=" + Nodes.encode(app)
-            + "&subscriber=" + Nodes.encode(id) + (ownApp == null ? "" : "&subscriber_app=" + Nodes.encode(ownApp));
-        long giveUp = Call.nowMs() + START_WITHIN_MS;
-        for (int failures = 0; !isClosed; Call.sleep(Call.random(100 << Math.min(failures++, 3)))) {
-            String path = position == null ? watch : watch + "&from=" + position;
-            String node = null;
-            long began = Call.nowMs();
-            long before = confirmedMs;
-            // A busy node must get the time to send one initial state or large revision.
-            int silenceMs = SILENCE_MS_MAX << silences;
-            boolean isAtFault = false;
-            try (BufferedReader lines = new BufferedReader(new InputStreamReader(
-                nodes.open(path, silenceMs, "Accept", "application/x-ndjson"), StandardCharsets.UTF_8))) {
-                node = nodes.current();
-                failure = null;
-                failures = 0;
-                isAtFault = read(lines, silenceMs);
-            } catch (IOException | RuntimeException e) {
-                isAtFault = e instanceof SocketTimeoutException;
-                if (isAtFault && confirmedMs == before) {
-                    silences = Math.min(silences + 1, 4);
-                }
-                if (node == null && failure == null) {
-                    Background.LOG.warning("the instances of " + app + " may be outdated: " + e.getMessage());
-                }
-                failure = node != null ? null : e instanceof IOException ? (IOException) e : new IOException(e);
-                if (Call.nowMs() >= giveUp && loaded.completeExceptionally(e)) {
-                    return;
-                }
-            }
-            // Proxies end connections. If the node is gone, the next attempt shows it.
-            if (isAtFault || Call.nowMs() - began < Call.SERVED_AFTER_MS) {
-                nodes.leave(node);
-            }
-        }
-    }
-
-    /**
-     * Applies the events of each revision together, and those of an initial state. Returns whether the node has said that
-     * another one must be asked.
-     */
-    private boolean read(BufferedReader lines, int silenceMs) throws IOException {
-        List<JsonObject> events = new ArrayList<>();
-        long heardMs = Call.nowMs();
-        for (String line = readLine(lines); line != null && !isClosed; line = readLine(lines)) {
-            if (Call.nowMs() - heardMs > Math.max(silenceMs, LEASE_MS)) {
-                throw new SocketTimeoutException("this process has paused, so the lines in the connection are old");
-            }
-            heardMs = Call.nowMs();
-            JsonObject event = JsonParser.parseString(line).getAsJsonObject();
-            String type = event.get("event").getAsString();
-            boolean isChange = type.equals("put") || type.equals("delete");
-            if (isChange) {
-                events.add(event);
-            }
-            if (type.equals("bookmark") || type.equals("initial-state-end")) {
-                confirmedMs = heardMs;
-                silences = 0;
-            }
-            if (type.equals("compacted") || type.equals("initial-state-begin")) {
-                position = null;
-                events.clear();
-            } else if (type.equals("initial-state-end") || isChange && position != null && !event.has("more")) {
-                publish(events, position == null);
-                position = event.get("revision").getAsString();
-                events.clear();
-            } else if (type.equals("bookmark")) {
-                position = event.get("revision").getAsString();
-            } else if (type.equals("ack-request") && listenersTold.isDone()) {
-                // Requests must not pile up behind a listener that hangs. The node asks again.
-                List<Calls> open = new ArrayList<>(former);
-                listenersTold = CompletableFuture.allOf(listeners.stream().map(Notifier::told).toArray(CompletableFuture<?>[]::new));
-                listenersTold.thenRunAsync(() -> acknowledge(event.get("revision").getAsLong(), open), Background.THREADS);
-            } else if (type.equals("bye")) {
-                return true;
-            }
-            // The limit of an open connection cannot be lowered.
-            if (silences == 0 && silenceMs > SILENCE_MS_MAX) {
-                break;
-            }
-        }
-        return false;
     }
 
     /** Operators find a stalled subscriber by its host. {@code InetAddress} would wait for DNS. */
@@ -292,20 +191,6 @@ public final class Instances implements AutoCloseable {
         } catch (IOException e) {
             return System.getenv().getOrDefault("HOSTNAME", System.getenv().getOrDefault("COMPUTERNAME", "java"));
         }
-    }
-
-    /** Returns null at the end of the stream. */
-    private static String readLine(BufferedReader lines) throws IOException {
-        StringBuilder line = new StringBuilder();
-        for (int next = lines.read(); next != '\n'; next = lines.read()) {
-            if (next < 0) {
-                return null;
-            }
-            if (line.append((char) next).length() > LINE_CHARS_MAX) {
-                throw new IOException("a line of the watch is longer than " + LINE_CHARS_MAX + " characters; check that the address is a node's");
-            }
-        }
-        return line.toString();
     }
 
     private void publish(List<JsonObject> events, boolean isInitial) {
@@ -340,7 +225,15 @@ public final class Instances implements AutoCloseable {
         });
         former.removeIf(Calls::areOver);
         listeners.forEach(Notifier::changed);
-        loaded.complete(null);
+    }
+
+    private void asked(long revision) {
+        // Requests must not pile up behind a listener that hangs. The node asks again.
+        if (listenersTold.isDone()) {
+            List<Calls> open = new ArrayList<>(former);
+            listenersTold = CompletableFuture.allOf(listeners.stream().map(Notifier::told).toArray(CompletableFuture<?>[]::new));
+            listenersTold.thenRunAsync(() -> acknowledge(revision, open), Background.THREADS);
+        }
     }
 
     private void acknowledge(long revision, List<Calls> former) {

@@ -168,7 +168,7 @@ public final class Nodes {
      * Opens a streaming response, such as a watch, on the first node that accepts the request. Reading from the stream
      * fails if no data arrives for {@code silenceMs}.
      */
-    public InputStream open(String path, int silenceMs, String... headers) throws IOException {
+    InputStream open(String path, int silenceMs, String... headers) throws IOException {
         List<String> urls = this.urls;
         int first = current;
         StringBuilder failures = new StringBuilder();
@@ -191,12 +191,12 @@ public final class Nodes {
     }
 
     /** Makes the next request begin at another node. */
-    public void skip() {
+    private void skip() {
         current = (current + 1) % urls.size();
     }
 
     /** Reads the token's file again, after a node ended a watch because the token lost its grants. */
-    public void readToken() {
+    void readToken() {
         credentials.readAgain(null);
     }
 

@@ -53,6 +53,21 @@ public final class Roster {
         return new Registration(nodes, instance, true);
     }
 
+    /**
+     * Begins to watch any objects, and returns at once. If the listener throws, it gets the same events again.
+     *
+     * @param query the encoded parameters of {@code GET /v1/watch} that select them, such as {@code kind=document&app=pay}
+     */
+    public Watch watch(String query, Watch.Listener listener) {
+        return new Watch(nodes, query, (events, isInitial) -> {
+            List<String> texts = new ArrayList<>();
+            events.forEach(event -> texts.add(event.toString()));
+            if (!Background.notify(() -> listener.changed(texts, isInitial))) {
+                throw new IllegalStateException("the listener has failed");
+            }
+        }, null);
+    }
+
     /** Keeps the instances of an app in memory, and returns once it has them. The app need not exist yet. */
     public Instances follow(String app) throws RosterException {
         return new Instances(nodes, app, this.app);

@@ -9,7 +9,7 @@ import roster.sentinel.RuleKind;
 
 /** A machine that is assigned to this dashboard. Only the poller's thread uses it. */
 final class Assigned {
-    /** The machine's key, as returned by {@link Watch#key}. */
+    /** The machine's key, as returned by {@link Mirror#key}. */
     final String key;
     /** The machine's record in Roster. */
     JSONObject record;

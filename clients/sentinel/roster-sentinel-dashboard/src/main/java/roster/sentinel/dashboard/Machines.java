@@ -32,7 +32,7 @@ class Machines extends SimpleMachineDiscovery {
     private static final long SILENT_MS = 15_000;
 
     private final Nodes nodes;
-    private final Watch watch;
+    private final Mirror watch;
     /** Time of each machine's last heartbeat, in ms since 1970, as read from Roster at {@link #heardAt}. */
     private volatile Map<String, Long> heartbeats = new HashMap<>();
     /**
@@ -44,10 +44,10 @@ class Machines extends SimpleMachineDiscovery {
 
     Machines(Nodes nodes, Runnable changed) {
         this.nodes = nodes;
-        this.watch = new Watch(nodes, FILTER, changed);
+        this.watch = new Mirror(nodes, FILTER, changed);
     }
 
-    /** The machines' records by {@link Watch#key}. */
+    /** The machines' records by {@link Mirror#key}. */
     Map<String, JSONObject> records() {
         return watch.values();
     }
@@ -104,7 +104,7 @@ class Machines extends SimpleMachineDiscovery {
             JSONObject answer = JSON.parseObject(nodes.send("GET", page, TIMEOUT_MS).body);
             for (Object item : answer.getJSONArray("instances")) {
                 JSONObject instance = (JSONObject) item;
-                use.accept(Watch.key(instance.getString("app"), instance.getString("id")), instance);
+                use.accept(Mirror.key(instance.getString("app"), instance.getString("id")), instance);
             }
             String next = answer.getString("next_cursor");
             cursor = next == null ? null : "&cursor=" + Nodes.encode(next);

@@ -42,7 +42,7 @@ class Rules {
 
     private final Nodes nodes;
     private final MachineClient client;
-    private final Watch watch;
+    private final Mirror watch;
     /**
      * Rules that a page has read from a machine because the app has no document of that kind yet. They become the basis
      * of the document when a user makes the first change.
@@ -89,12 +89,12 @@ class Rules {
     Rules(Nodes nodes, MachineClient client, Runnable changed) {
         this.nodes = nodes;
         this.client = client;
-        this.watch = new Watch(nodes, "kind=document", changed);
+        this.watch = new Mirror(nodes, "kind=document", changed);
     }
 
     /** Returns the rule document as the watch last delivered it, or null if the app has no such document. */
     Document known(RuleKind kind, String app) {
-        String key = Watch.key(app, kind.document);
+        String key = Mirror.key(app, kind.document);
         JSONObject document = watch.values().get(key);
         if (document == null) {
             return null;
@@ -135,7 +135,7 @@ class Rules {
         if (document == null) {
             return null;
         }
-        unsaved.remove(Watch.key(app, kind.document));
+        unsaved.remove(Mirror.key(app, kind.document));
         if (document.problem != null) {
             throw new NotSaved("the " + kind.document + " rules of " + app + ", changed by " + document.by + " at "
                 + document.changedAt + ", cannot be used: " + document.problem
@@ -160,7 +160,7 @@ class Rules {
     /** Remembers rules that exist only on a machine, so that a user's first change saves them to Roster, too. */
     CompletableFuture<Void> remember(RuleKind kind, String app, String address) {
         return client.rules(address, kind).thenAccept(text ->
-            unsaved.put(Watch.key(app, kind.document), new Document(kind, app, Entities.ofMachine(kind, text))));
+            unsaved.put(Mirror.key(app, kind.document), new Document(kind, app, Entities.ofMachine(kind, text))));
     }
 
     /** Sets the id of each rule in {@code entities}, computed from its content. The rules must belong to one app. */
@@ -216,7 +216,7 @@ class Rules {
     void save(RuleKind kind, RuleEntity entity, String by) {
         JSONObject rule = Entities.write(kind, entity);
         Entities.number(rule);
-        if (!unsaved.containsKey(Watch.key(entity.getApp(), kind.document)) && current(kind, entity.getApp()) == null) {
+        if (!unsaved.containsKey(Mirror.key(entity.getApp(), kind.document)) && current(kind, entity.getApp()) == null) {
             rememberMachine(kind, entity);
         }
         change(kind, entity.getApp(), by, rules -> {
@@ -263,7 +263,7 @@ class Rules {
                 if (present != null && present.text.equals(written)) {
                     return; // The write succeeded, although its response was lost.
                 }
-                Document base = present == null ? unsaved.get(Watch.key(app, kind.document)) : present;
+                Document base = present == null ? unsaved.get(Mirror.key(app, kind.document)) : present;
                 if (base != null && base.problem != null) {
                     throw new NotSaved("nothing was saved, because the present rules are broken: " + base.problem
                         + ". Restore an earlier version: /roster.html");
@@ -278,7 +278,7 @@ class Rules {
                 }
                 written = rules.toJSONString();
                 if (put(kind, app, written, present == null ? 0 : present.revision, by)) {
-                    unsaved.remove(Watch.key(app, kind.document));
+                    unsaved.remove(Mirror.key(app, kind.document));
                     return;
                 }
             }

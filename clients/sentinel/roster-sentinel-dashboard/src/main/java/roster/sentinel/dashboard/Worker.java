@@ -36,8 +36,8 @@ final class Worker implements ShardWorker.Listener {
     private final Nodes nodes;
     private final RosterProperties settings;
     private final String id;
-    private final Watch dashboards;
-    /** The machines whose shards this dashboard holds, by {@link Watch#key}. */
+    private final Mirror dashboards;
+    /** The machines whose shards this dashboard holds, by {@link Mirror#key}. */
     private final Set<String> held = ConcurrentHashMap.newKeySet();
     /**
      * The machines that it held when its heartbeats failed. It goes on polling them, so that the charts have no gap
@@ -54,7 +54,7 @@ final class Worker implements ShardWorker.Listener {
         this.nodes = nodes;
         this.settings = settings;
         this.id = Nodes.address(address, port);
-        this.dashboards = new Watch(nodes, "kind=instance&app=" + Nodes.encode(settings.getGroup()), () -> { });
+        this.dashboards = new Mirror(nodes, "kind=instance&app=" + Nodes.encode(settings.getGroup()), () -> { });
         Map<String, String> metadata = new HashMap<>();
         metadata.put("key", key);
         metadata.put("path", path);
@@ -86,10 +86,10 @@ final class Worker implements ShardWorker.Listener {
     /** A shard's id is {@code app/instance}, in which only the app is percent-encoded. */
     private static String machine(String shard) {
         int slash = shard.indexOf('/');
-        return Watch.key(Nodes.decode(shard.substring(0, slash)), shard.substring(slash + 1));
+        return Mirror.key(Nodes.decode(shard.substring(0, slash)), shard.substring(slash + 1));
     }
 
-    /** Returns the machines to poll, by {@link Watch#key}. */
+    /** Returns the machines to poll, by {@link Mirror#key}. */
     Set<String> assignments() {
         if (registration == null || isSafe()) {
             kept.clear();

@@ -36,7 +36,7 @@ class MachinesTest {
             Machines machines = new Machines(new Nodes("127.0.0.1:" + node.getAddress().getPort()), known::countDown);
             assertTrue(known.await(10, TimeUnit.SECONDS));
             long answered = System.currentTimeMillis() - 5_000;
-            machines.setAnswers(Map.of(Watch.key("shop", "127.0.0.1:1"), answered));
+            machines.setAnswers(Map.of(Mirror.key("shop", "127.0.0.1:1"), answered));
             assertEquals(answered, machines.getDetailApp("shop").getMachines().iterator().next().getLastHeartbeat());
         } finally {
             node.stop(0);
