@@ -20,7 +20,7 @@ use roster_wire::query::{
 use super::batch::propose_sequentially;
 use super::shard_sets::known;
 use crate::convert::assignment::released_view;
-use crate::error::{ApiError, Invalid};
+use crate::error::{ApiError, Code};
 use crate::http::answer::{Answer, HandlerResult};
 use crate::http::extract::{Content, Set, SetWorker};
 use crate::http::query::Query;
@@ -308,8 +308,8 @@ async fn worker(
     }
     let version = api.read(&name, reading).await?;
     let set = known(&version, &name)?;
-    is_worker(&version.catalog, set, &worker)?;
     is_current(&version.catalog, set, &worker, incarnation)?;
+    is_worker(&version.catalog, set, &worker)?;
     Ok(Answer::json(&WorkerView::new(&worker, &set.table, &version.catalog)))
 }
 
@@ -319,8 +319,8 @@ fn is_worker(catalog: &Catalog, set: &ShardSet, id: &InstanceId) -> Result<(), A
         (Some(_), _) => Ok(()),
         (None, None) => Err(Refusal::UnknownInstance { app: key.app, id: key.id }.into()),
         (None, Some(_)) => {
-            let why = "is a persistent instance, which is no worker; register it with a TTL";
-            Err(Invalid::new("id", why).into())
+            let why = "a persistent instance is no worker; register it with a TTL";
+            Err(ApiError::new(Code::UnknownInstance, why))
         }
     }
 }
