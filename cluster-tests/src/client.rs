@@ -250,7 +250,7 @@ impl NodeClient<'_> {
     pub async fn send(&self, request: RequestBuilder) -> CallResult {
         let response = self.begin(request).await?;
         let (status, headers) = (response.status(), response.headers().clone());
-        let text = response.text().await.map_err(|e| CallError::from_transport_error(&e))?;
+        let text = self.text_of(response).await?;
         Ok(Answer {
             status: status.as_u16(),
             revision: header(&headers, REVISION).and_then(|r| r.parse().ok()).unwrap_or(0),
@@ -269,8 +269,19 @@ impl NodeClient<'_> {
         }
         let status = response.status().as_u16();
         let headers = response.headers().clone();
-        let text = response.text().await.map_err(|e| CallError::from_transport_error(&e))?;
+        let text = self.text_of(response).await?;
         Err(CallError::answered(status, &headers, &text))
+    }
+
+    /// Reads a whole body. The timeout of a simulated request has ended with the headers.
+    async fn text_of(&self, response: Response) -> Result<String, CallError> {
+        match tokio::time::timeout(self.client.timeout, response.text()).await {
+            Ok(text) => text.map_err(|e| CallError::from_transport_error(&e)),
+            Err(late) => Err(CallError::Unknown(Problem::unanswered(
+                "no-answer",
+                format!("in the body: {late}"),
+            ))),
+        }
     }
 
     /// Sends a request; returns the response as soon as its headers are there.

@@ -151,8 +151,7 @@ async fn blocking_queries_at_an_agent_leave_a_frozen_node_within_the_lease() {
     until_listed(&cluster, RECOVERS_WITHIN, &[&format!("pay@host-{} up", followers[0] - 1)]).await;
     let port = host.port.with_timeout(Duration::from_secs(60));
     let (at, path) = (port.at(0), "/v1/health/service/pay");
-    let first = at.begin(at.request(Method::GET, path)).await.expect("a list");
-    let index = first.headers()["x-consul-index"].to_str().expect("a number");
+    let index = at.get(path).await.expect("a list").consul_index.expect("an index");
     let query = format!("{path}?index={index}");
     let change = async {
         sleep(Duration::from_secs(3)).await;
