@@ -1,6 +1,7 @@
 //! Runs seeds of the fuzzer, on all cores.
 
 use std::collections::BTreeMap;
+use std::error::Error;
 use std::num::NonZero;
 use std::ops::Range;
 use std::process::ExitCode;
@@ -52,11 +53,15 @@ struct Arguments {
     jobs: Option<NonZero<usize>>,
 }
 
-fn seeds(text: &str) -> Result<Range<u64>, std::num::ParseIntError> {
-    match text.split_once("..") {
-        Some((first, end)) => Ok(first.parse()?..end.parse()?),
-        None => text.parse().map(|seed: u64| seed..seed.saturating_add(1)),
+fn seeds(text: &str) -> Result<Range<u64>, Box<dyn Error + Send + Sync>> {
+    let seeds = match text.split_once("..") {
+        Some((first, end)) => first.parse()?..end.parse()?,
+        None => text.parse().map(|seed: u64| seed..seed.saturating_add(1))?,
+    };
+    if seeds.is_empty() {
+        return Err("this range has no seed; its end must be above its beginning".into());
     }
+    Ok(seeds)
 }
 
 #[derive(Default)]
@@ -101,12 +106,13 @@ fn main() -> ExitCode {
 fn report_marks(reached: &BTreeMap<Mark, u64>, arguments: &Arguments) -> bool {
     let mut all = Vec::from_iter(marks());
     all.sort_by_key(|mark| (mark.file, mark.text));
+    let (_, rare) = MANUAL.split_once("\n## Rare marks").expect("the page has that section");
     let mut is_complete = true;
     for mark @ Mark { text, file } in all {
         match reached.get(&mark) {
             Some(count) if arguments.marks => println!("{count:5} seeds: {text} ({file})"),
             Some(_) => {}
-            None if MANUAL.contains(text) => println!("not reached, and known as rare: {text}"),
+            None if rare.contains(text) => println!("not reached, and known as rare: {text}"),
             None => {
                 println!("NOT REACHED: {text} ({file})");
                 is_complete = false;

@@ -7,7 +7,9 @@ use super::{Case, Outcome, run};
 pub fn shrink(mut case: Case, mut outcome: Outcome, progress: impl Fn(&Case)) -> (Case, Outcome) {
     let invariant = |outcome: &Outcome| {
         let failure = outcome.run.failure.as_ref()?;
-        failure.split(':').next().map(String::from)
+        // A failure that names no invariant may have revisions or times, which differ from run to run.
+        let head = failure.split(':').next()?;
+        Some(if head.contains(' ') { head.replace(char::is_numeric, "") } else { head.into() })
     };
     // A round goes before its faults, and what began last is the most likely cause.
     let (rounds, others): (Vec<_>, Vec<_>) =

@@ -7,6 +7,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use roster_probes::limit;
 use roster_registry::limits::HEARTBEATS_PER_TTL;
 use roster_registry::names::InstanceKey;
 use tokio::time::Instant;
@@ -48,11 +49,11 @@ impl RareHeartbeats {
     /// last two intervals differ by less than 10 %.
     pub fn registered(&self, key: &InstanceKey, now: Instant) -> Option<RareInterval> {
         let mut machines = self.0.lock();
-        if machines.len() >= MACHINES_MAX {
+        if machines.len() >= limit!(MACHINES_MAX) {
             machines.retain(|_, last| now.saturating_duration_since(last.at) < REMEMBERED);
         }
         let Some(last) = machines.get_mut(key) else {
-            if machines.len() < MACHINES_MAX {
+            if machines.len() < limit!(MACHINES_MAX) {
                 machines.insert(key.clone(), LastRegistration { at: now, interval: None });
             }
             return None;

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 use roster_api::registry::Sender;
+use roster_probes::limit;
 use roster_registry::names::InstanceKey;
 
 /// Maximum number of processes that are tracked and reported for one instance id.
@@ -120,7 +121,7 @@ fn forget_silent(ids: &mut BTreeMap<InstanceKey, Users>, now: u64) {
 
 fn make_room(ids: &mut BTreeMap<InstanceKey, Users>) {
     let last = |users: &Users| users.processes.iter().map(|process| process.last).max();
-    if ids.len() >= IDS_MAX
+    if ids.len() >= limit!(IDS_MAX)
         && let Some((key, _)) = ids.iter().min_by_key(|(_, users)| last(users))
     {
         ids.remove(&key.clone());

@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 
 use parking_lot::Mutex;
 use roster_api::registry::{DesiredWorkers, Sample};
+use roster_probes::limit;
 use roster_registry::catalog::{self, Catalog};
 use roster_registry::names::ShardSetName;
 
@@ -85,7 +86,7 @@ impl Samples {
             let last = desired.iter().rfind(|(of, _)| of == name);
             if last.is_none_or(|(_, last)| last.desired != scaling.desired) {
                 let change = DesiredWorkers { at_ms, desired: scaling.desired };
-                push(desired, (name.clone(), change), CHANGES_MAX);
+                push(desired, (name.clone(), change), limit!(CHANGES_MAX));
             }
         }
     }
