@@ -278,15 +278,15 @@ def test_the_open_pages_of_a_shard_set_and_an_app_say_when_they_are_deleted(clus
         browser.until("the page waits for it", lambda: "opens automatically" in browser.text())
 
 
-def test_the_history_of_an_instance_shows_that_it_started_draining(cluster: Cluster, browser: Browser) -> None:
+def test_the_history_of_an_instance_shows_that_it_started_in_maintenance(cluster: Cluster, browser: Browser) -> None:
     cluster.register("left", "left-1")
-    cluster.call("PUT", to("apps", "left", "instances", "left-1", "override"), {"state": "draining", "reason": "an old disk"})
+    cluster.call("PUT", to("apps", "left", "instances", "left-1", "override"), {"state": "maintenance", "reason": "an old disk"})
     cluster.call("DELETE", to("apps", "left", "instances", "left-1"))
     again = cluster.register("left", "left-1")
     browser.open(cluster.base("1"), "apps", "left", "left-1")
     history = {row[-1]: row[1:3] for row in browser.rows("History of left-1")}
     change, details = history[str(again["revision"])]
-    assert change == "joined" and "draining" in details, history
+    assert change == "joined" and "maintenance" in details, history
 
 
 def test_an_ipv6_address_has_brackets_before_its_port(cluster: Cluster, browser: Browser) -> None:
