@@ -280,16 +280,22 @@ def test_a_failed_release_is_retried(harness: Harness) -> None:
 
 def test_a_callback_may_stop_the_worker() -> None:
     shards = Shards()
-    shards.set(s1=(5, False))
+    shards.set(s1=(5, False), s2=(5, False))
+    both_start = threading.Barrier(2)
     with ScriptedServer(shards) as node:
         lease = FakeLease()
         lease.incarnation = None
         harness = Harness(node, shards, lease)
-        harness.work.on_start = lambda: harness.worker.stop()
+
+        def stop_once() -> None:
+            if both_start.wait(20) == 0:
+                harness.worker.stop()
+
+        harness.work.on_start = stop_once
         lease.incarnation = 7
-        wait_until(lambda: harness.work.calls[-1:] == ["stop s1"], "the stop")
+        wait_until(lambda: len(harness.work.calls) == 4, "the stop of both shards")
         harness.wait_for_running()
-    assert harness.work.calls == ["start s1 5", "stop s1"]
+    assert sorted(harness.work.calls) == ["start s1 5", "start s2 5", "stop s1", "stop s2"]
 
 
 def test_no_shard_runs_after_the_stop(harness: Harness) -> None:
