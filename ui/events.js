@@ -94,11 +94,11 @@ function details(event) {
   return parts.filter(Boolean).flatMap((part, index) => (index > 0 ? [' ', part] : [part]));
 }
 
-/** Explains why a newly registered instance starts as `draining` or in `maintenance`: an operator set that state (an
- *  override) for its id earlier. Overrides outlive instances, and apply to the next one with the same id. */
+/** Explains why a newly registered instance starts in `maintenance`: an operator set that state (an override) for its id
+ *  earlier. Maintenance outlives instances, and applies to the next one with the same id. */
 function earlierOverride({ revision, incarnation, value, detail }) {
   // If the event has a `detail`, that text already names the instance's state, so this note is not needed.
-  if (revision !== incarnation || detail || !['draining', 'maintenance'].includes(value.state) || value.health?.status === value.state) return null;
+  if (revision !== incarnation || detail || value.state !== 'maintenance' || value.health?.status === value.state) return null;
   return [el('b', { class: 'reason reason-operator' }, value.state), ' because of an earlier override'];
 }
 
