@@ -23,7 +23,6 @@ final class ObservedHeartbeats {
         thread.setDaemon(true);
         return thread;
     });
-    private volatile boolean isAccepted = true;
 
     ObservedHeartbeats(Nodes nodes) {
         this.nodes = nodes;
@@ -33,15 +32,12 @@ final class ObservedHeartbeats {
     void send(String app, String address, long incarnation) {
         String path = "/v1/apps/" + Nodes.encode(app) + "/instances/" + Nodes.encode(address)
             + "/heartbeat?observed=true&incarnation=" + incarnation;
-        if (!isAccepted || !pending.add(path)) {
+        if (!pending.add(path)) {
             return;
         }
         threads.execute(() -> {
             try {
-                if (nodes.send("PUT", path, TIMEOUT_MS).status == 400) {
-                    LOG.info("These Roster nodes are too old to accept heartbeats on behalf of machines");
-                    isAccepted = false;
-                }
+                nodes.send("PUT", path, TIMEOUT_MS);
             } catch (IOException e) {
                 LOG.debug("Cannot send a heartbeat on behalf of {}: {}", address, e.toString());
             } finally {

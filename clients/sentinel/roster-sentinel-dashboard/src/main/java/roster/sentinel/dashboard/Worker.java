@@ -187,20 +187,10 @@ final class Worker implements ShardWorker.Listener {
             .fluentPut("workers", settings.getGroup())
             .fluentPut("apps", Collections.singletonList("*"))
             .fluentPut("metadata", Collections.singletonMap("app_type", null));
-        Nodes.Response response = create(set, body);
-        if (response.status == 400) {
-            // Older nodes do not support the metadata filter. Without it, the set assigns all instances, and the poller
-            // ignores those that are not Sentinel machines.
-            body.remove("metadata");
-            response = create(set, body);
-        }
+        String text = JSON.toJSONString(body, SerializerFeature.WriteMapNullValue);
+        Nodes.Response response = nodes.send("PUT", set, TIMEOUT_MS, JSON_TYPE, text, "If-None-Match", "*");
         if (response.status >= 400 && response.status != 412) {
             throw new IOException("PUT " + set + ": " + response);
         }
-    }
-
-    private Nodes.Response create(String set, JSONObject body) throws IOException {
-        String text = JSON.toJSONString(body, SerializerFeature.WriteMapNullValue);
-        return nodes.send("PUT", set, TIMEOUT_MS, JSON_TYPE, text, "If-None-Match", "*");
     }
 }
