@@ -17,6 +17,7 @@ use parking_lot::{Mutex, MutexGuard};
 use roster_probes::limit;
 use roster_registry::access::Readable;
 use roster_registry::names::{AppName, InstanceId, NodeId, Revision, TokenName};
+use roster_wire::query::LIMIT_MAX;
 use roster_wire::subscriber::{LEASE, SubscriberView};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
@@ -32,6 +33,9 @@ const ABSENT_BYTES_MAX: usize = 16 << 20;
 /// Memory of a subscriber without its names, and of each app that it follows, in bytes.
 const SUBSCRIBER_BYTES: usize = 384;
 const FOLLOWED_BYTES: usize = 96;
+
+/// Maximum number of subscribers in a report for a drain, which asks many times a second.
+const LACKING_MAX: usize = 1_000;
 
 /// Maximum number of dependencies in a report.
 pub(crate) const DEPENDENCIES_MAX: usize = 10_000;
@@ -117,8 +121,8 @@ pub enum Question {
     /// The subscribers of an app.
     Subscribers(AppName),
     /// Those that lack a revision, who are also asked to acknowledge it. `elsewhere` lacked it on some
-    /// node the last time, and may have moved since.
-    Lacking { app: AppName, revision: Revision, elsewhere: Vec<Name> },
+    /// node the last time, and may have moved since. `moved` had acknowledged it on some node.
+    Lacking { app: AppName, revision: Revision, elsewhere: Vec<Name>, moved: Vec<Name> },
     /// The apps that follow each app.
     Dependencies,
     /// Passes on an acknowledgement that has come to another node than its watch.
@@ -141,12 +145,25 @@ pub struct Report {
     /// The node has just started, so those who followed it before may still be looking for another.
     pub(crate) is_new: bool,
     pub(crate) subscribers: Vec<(Option<Name>, SubscriberView)>,
+    /// The number of further ones, and whether any of these is not stalled.
+    pub(crate) left_off: usize,
+    pub(crate) has_more_to_wait_for: bool,
     /// Those of `elsewhere` that have acknowledged the revision at this node.
     pub(crate) acknowledged: Vec<Name>,
     /// The longest settling time of the app's subscribers that cannot acknowledge, if it has any.
     pub(crate) settles_in: Option<Duration>,
     /// The number of subscribers, by the app that they follow and the one that they belong to.
     pub(crate) dependencies: BTreeMap<(Option<AppName>, Option<AppName>), usize>,
+}
+
+impl Report {
+    /// Names the first `limit` of these entries, the stalled ones last.
+    fn name(&mut self, mut entries: Vec<&Entry>, limit: usize, node: NodeId, now: Instant) {
+        entries.sort_by_key(|entry| entry.is_stalled(now));
+        self.left_off = entries.len().saturating_sub(limit);
+        self.has_more_to_wait_for = entries.get(limit).is_some_and(|next| !next.is_stalled(now));
+        self.subscribers = entries.iter().take(limit).map(|entry| entry.view(node, now)).collect();
+    }
 }
 
 /// The subscribers of one node. Clones share them.
@@ -168,6 +185,10 @@ impl Subscribers {
     /// watches and long polls that have asked for stale data.
     pub fn set_in_touch(&self, is_in_touch: bool) {
         self.is_in_touch.send_if_modified(|was| replace(was, is_in_touch) != is_in_touch);
+    }
+
+    pub(crate) fn is_in_touch(&self) -> bool {
+        *self.is_in_touch.borrow()
     }
 
     /// Waits until this node is in touch with the leader, or until it is not.
@@ -219,9 +240,11 @@ impl Subscribers {
         match question {
             Question::Subscribers(app) => {
                 let entries = table.following(app).map(|number| &table.entries[&number]);
-                report.subscribers = entries.map(|entry| entry.view(node, now)).collect();
+                report.name(entries.collect(), LIMIT_MAX, node, now);
             }
-            Question::Lacking { app, revision, elsewhere } => {
+            Question::Lacking { app, revision, elsewhere, moved } => {
+                moved.iter().for_each(|name| _ = table.acknowledge(name, *revision));
+                let mut lacking = Vec::new();
                 for number in Vec::from_iter(table.following(app)) {
                     let Some(entry) = table.entries.get_mut(&number) else { continue };
                     if entry.subscriber.id.is_none() {
@@ -229,9 +252,11 @@ impl Subscribers {
                     }
                     if entry.known() < *revision {
                         entry.ask(*revision, now);
-                        report.subscribers.push(entry.view(node, now));
+                        lacking.push(number);
                     }
                 }
+                let lacking = lacking.iter().map(|number| &table.entries[number]);
+                report.name(lacking.collect(), limit!(LACKING_MAX), node, now);
                 let has_acknowledged = |name: &&Name| {
                     let identity = Identity::Named((*name).clone());
                     let mut numbers = table.numbers_of(&identity);

@@ -81,6 +81,7 @@ struct Account {
     long_work: Semaphore,
     short_work: Semaphore,
     turns: Semaphore,
+    questions: Semaphore,
 }
 
 impl Account {
@@ -93,6 +94,7 @@ impl Account {
             long_work: Semaphore::new(PERMITS as usize),
             short_work: Semaphore::new(PERMITS as usize),
             turns: Semaphore::new(TURNS),
+            questions: Semaphore::new(1),
         })
     }
 }
@@ -296,6 +298,13 @@ impl Budget {
             let _turn = self.account.turns.acquire().await;
             yield_now().await;
         }
+    }
+
+    /// Waits until the token has no other costly question on its way to the nodes.
+    pub(crate) async fn turn_to_ask(&self) -> Option<SemaphorePermit<'_>> {
+        self.quota(Quota::BackgroundPercent)?;
+        self.take_turn().await;
+        self.account.questions.acquire().await.ok()
     }
 }
 

@@ -23,6 +23,9 @@ use crate::subscribers::{Asked, Name, Protocol, Question, Subscriber, Subscripti
 const PAUSE_MIN: Duration = Duration::from_millis(5);
 const PAUSE_MAX: Duration = Duration::from_millis(40);
 
+/// Time that the first round gets, however short the wait is.
+const FIRST_ROUND_MIN: Duration = Duration::from_secs(1);
+
 /// Maximum number of subscribers that the answer names.
 const NAMED_MAX: usize = 100;
 
@@ -47,11 +50,15 @@ impl Drain {
     /// them. A node's earlier answer would not do, because subscribers move between the nodes.
     pub async fn wait(self, api: &Api, app: &AppName, written: Revision) -> DrainView {
         let (revision, settle) = change_and_policy(api, app, written).await;
-        let ask = |elsewhere| {
-            api.registry.ask_all(Question::Lacking { app: app.clone(), revision, elsewhere })
+        let ask = |last: &Round| {
+            let elsewhere = last.named.keys().cloned().collect();
+            let moved = last.acknowledged.iter().cloned().collect();
+            api.ask_in_turn(Question::Lacking { app: app.clone(), revision, elsewhere, moved })
         };
-        let (mut round, mut pause) = (Round::from(ask(Vec::new()).await), PAUSE_MIN);
-        let (mut elsewhere, mut delivered_at, mut settles_in) = (BTreeSet::new(), None, None);
+        let unknown = Round { has_unknown: true, ..Round::default() };
+        let first = timeout_at(self.deadline.max(Instant::now() + FIRST_ROUND_MIN), ask(&unknown));
+        let (mut round, mut pause) = (first.await.map_or(unknown, Round::from), PAUSE_MIN);
+        let (mut has_waited_for_named, mut delivered_at, mut settles_in) = (false, None, None);
         let (complete, settling) = loop {
             let now = Instant::now();
             delivered_at = round.has_reached_unnamed().then(|| delivered_at.unwrap_or(now));
@@ -67,19 +74,18 @@ impl Drain {
                 break (complete, settling);
             }
             sometimes!(!is_acknowledged, "a drain waited for a subscriber");
-            sometimes!(round.waits_for_node, "a drain waited for a node");
+            sometimes!(round.has_unknown, "a drain waited for a node");
             sometimes!(settling.is_some(), "a drain waited for subscribers to settle");
             sleep_until(self.deadline.min(now + pause)).await;
             pause = PAUSE_MAX.min(pause * 2);
-            elsewhere.retain(|name| round.acknowledged.contains(name));
-            elsewhere.extend(round.named.keys().cloned());
-            match timeout_at(self.deadline, ask(elsewhere.iter().cloned().collect())).await {
+            has_waited_for_named |= !is_acknowledged;
+            match timeout_at(self.deadline, ask(&round)).await {
                 Ok(reports) => round = reports.into(),
                 Err(_) => break (false, settling),
             }
         };
         sometimes!(
-            complete && !elsewhere.is_empty(),
+            complete && has_waited_for_named,
             "a drain was complete after an acknowledgement"
         );
         sometimes!(
@@ -122,8 +128,11 @@ pub(crate) struct Round {
     acknowledged: BTreeSet<Name>,
     settles_in: Option<Duration>,
     unanswered_nodes: Vec<String>,
-    /// True if one of those nodes may have subscribers that no other node knows yet.
-    waits_for_node: bool,
+    /// The number of subscribers that the nodes have not named.
+    left_off: usize,
+    /// True if one of them is to be waited for, or if one of those nodes may have subscribers that no
+    /// other node knows yet.
+    has_unknown: bool,
 }
 
 impl From<Vec<(NodeId, Asked)>> for Round {
@@ -131,10 +140,11 @@ impl From<Vec<(NodeId, Asked)>> for Round {
         let mut round = Self { unanswered_nodes: unanswered(&nodes), ..Self::default() };
         for (_, asked) in nodes {
             let Asked::Answered(report) = asked else {
-                round.waits_for_node |= matches!(asked, Asked::Silent);
+                round.has_unknown |= matches!(asked, Asked::Silent);
                 continue;
             };
-            round.waits_for_node |= report.is_new;
+            round.has_unknown |= report.is_new || report.has_more_to_wait_for;
+            round.left_off += report.left_off;
             round.settles_in = round.settles_in.max(report.settles_in);
             round.acknowledged.extend(report.acknowledged);
             for (name, view) in report.subscribers {
@@ -143,8 +153,9 @@ impl From<Vec<(NodeId, Asked)>> for Round {
                     continue;
                 };
                 sometimes!(round.named.contains_key(&name), "two nodes knew the same subscriber");
-                // The node that it has left remembers it for a while.
-                if round.named.get(&name).is_none_or(|other| !other.connected) {
+                // The node that it has left remembers it for a while, perhaps with a dead connection.
+                let rank = |it: &SubscriberView| (!it.stalled, it.connected);
+                if round.named.get(&name).is_none_or(|other| rank(other) < rank(&view)) {
                     round.named.insert(name, view);
                 }
             }
@@ -157,7 +168,7 @@ impl From<Vec<(NodeId, Asked)>> for Round {
 impl Round {
     /// Returns whether the change has gone out to all subscribers that cannot acknowledge it.
     fn has_reached_unnamed(&self) -> bool {
-        !self.waits_for_node && self.unnamed.iter().all(|it| it.stalled)
+        !self.has_unknown && self.unnamed.iter().all(|it| it.stalled)
     }
 
     /// Returns the first `limit` subscribers, the number of the others, and the nodes whose
@@ -165,7 +176,7 @@ impl Round {
     pub fn first(self, limit: usize) -> (Vec<SubscriberView>, usize, Vec<String>) {
         let mut all = Vec::from_iter(self.named.into_values().chain(self.unnamed));
         all.sort_unstable();
-        let left_off = all.len().saturating_sub(limit);
+        let left_off = self.left_off + all.len().saturating_sub(limit);
         all.truncate(limit);
         (all, left_off, self.unanswered_nodes)
     }
@@ -179,6 +190,13 @@ pub(crate) fn unanswered(nodes: &[(NodeId, Asked)]) -> Vec<String> {
 }
 
 impl Api {
+    /// Asks all nodes a question for which each looks at many subscribers. A token asks one at a time,
+    /// so that its drains and lists cannot keep the nodes from answering each other.
+    pub(crate) async fn ask_in_turn(&self, question: Question) -> Vec<(NodeId, Asked)> {
+        let _turn = self.registry.budget.turn_to_ask().await;
+        self.registry.ask_all(question).await
+    }
+
     /// Makes the caller a subscriber, if `interest` follows the instances of whole apps. `id` is its
     /// name if it acknowledges, and `app` the one that it says it belongs to.
     pub fn subscribe(

@@ -14,6 +14,7 @@ use crate::http::answer::{Answer, HandlerResult};
 use crate::http::extract::{App, Content, Id, Unconditional};
 use crate::http::query::Query;
 use crate::reads::drain::{Round, unanswered};
+use crate::registry::Unavailable;
 use crate::route::{Routes, routes};
 use crate::state::Api;
 use crate::subscribers::{Asked, DEPENDENCIES_MAX, LEFT, Name, Question};
@@ -46,8 +47,7 @@ pub(super) fn routes() -> Routes {
 ))]
 async fn list(api: Api, App(app): App, _: Query<()>) -> HandlerResult {
     api.registry.authorize(Subject::from(&app))?;
-    api.registry.budget.take_turn().await;
-    let reports = api.registry.ask_all(Question::Subscribers(app)).await;
+    let reports = api.ask_in_turn(Question::Subscribers(app)).await;
     let render = async move {
         let (subscribers, left_off, unanswered_nodes) = Round::from(reports).first(LIMIT_MAX);
         Answer::json(&SubscriberList { subscribers, left_off, unanswered_nodes })
@@ -69,8 +69,7 @@ async fn list(api: Api, App(app): App, _: Query<()>) -> HandlerResult {
 ))]
 async fn dependencies(api: Api, _: Query<()>) -> HandlerResult {
     let readable = api.registry.readable()?;
-    api.registry.budget.take_turn().await;
-    let reports = api.registry.ask_all(Question::Dependencies).await;
+    let reports = api.ask_in_turn(Question::Dependencies).await;
     let render = async move {
         let (unanswered_nodes, mut sums) = (unanswered(&reports), BTreeMap::new());
         let edges = reports.into_iter().flat_map(|(_, asked)| match asked {
@@ -138,7 +137,12 @@ async fn record(api: &Api, Id(id): Id, revision: Revision) -> HandlerResult {
     if !api.options.subscribers.acknowledge(&name, revision) {
         sometimes!("an acknowledgement came to another node than its watch");
         api.registry.budget.take_turn().await;
-        api.registry.ask_all(Question::Acknowledged(name, revision)).await;
+        let nodes = api.registry.ask_all(Question::Acknowledged(name, revision)).await;
+        let has_missed_one = nodes.iter().any(|(_, asked)| matches!(asked, Asked::Silent));
+        if has_missed_one && revision != LEFT && !api.options.subscribers.is_in_touch() {
+            let why = "this node is out of touch with the others, so it cannot tell them";
+            return Err(Unavailable::NoLeader(why.into()).into());
+        }
     }
     Ok(Answer::json(&view))
 }

@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures::future::join;
+use futures::future::{join, join_all};
 use roster_api::ApiOptions;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
@@ -184,6 +184,33 @@ async fn a_token_sees_the_subscribers_of_its_own_apps_and_acknowledges_only_for_
             edges
         );
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_drains_and_lists_of_one_token_ask_the_nodes_one_at_a_time() {
+    let server = secured();
+    let pay = server.token("pay", "s", &["join pay"]).await;
+    server.call_as(&pay, "PUT /v1/apps/pay/instances/a", r#"{"ip":"10.0.0.1","port":80}"#).await;
+    let calls = [
+        ("PUT /v1/apps/pay/instances/a/health?wait=1m", r#"{"status":"draining"}"#),
+        ("GET /v1/apps/pay/subscribers", ""),
+        ("GET /v1/dependencies", ""),
+    ];
+    let calls = calls.repeat(5).into_iter().map(|(line, body)| server.call_as(&pay, line, body));
+    assert!(join_all(calls).await.iter().all(|reply| reply.status == 200));
+    assert_eq!(server.registry.asking_max.load(Ordering::Relaxed), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_drain_counts_the_subscribers_that_a_node_does_not_name() {
+    let server = with_instances("pay").await;
+    let mut streams = Vec::new();
+    for id in 0..1_001 {
+        streams.push(server.lines(&format!("/v1/watch?app=pay&subscriber={id}")).await);
+    }
+    let line = "PUT /v1/apps/pay/instances/a/health?wait=0s";
+    let drain = server.call(line, r#"{"status":"draining"}"#).await.json()["drain"].take();
+    assert_eq!((&drain["complete"], &drain["left_off"]), (&json!(false), &json!(901)));
 }
 
 #[tokio::test(start_paused = true)]

@@ -53,6 +53,9 @@ pub const STARTED_MS: u64 = 1_795_293_377_350;
 #[derive(Default)]
 pub struct SingleNode {
     subscribers: Subscribers,
+    /// The number of questions about subscribers that are on their way, and its maximum.
+    asking: AtomicU64,
+    pub asking_max: AtomicU64,
     version: Mutex<Arc<Version>>,
     heard: Mutex<BTreeMap<SessionId, LastHeartbeat>>,
     pub commands: Mutex<Vec<Command>>,
@@ -445,6 +448,12 @@ impl Health for SingleNode {
 #[async_trait]
 impl Monitoring for SingleNode {
     async fn ask_all(&self, question: Question) -> Vec<(NodeId, Asked)> {
+        let asking = self.asking.fetch_add(1, Ordering::Relaxed) + 1;
+        self.asking_max.fetch_max(asking, Ordering::Relaxed);
+        for _ in 0..10 {
+            tokio::task::yield_now().await;
+        }
+        self.asking.fetch_sub(1, Ordering::Relaxed);
         vec![(1, Asked::Answered(self.subscribers.report(1, &question)))]
     }
 
