@@ -21,7 +21,7 @@ use tokio::time::{Instant, timeout};
 use crate::error::{ApiError, decided};
 use crate::http::access::{Caller, GuardedRegistry, Subject};
 use crate::http::budget::Accounts;
-use crate::http::conventions::record_read;
+use crate::http::conventions::{record_makeshift, record_read};
 use crate::http::extract::{BodyLimit, LINEARIZABLE_READ, STALE_READ};
 use crate::http::in_flight::InFlight;
 use crate::http::in_use::InUse;
@@ -208,7 +208,11 @@ impl Api {
             Ok(Ok(version)) => Ok(version),
             Ok(Err(_)) | Err(_) => {
                 sometimes!("a client of another registry got a stale answer");
-                self.read(subject, STALE_READ).await
+                let version = self.read(subject, STALE_READ).await?;
+                if self.registry.leader().is_none() {
+                    record_makeshift();
+                }
+                Ok(version)
             }
         }
     }

@@ -11,10 +11,11 @@ use axum::body::Body;
 use axum::extract::{MatchedPath, Request};
 use axum::response::Response;
 use futures::future::BoxFuture;
-use http::header::{CONTENT_TYPE, HOST, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
+use http::header::{CONNECTION, CONTENT_TYPE, HOST, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
 use http::{HeaderMap, StatusCode};
 use roster_registry::names::{NodeId, Revision};
 use roster_registry::version::Version;
+use roster_wire::error::Code;
 use roster_wire::headers::{CONSISTENCY, NODE, REQUEST_ID, REVISION, TERM};
 use roster_world::wall_ms;
 use tracing::{Instrument, Span};
@@ -38,6 +39,8 @@ const REQUEST_ID_BYTES_MAX: usize = 128;
 struct StateRead {
     revision: Revision,
     consistency: Consistency,
+    /// True if it is stale only because this node knows no leader.
+    is_makeshift: bool,
 }
 
 tokio::task_local! {
@@ -51,10 +54,16 @@ tokio::task_local! {
 /// Records the revision of the state that the current request reads, and the consistency of the
 /// read. Both become headers of the answer or error, unless the handler sets others.
 pub(crate) fn record_read(version: &Version, consistency: Consistency) {
-    let state_read = StateRead { revision: version.revision(), consistency };
+    let state_read = StateRead { revision: version.revision(), consistency, is_makeshift: false };
     // `try_with` fails if a watch reads the state after its response headers were sent. That is
     // harmless, since the revision is only needed for those headers.
     let _ = STATE_READ.try_with(|read| read.set(Some(state_read)));
+}
+
+/// Records that the request got stale data because this node knows no leader.
+pub(crate) fn record_makeshift() {
+    let mark = |read| StateRead { is_makeshift: true, ..read };
+    let _ = STATE_READ.try_with(|read| read.set(read.get().map(mark)));
 }
 
 /// The state of the middleware that adds common headers and error bodies, and counts and logs
@@ -165,6 +174,12 @@ fn finish(
     headers.entry(REVISION).or_insert_with(|| revision.0.into());
     if let Some(StateRead { consistency, .. }) = state_read {
         headers.insert(CONSISTENCY, HeaderValue::from_static(consistency.as_str()));
+    }
+    // A reader that knows one name for all nodes chooses among them only when it connects.
+    let lacks_leader = |error: &ApiError| *error.code() == Code::NoLeader;
+    let is_refused_read = error.as_ref().is_some_and(lacks_leader) && counted.method() == "GET";
+    if is_refused_read || state_read.is_some_and(|read| read.is_makeshift) {
+        headers.insert(CONNECTION, HeaderValue::from_static("close"));
     }
     headers.insert(NODE, conventions.node.clone());
     headers.insert(TERM, response_header.term.into());

@@ -302,8 +302,11 @@ async fn without_a_leader_lists_come_from_memory_unless_the_client_wants_the_lat
         assert_eq!(reply.header("x-consul-knownleader"), "false", "{path}");
         assert_ne!(reply.header("x-consul-lastcontact"), "0", "{path}");
         assert_eq!(reply.header("roster-consistency"), "stale", "{path}");
-        let reply = server.get(&format!("{path}?consistent")).await;
-        assert_eq!(reply.problem(), (503, "no-leader".into()), "{path}");
+        let refusal = server.get(&format!("{path}?consistent")).await;
+        assert_eq!(refusal.problem(), (503, "no-leader".into()), "{path}");
+        // Its next connection may lead to a node that has a leader.
+        assert_eq!([reply.header("connection"), refusal.header("connection")], ["close"; 2]);
+        assert!(!server.get(&format!("{path}?stale")).await.headers.contains_key("connection"));
     }
 }
 
