@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster import NODES, ApiError, Cluster, SecuredCluster, running_cluster, wait_until
+from cluster import NODES, ApiError, Cluster, RelayedCluster, SecuredCluster, running_cluster, wait_until
 from conftest import LANGUAGES, Driver, Programs, drain, endpoints
 from journal import Journal
 from load_balancer import LoadBalancer
@@ -75,13 +75,13 @@ def test_a_call_that_never_ends_delays_only_the_drain_of_its_instance(language: 
     assert drain(cluster, "b", "4900ms")
 
 
-def test_a_caller_leaves_a_frozen_node_before_a_drain_is_complete(language: str, cluster: Cluster, programs: Programs) -> None:
+def test_a_caller_and_a_drain_leave_a_frozen_node(language: str, cluster: Cluster, programs: Programs) -> None:
     leader = cluster.leader()
     frozen = next(node for node in NODES if node != leader)
-    service = programs.driver(language, endpoints(cluster, leader)).do("register pay a 80")
+    service = programs.driver(language, endpoints(cluster, frozen)).do("register pay a 80")
     caller = programs.driver(language, endpoints(cluster, frozen)).do("follow pay")
     with cluster.frozen(frozen):
-        assert service.ask("drain 30") == "true 0"
+        assert service.ask("drain 10") == "true 0"
         assert caller.ask("instances") == ""
         newcomer = programs.driver(language, endpoints(cluster, frozen)).do("follow pay")
         assert newcomer.ask("instances") == ""
@@ -139,13 +139,28 @@ def test_all_nodes_are_lost(language: str, cluster: Cluster, programs: Programs)
     client.until("instances", "a b")
 
 
-def test_the_only_node_that_is_configured_is_lost(language: str, cluster: Cluster, programs: Programs) -> None:
-    def questions(node: str) -> list[str]:
-        return [line for line in cluster.metrics(node).splitlines() if 'route="/v1/node"' in line]
+def client_of_one_node(language: str, cluster: Cluster, programs: Programs, node: str, *commands: str) -> Driver:
+    def questions(other: str) -> list[str]:
+        return [line for line in cluster.metrics(other).splitlines() if 'route="/v1/node"' in line]
 
-    before = {node: questions(node) for node in "23"}
-    client = programs.driver(language, f"127.0.0.1:{cluster.api['1']}").do("register pay a 80", "follow pay")
-    wait_until("the client has asked the others", lambda: all(questions(node) != asked for node, asked in before.items()))
+    before = {other: questions(other) for other in NODES if other != node}
+    client = programs.driver(language, f"127.0.0.1:{cluster.api[node]}").do(*commands)
+    wait_until("the client has asked the others", lambda: all(questions(other) != asked for other, asked in before.items()))
+    return client
+
+
+def test_the_only_node_that_is_configured_is_cut_off(language: str, programs: Programs) -> None:
+    with running_cluster(RelayedCluster) as cluster:
+        cluster.register("pay", "a")
+        node = next(node for node in NODES if node != cluster.leader())
+        caller = client_of_one_node(language, cluster, programs, node, "follow pay")
+        with cluster.cut_off(node):
+            assert drain(cluster, "a", "30s")
+            assert (caller.ask("instances"), caller.ask("old")) == ("", "false")
+
+
+def test_the_only_node_that_is_configured_is_lost(language: str, cluster: Cluster, programs: Programs) -> None:
+    client = client_of_one_node(language, cluster, programs, "1", "register pay a 80", "follow pay")
     until_heartbeat(cluster)
     cluster.kill("1")
     cluster.register("pay", "b")
@@ -192,13 +207,17 @@ def test_a_twin_that_registers_only_if_absent_is_refused(language: str, cluster:
 
 
 def test_an_instance_that_was_removed_returns_with_the_changes_of_others(language: str, cluster: Cluster, programs: Programs) -> None:
-    programs.driver(language, endpoints(cluster)).do("register pay a 80")
+    service = programs.driver(language, endpoints(cluster)).do("register pay a 80")
     cluster.call("PATCH", "/v1/apps/pay/instances/a", {"weight": 7})
     # One heartbeat may be on its way. The second tells of the change, and the client has read it before the third.
     for _ in range(3):
         until_heartbeat(cluster)
     cluster.call("DELETE", "/v1/apps/pay/instances/a")
     assert wait_until("it is back", lambda: record(cluster, "pay", "a"))["weight"] == 7
+
+    wait_until("it knows its new incarnation", lambda: service.ask("drain 0") in ("true 0", "false 0"))
+    cluster.call("DELETE", "/v1/apps/pay/instances/a")
+    assert wait_until("it is back", lambda: record(cluster, "pay", "a"))["state"] == "draining"
 
 
 def test_a_new_cluster_begins_at_the_same_addresses(language: str, cluster: Cluster, programs: Programs) -> None:

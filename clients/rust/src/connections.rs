@@ -35,6 +35,9 @@ pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_500);
 const TCP_KEEP_ALIVE: Duration = Duration::from_secs(15);
 const TCP_KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(45);
 
+/// That interval where a request waits. The probe is what shows that a node's machine has restarted.
+const TCP_KEEP_ALIVE_OF_WAITS: Duration = Duration::from_secs(2);
+
 pub(super) type Response = http::Response<Incoming>;
 
 /// Returns the next piece of a response's body; `None` at its end.
@@ -53,12 +56,10 @@ type HttpClient = Client<Connector, Full<Bytes>>;
 #[derive(Debug)]
 pub(super) struct HttpClients {
     connector: Connector,
-    /// One client for each address, which keeps idle connections for later calls. Such a connection
-    /// may have died silently, which a call only notices when it gets no answer. A single client
-    /// would close its connections in the order of a hash map, which no simulation can repeat.
-    pooled: Mutex<BTreeMap<String, HttpClient>>,
-    /// Opens a new connection for each call.
-    unpooled: HttpClient,
+    /// One client for each address and keep-alive, which keeps idle connections for later calls. Such a
+    /// connection may have died silently, which a call only notices when it gets no answer. A single
+    /// client would close its connections in the order of a hash map, which no simulation can repeat.
+    pooled: Mutex<BTreeMap<(String, Duration), HttpClient>>,
     /// The trusted CAs; `None` for those of the system.
     cas: Option<RootCertStore>,
 }
@@ -66,20 +67,26 @@ pub(super) struct HttpClients {
 impl HttpClients {
     fn new(cas: Option<RootCertStore>, socket: Option<&Path>) -> Result<Self, Error> {
         let tls = Arc::new(trusting(cas.clone())?);
-        let connector = Connector { tls, socket: socket.map(Arc::from) };
-        let unpooled = connector.client(0);
-        Ok(Self { connector, pooled: Mutex::default(), unpooled, cas })
+        let connector =
+            Connector { tls, socket: socket.map(Arc::from), keep_alive: TCP_KEEP_ALIVE };
+        Ok(Self { connector, pooled: Mutex::default(), cas })
     }
 
     /// Sends a request on an idle connection if `may_reuse` is set and there is one, or else on a
-    /// new one.
-    pub fn send(&self, request: Request<Full<Bytes>>, may_reuse: bool) -> ResponseFuture {
+    /// new one. `waits` says that the node may leave it unanswered for long.
+    pub fn send(
+        &self,
+        request: Request<Full<Bytes>>,
+        may_reuse: bool,
+        waits: bool,
+    ) -> ResponseFuture {
+        let keep_alive = if waits { TCP_KEEP_ALIVE_OF_WAITS } else { TCP_KEEP_ALIVE };
+        let new = |idle_max| Connector { keep_alive, ..self.connector.clone() }.client(idle_max);
         let Some(address) = request.uri().authority().filter(|_| may_reuse) else {
-            return self.unpooled.request(request);
+            return new(0).request(request);
         };
-        let mut pooled = self.pooled.lock();
-        let new = || self.connector.client(usize::MAX);
-        pooled.entry(address.to_string()).or_insert_with(new).request(request)
+        let (mut pooled, key) = (self.pooled.lock(), (address.to_string(), keep_alive));
+        pooled.entry(key).or_insert_with(|| new(usize::MAX)).request(request)
     }
 
     fn trusts(&self, cas: &RootCertStore) -> bool {
@@ -92,6 +99,7 @@ impl HttpClients {
 struct Connector {
     tls: Arc<rustls::ClientConfig>,
     socket: Option<Arc<Path>>,
+    keep_alive: Duration,
 }
 
 trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
@@ -105,11 +113,11 @@ impl Connection for Box<dyn Stream> {
 }
 
 impl Connector {
-    fn client(&self, idle_connections_max: usize) -> HttpClient {
+    fn client(self, idle_connections_max: usize) -> HttpClient {
         Client::builder(TokioExecutor::new())
             .pool_timer(TokioTimer::new())
             .pool_max_idle_per_host(idle_connections_max)
-            .build(self.clone())
+            .build(self)
     }
 
     async fn connect(self, uri: Uri) -> io::Result<Box<dyn Stream>> {
@@ -119,7 +127,7 @@ impl Connector {
         let address = uri.authority().ok_or(io::ErrorKind::InvalidInput)?;
         let addresses = roster_world::look_up(address.to_string()).await?;
         let socket = roster_world::connect(&addresses, CONNECT_TIMEOUT).await?;
-        socket.keep_alive(TCP_KEEP_ALIVE, TCP_KEEP_ALIVE_TIMEOUT)?;
+        socket.keep_alive(self.keep_alive, TCP_KEEP_ALIVE_TIMEOUT)?;
         if uri.scheme_str() != Some("https") {
             return Ok(Box::new(socket));
         }

@@ -191,12 +191,13 @@ impl Endpoints {
 
     /// Records an attempt without an answer. Once no configured endpoint answers, the client also
     /// asks the addresses that it has learned from the cluster. Returns true if this attempt
-    /// triggered that fallback.
-    pub fn unanswered(&self, index: usize) -> bool {
+    /// triggered that fallback. A subscriber has no time to try a single address several times.
+    pub fn unanswered(&self, index: usize, is_subscriber: bool) -> bool {
         if let Some(attempts) = self.unanswered.get(index) {
             attempts.fetch_add(1, Ordering::Relaxed);
         }
-        let enough = if self.configured.len() == 1 { NODES_BEHIND_ONE_ADDRESS } else { 1 };
+        let is_patient = self.configured.len() == 1 && !is_subscriber;
+        let enough = if is_patient { NODES_BEHIND_ONE_ADDRESS } else { 1 };
         let is_silent = |attempts: &AtomicUsize| attempts.load(Ordering::Relaxed) >= enough;
         if self.asks_learned() || !self.unanswered.iter().all(is_silent) {
             return false;
@@ -286,13 +287,13 @@ mod tests {
         let list = Endpoints::parse("a:1,b:1").expect("a list");
         let learned = Endpoint::parse("c:1").expect("an endpoint");
         list.learn(vec![learned.clone()]);
-        list.unanswered(0);
-        list.unanswered(0);
+        list.unanswered(0, false);
+        list.unanswered(0, false);
         assert_eq!(list.after(1), 0, "the other one may answer");
         list.answered();
-        list.unanswered(1);
+        list.unanswered(1, false);
         assert!(!list.asks_learned(), "there was an answer");
-        list.unanswered(0);
+        list.unanswered(0, false);
         assert_eq!(list.get(list.after(1)), learned);
         list.return_to(1);
         assert_eq!((list.current(), list.after(1)), (1, 0));
@@ -303,7 +304,7 @@ mod tests {
         let list = Endpoints::parse("a:1").expect("a list");
         list.learn(vec![Endpoint::parse("c:1").expect("an endpoint")]);
         let asks_learned = [0; 3].map(|at| {
-            list.unanswered(at);
+            list.unanswered(at, false);
             list.asks_learned()
         });
         assert_eq!(asks_learned, [false, false, true]);

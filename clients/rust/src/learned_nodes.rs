@@ -9,15 +9,15 @@ use std::time::Duration;
 use futures::future::join_all;
 use roster_wire::cluster::{ClusterView, MemberView, NodeView};
 use serde::de::DeserializeOwned;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until};
 
 use crate::endpoints::{Endpoint, Endpoints};
 use crate::timeouts::Timeouts;
-use crate::{Call, Client, Error};
+use crate::{Call, Client, Code, Error};
 
 /// Delay between the creation of a client and its first read of the cluster's member list. The
 /// delay saves short-lived programs the extra requests.
-const FIRST_REFRESH_DELAY_MS: u64 = 2_000;
+const FIRST_REFRESH_DELAY: Duration = Duration::from_secs(2);
 
 /// Interval between reads of the member list. Up to a fifth is added at random, so that clients
 /// that started together do not read together.
@@ -38,7 +38,7 @@ impl MemberRefreshTimer {
     /// Schedules the first read of the cluster's member list. If `learns` is false, the list is
     /// never read.
     pub fn new(learns: bool) -> Self {
-        let at_ms = if learns { FIRST_REFRESH_DELAY_MS } else { u64::MAX };
+        let at_ms = if learns { 0 } else { u64::MAX };
         Self { created: Instant::now(), at_ms: AtomicU64::new(at_ms) }
     }
 
@@ -87,18 +87,23 @@ impl Client {
     }
 
     /// Records that an endpoint has answered. If a read of the member list is due, spawns a task
-    /// that reads the list from this endpoint.
-    pub(super) fn answered(&self, at: usize) {
+    /// that reads the list from the preferred endpoint.
+    pub(super) fn answered(&self) {
         self.endpoints.answered();
         if self.member_refresh.claim_if_due() {
-            let (client, source) = (self.clone(), self.endpoints.get(at));
-            tokio::spawn(async move { client.read_members(source).await });
+            let client = self.clone();
+            tokio::spawn(async move {
+                sleep_until(client.member_refresh.created + FIRST_REFRESH_DELAY).await;
+                client.read_members(client.endpoints.get(client.endpoints.current())).await;
+            });
         }
     }
 
-    /// Records that an endpoint has not answered.
-    pub(super) fn unanswered(&self, at: usize) {
-        if self.endpoints.unanswered(at) {
+    /// Records a failure. A node without a leader may be cut off, and counts like one that is silent.
+    pub(super) fn failed(&self, at: usize, error: &Error, is_subscriber: bool) {
+        let is_lost = matches!(error, Error::NoAnswer { .. })
+            || matches!(error.code(), Some(Code::NoLeader | Code::NotReady | Code::Timeout));
+        if is_lost && self.endpoints.unanswered(at, is_subscriber) {
             // The client has just fallen back to addresses that it learned from the cluster.
             // Refresh the member list soon, because the refresh also checks whether a configured
             // endpoint is back.
@@ -122,7 +127,9 @@ impl Client {
         if self.endpoints.asks_learned() {
             let configured = self.endpoints.configured().iter();
             let answers = configured.map(|one| self.read::<NodeView>(one, "/v1/node"));
-            if let Some(index) = join_all(answers).await.iter().position(Result::is_ok) {
+            let is_back =
+                |node: &Result<NodeView, _>| node.as_ref().is_ok_and(|it| it.leader.is_some());
+            if let Some(index) = join_all(answers).await.iter().position(is_back) {
                 self.endpoints.return_to(index);
             }
         }

@@ -3,10 +3,10 @@
 //!
 //! A [`Client`] knows the nodes of one cluster and fails over to the next one when a node does not
 //! answer or cannot serve. With a single address, which may be that of a load balancer, the client
-//! asks that address again. While no configured address answers, it asks other nodes, whose
-//! addresses it has learned from the cluster. A call whose outcome is unknown is retried only if it
-//! is idempotent ([`Call`] says which calls are). Every [`Error`] says whether the call may have
-//! taken effect.
+//! asks that address again. While no configured address answers or has a leader, it asks other
+//! nodes, whose addresses it has learned from the cluster. A call whose outcome is unknown is retried
+//! only if it is idempotent ([`Call`] says which calls are). Every [`Error`] says whether the call
+//! may have taken effect.
 //!
 //! ```no_run
 //! use roster_client::{Client, Item, Registration, WatchRequest};

@@ -1,5 +1,7 @@
 //! Registrations that are kept alive by heartbeats.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use roster_registry::names::{Incarnation, Revision};
@@ -14,6 +16,7 @@ use crate::error::{Error, Outcome};
 use crate::heartbeat_schedule::HeartbeatSchedule;
 use crate::instance::Registration;
 use crate::lease::{BootTime, Lease, LeaseState};
+use crate::subscriber::draining;
 use crate::timeouts::Timeouts;
 use crate::{Client, DrainView, Options, Registered};
 
@@ -73,6 +76,7 @@ pub struct KeepAlive {
     client: Client,
     status: watch::Receiver<Status>,
     lease: Lease,
+    has_drained: Arc<AtomicBool>,
     stop: CancellationToken,
     task: AbortOnDropHandle<Registered>,
 }
@@ -114,7 +118,7 @@ impl Client {
             sent,
             registered.ttl.duration(),
         ));
-        let stop = CancellationToken::new();
+        let (stop, has_drained) = (CancellationToken::new(), Arc::<AtomicBool>::default());
         let heartbeat_task = HeartbeatTask {
             client: self.clone(),
             again: Registration { takeover: false, only_if_absent: true, ..registration },
@@ -125,11 +129,12 @@ impl Client {
             schedule: HeartbeatSchedule::new(registered.heartbeat_interval.duration()),
             unregistered: false,
             registered,
+            has_drained: has_drained.clone(),
             stop: stop.clone(),
         };
         let task = AbortOnDropHandle::new(tokio::spawn(heartbeat_task.run()));
         let lease = Lease::of(state);
-        Ok(KeepAlive { client: self.clone(), status, lease, stop, task })
+        Ok(KeepAlive { client: self.clone(), status, lease, has_drained, stop, task })
     }
 }
 
@@ -177,6 +182,7 @@ impl KeepAlive {
                 "the registration has ended, so nothing is left to drain".into(),
             ));
         };
+        self.has_drained.store(true, Ordering::Relaxed);
         self.client.drain(&it.app, &it.id, Some(it.incarnation), wait).await
     }
 
@@ -234,6 +240,8 @@ struct HeartbeatTask {
     schedule: HeartbeatSchedule,
     /// True if the cluster has reported that it does not know the instance.
     unregistered: bool,
+    /// True after a drain that `again` lacks.
+    has_drained: Arc<AtomicBool>,
     stop: CancellationToken,
 }
 
@@ -269,6 +277,9 @@ impl HeartbeatTask {
 
     /// Sends one heartbeat, or registers again, and handles the answer.
     async fn heartbeat(&mut self) -> Result<(), Ended> {
+        if self.has_drained.swap(false, Ordering::Relaxed) {
+            self.again.health = draining();
+        }
         if self.unregistered || self.unknown_outcome_until.is_some() {
             return self.register_again().await;
         }

@@ -1,6 +1,7 @@
 //! API calls and their failover from node to node.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::str::FromStr;
 use std::time::Duration;
 
@@ -344,7 +345,7 @@ impl Client {
                 biased;
                 result = self.send_to(failover.at, &call, begin, timeouts.attempt) => match result {
                     Ok(answer) => {
-                        self.answered(failover.at);
+                        self.answered();
                         return Ok(answer);
                     }
                     Err(error) => error,
@@ -417,13 +418,13 @@ impl Client {
             let asked = first.take().unwrap_or_else(Instant::now);
             let left = until.saturating_duration_since(asked).max(wait.min(WAIT_MIN));
             let begin = left.min(LONG_POLL_WAIT) + failover.begin_attempt();
-            let call = call(left)?.idempotent().on_new_connection();
+            let call = Call { checks_node, ..call(left)?.idempotent().on_new_connection() };
             let answered =
                 self.send_to(failover.at, &call, begin, left + self.options.call_timeout);
             let (error, was_healthy) = tokio::select! {
                 result = answered => match result {
                     Ok(answer) => {
-                        self.answered(failover.at);
+                        self.answered();
                         return Ok(answer);
                     }
                     Err(error) => (error, asked.elapsed() > HEALTHY_CONNECTION_MIN),
@@ -472,7 +473,7 @@ impl Client {
 
     async fn check_liveness(self, at: usize) -> Error {
         let live = Call::get("/livez".into()).on_new_connection();
-        let limit = self.timeouts().failover;
+        let limit = self.timeouts().failover.min(LIVENESS_CHECK_INTERVAL);
         loop {
             sleep(LIVENESS_CHECK_INTERVAL).await;
             // Any response, even an error, shows that the process runs.
@@ -576,7 +577,8 @@ impl Client {
     ) -> Result<Response, Error> {
         let mut request = call.request(endpoint)?;
         request.headers_mut().extend(token.map(|token| (AUTHORIZATION, token)));
-        http.send(request, call.idempotent && !call.new_connection).await.map_err(|e| {
+        let may_reuse = call.idempotent && !call.new_connection;
+        http.send(request, may_reuse, call.checks_node).await.map_err(|e| {
             tls_problem(endpoint, &e, self.options.ca_file.as_deref())
                 .unwrap_or_else(|| Error::no_response(endpoint, &e))
         })
@@ -645,9 +647,7 @@ impl<'a> Failover<'a> {
         let may_retry = call.may_retry_after(&error);
         self.unknown |= error.outcome() == Outcome::Unknown;
         self.failures.record(self.at, &error);
-        if matches!(error, Error::NoAnswer { .. }) {
-            self.client.unanswered(self.at);
-        }
+        self.client.failed(self.at, &error, call.checks_node && call.method == Method::GET);
         if error.is_retryable() {
             // Prefer another node from now on, even if this call gives up: the next call may
             // succeed there.
@@ -675,7 +675,7 @@ impl<'a> Failover<'a> {
     }
 }
 
-fn no_response_within(endpoint: &endpoints::Endpoint, limit: Duration) -> Error {
+pub(super) fn no_response_within(endpoint: &dyn Display, limit: Duration) -> Error {
     // Round the limit to milliseconds for the message.
     let limit = Duration::from_millis(u64::try_from(limit.as_millis()).unwrap_or(u64::MAX));
     Error::NoAnswer {

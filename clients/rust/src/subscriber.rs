@@ -8,9 +8,18 @@ use roster_wire::instance::{ChangedView, HealthBody};
 use roster_wire::query::{DrainWaitParams, IncarnationParams};
 use roster_wire::scalar::Integer;
 use roster_wire::subscriber::{AckBody, DrainView};
+use tokio::time::timeout;
 
+use crate::request::no_response_within;
 use crate::watch::wait_millis;
 use crate::{Answer, Call, Client, Error, path};
+
+/// Time that a node gets to answer after the wait of a drain.
+const ANSWER_TIME: Duration = Duration::from_secs(2);
+
+pub(super) fn draining() -> Health {
+    Health::new(HealthStatus::Draining, "asked to stop")
+}
 
 /// Returns a name for [`WatchRequest::subscriber`](crate::WatchRequest::subscriber) that no other
 /// watch has. It begins with the name of this host, by which operators find a stalled subscriber.
@@ -25,7 +34,9 @@ impl Client {
     /// change, but at most for `wait`. Stop the instance afterwards, whatever the result is.
     ///
     /// # Errors
-    /// See [`Client::send_drain`]. `unknown-instance` if the instance does not exist.
+    /// See [`Client::send`]. `unknown-instance` if the instance does not exist. While no node answers,
+    /// it fails 2 s after `wait` or [`Options::retry_timeout`](crate::Options::retry_timeout), whichever
+    /// is longer.
     pub async fn drain(
         &self,
         app: &str,
@@ -33,23 +44,25 @@ impl Client {
         incarnation: Option<Incarnation>,
         wait: Duration,
     ) -> Result<DrainView, Error> {
-        let health = HealthBody::from(&Health::new(HealthStatus::Draining, "asked to stop"));
+        let health = HealthBody::from(&draining());
         let call = Call::put(path(&["v1", "apps", app, "instances", id, "health"])?);
         let call = call.params(&IncarnationParams { incarnation })?.json(&health)?;
-        let answer = self.send_drain(call, wait).await?;
+        let limit = wait.max(self.options.retry_timeout).saturating_add(ANSWER_TIME);
+        let answer = timeout(limit, self.send_drain(call, wait)).await;
+        let answer = answer.map_err(|_| no_response_within(&*self.endpoints, limit))??;
         let drain = answer.json::<ChangedView>()?.drain;
         drain.ok_or_else(|| answer.invalid_response("the field `drain` is missing".into()))
     }
 
     /// Sends a change of an instance's health or override, and has the node wait for the subscribers.
-    /// Each attempt asks for what is left of `wait`.
+    /// Each attempt asks for what is left of `wait`. A node that hangs meanwhile is left.
     ///
     /// # Errors
     /// See [`Client::send`]. Failures are retried for at least `wait`.
     pub async fn send_drain(&self, call: Call, wait: Duration) -> Result<Answer, Error> {
         let client = self.retrying_for(wait.max(self.options.retry_timeout));
         let call = |left| call.clone().params(&DrainWaitParams { wait: Some(wait_millis(left)) });
-        client.send_waiting(wait, false, &call).await
+        client.send_waiting(wait, true, &call).await
     }
 
     /// Answers an [`Item::AckRequested`](crate::Item::AckRequested): the subscriber has stopped using

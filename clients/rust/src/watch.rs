@@ -336,7 +336,7 @@ impl WatchConnection {
                 (self.stream, self.has_advanced) = (Some(lines), false);
                 self.connected = Some(Instant::now());
                 self.started = true;
-                self.client.answered(self.at);
+                self.client.answered();
                 if self.reported.take().is_some() {
                     let (endpoint, from) = (self.endpoint(), self.state.position());
                     self.ready.push_back(Item::Resumed { endpoint, from });
@@ -545,9 +545,7 @@ impl WatchConnection {
         if self.started {
             self.interrupted(endpoint, why);
         }
-        if matches!(error, Error::NoAnswer { .. }) {
-            self.client.unanswered(self.at);
-        }
+        self.client.failed(self.at, &error, self.request.subscriber.is_some());
         self.client.endpoints.fail_over_from(self.at);
         self.at = self.client.endpoints.after(self.at);
         let asked = error.retry_after().filter(|_| self.request.subscriber.is_none());

@@ -11,6 +11,7 @@ use roster_client::{
 };
 use roster_wire::subscriber::{LEASE, SubscriberList};
 use serde_json::json;
+use simulator::MAIN_HOST;
 use simulator::network::{Impairment, impair, reset};
 use tokio::time::{Instant, sleep};
 
@@ -203,6 +204,63 @@ async fn a_drain_waits_for_the_callers_of_a_node_that_has_lost_its_power_and_is_
         cluster.start(node, &[]);
     })
     .await;
+}
+
+#[apply(simulated)]
+async fn a_caller_that_was_given_one_node_leaves_it_when_it_is_cut_off_or_frozen() {
+    let cluster = cluster_with(&["a", "b", "c"]).await;
+    let (leader, [node, _]) = leader_and_followers(&cluster).await;
+    let faults: [(_, &dyn Fn(), &[_]); 2] =
+        [("a", &|| cut_off(&cluster, node), &["b", "c"]), ("b", &|| cluster.pause(node), &["c"])];
+    for (id, fail, rest) in faults {
+        let cache = follow(&cluster, &[node]).await;
+        sleep(LEASE).await;
+        fail();
+        let (drain, took) = drain(&cluster, leader, id).await;
+        assert!(drain.complete && took < LEASE + 2 * AT_ONCE, "{drain:?} after {took:?}");
+        assert_eq!(ids(&cache), rest);
+        cluster.network().cut([]);
+        sleep(2 * LEASE).await;
+    }
+}
+
+#[apply(simulated)]
+async fn a_node_that_is_cut_off_takes_no_acknowledgement_for_another_one() {
+    let cluster = cluster_with(&[]).await;
+    let (_, [node, _]) = leader_and_followers(&cluster).await;
+    cut_off(&cluster, node);
+    sleep(LEASE).await;
+    let answer = cluster.client().at(node).put("/v1/subscribers/s", &json!({"revision": 1})).await;
+    assert_eq!(answer.expect_err("it cannot pass that on").problem().code.as_str(), "no-leader");
+}
+
+#[apply(simulated)]
+async fn a_dead_connection_to_its_former_node_does_not_make_a_caller_stalled() {
+    let cluster = cluster_with(&["a"]).await;
+    let cache = follow(&cluster, &[1, 2]).await;
+    let _broken =
+        impair(Impairment::Cut, |from, to| [(MAIN_HOST, 1), (1, MAIN_HOST)].contains(&(from, to)));
+    assert!(drain(&cluster, 3, "a").await.0.complete);
+    cluster.client().at(3).register("pay", "b", "10m").await.expect("it is registered");
+    sleep(3 * LEASE).await;
+    let _call = cache.choose().expect("an instance");
+    let (drain, took) = drain(&cluster, 3, "b").await;
+    assert!(drain.lacking.is_empty() && took >= LEASE, "{drain:?} after {took:?}");
+}
+
+#[apply(simulated)]
+async fn a_drain_leaves_a_frozen_node_and_fails_in_time_if_all_are_frozen() {
+    let cluster = cluster_with(&["a"]).await;
+    let (leader, [node, other]) = leader_and_followers(&cluster).await;
+    let (client, began) = (client(&cluster, &[node, other, leader]), Instant::now());
+    cluster.pause(node);
+    assert!(client.drain("pay", "a", None, LIMIT).await.expect("a drain").complete);
+    assert!(began.elapsed() < LEASE + 2 * AT_ONCE, "{:?}", began.elapsed());
+
+    [leader, other].into_iter().for_each(|node| cluster.pause(node));
+    let (began, wait) = (Instant::now(), 2 * LEASE);
+    client.drain("pay", "a", None, wait).await.expect_err("no node answers");
+    assert!(began.elapsed() < wait + 5 * AT_ONCE, "{:?}", began.elapsed());
 }
 
 #[apply(simulated)]

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import time
 import uuid
+from dataclasses import replace
 from types import TracebackType
 from typing import Any, Dict, Iterable, Iterator, List, Mapping, Optional, Tuple, Type, Union
 
 from . import held_lock, models
 from .credentials import Token
 from .durations import format_duration
-from .errors import Compacted, InvalidRequest
+from .errors import Compacted, InvalidRequest, RosterError
 from .held_lock import HeldLock, KeptSession
 from .instance_cache import InstanceCache
 from .keep_alive import KeepAlive
@@ -160,16 +162,23 @@ class Client:
         self, app: str, instance: str, wait: float = 10.0, *, incarnation: Optional[int] = None
     ) -> Drain:
         """Gives an instance the health ``draining``, and waits until every subscriber of its app has
-        that change, but at most for ``wait``. Stop the instance afterwards, whatever the result is."""
-        call = Call(
-            "PUT",
-            _instance_path(app, instance) + "/health",
-            query=_query_of(incarnation=incarnation, wait=format_duration(wait)),
-            body=json_body({"status": "draining", "detail": "asked to stop"}),
-            headers=_JSON,
-            timeout=max(wait, self._transport.timeout),
-            wait=wait,
-        )
+        that change, but at most for ``wait``. Stop the instance afterwards, whatever the result is.
+        While no node answers, it tries for ``wait``, and at most for the client's timeout longer."""
+        until = time.monotonic() + wait
+        query = _query_of(incarnation=incarnation)
+        target = _instance_path(app, instance) + "/health"
+        call = Call("PUT", target, query=query, body=json_body(models.DRAINING), headers=_JSON)
+        # A node that hangs cannot be told from one that waits, so the first request does not wait.
+        while True:
+            try:
+                self.send(call)
+                break
+            except RosterError as error:
+                if not error.retryable or time.monotonic() >= until:
+                    raise
+        left = max(until - time.monotonic(), 0.0)
+        query = _query_of(incarnation=incarnation, wait=format_duration(left))
+        call = replace(call, query=query, timeout=max(left, self._transport.timeout), wait=left)
         return models.parse(self.send(call), models.parse_drain)
 
     def follow_instances(self, app: str) -> InstanceCache:

@@ -193,6 +193,7 @@ class KeepAlive:
         """Takes the instance out of service, and waits until every subscriber of its app has that
         change, but at most for ``wait`` seconds. Then stop serving, and :meth:`leave`."""
         known = self._registered
+        self._registration = replace(self._registration, health=models.DRAINING)
         return self._client.drain(known.app, known.id, wait, incarnation=known.incarnation)
 
     def leave(self) -> None:

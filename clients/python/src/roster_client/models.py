@@ -11,6 +11,8 @@ from .transport import Answer
 
 T = TypeVar("T")
 
+DRAINING = {"status": "draining", "detail": "asked to stop"}
+
 
 @dataclass(frozen=True)
 class Registration:

@@ -581,7 +581,7 @@ class Transport:
             learned = []
         returns_to = None
         if self.nodes is not self._configured:
-            returns_to = next((node for node in self._configured if _answers(node)), None)
+            returns_to = next((node for node in self._configured if _is_back(node)), None)
         with self._lock.get():
             # If no member has answered now, keep those that answered earlier.
             self._learned = learned or self._learned
@@ -662,7 +662,7 @@ class Transport:
                     # All nodes have been tried, and the client trusts none of them. Further
                     # attempts would not help.
                     raise
-                if error.status is None and not backoff.in_first_round:
+                if is_lost(error) and not backoff.in_first_round:
                     node = self.add_learned(node)
                 if time.monotonic() + pause >= until:
                     raise
@@ -708,11 +708,16 @@ def _read(node: Node, target: str) -> Dict[str, Any]:
     return node.send(Call("GET", target), _MEMBERS_TIMEOUT_SECONDS).json()
 
 
-def _answers(node: Node) -> bool:
+def _is_back(node: Node) -> bool:
     try:
-        return bool(_read(node, "/v1/node"))
+        return _read(node, "/v1/node").get("leader") is not None
     except RosterError:
         return False
+
+
+def is_lost(error: RosterError) -> bool:
+    """Returns whether the node is silent, or has no leader and so may be cut off."""
+    return error.status is None or error.code in ("no-leader", "not-ready", "timeout")
 
 
 class Backoff:

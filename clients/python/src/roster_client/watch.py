@@ -31,7 +31,16 @@ from .errors import (
     forbidden_detail,
 )
 from .forks import Process
-from .transport import SERVED_SECONDS, Backoff, Call, Cancellation, Query, Transport, node_count
+from .transport import (
+    SERVED_SECONDS,
+    Backoff,
+    Call,
+    Cancellation,
+    Query,
+    Transport,
+    is_lost,
+    node_count,
+)
 
 _NDJSON = "application/x-ndjson"
 
@@ -452,7 +461,9 @@ class Watch:
     def _try_next_node(self, error: RosterError) -> None:
         self._node = self._transport.leave(self._node)
         pause = self._backoff.next(error.retry_after)
-        if error.status is None and not self._backoff.in_first_round:
+        # A subscriber has no time to try a single address several times.
+        is_urgent = self._is_subscriber and len(self._transport.nodes) == 1
+        if is_lost(error) and (is_urgent or not self._backoff.in_first_round):
             self._node = self._transport.add_learned(self._node)
         self._closed.wait(min(pause, _SUBSCRIBER_PAUSE_SECONDS) if self._is_subscriber else pause)
 
