@@ -46,6 +46,9 @@ use crate::store::Store;
 /// Longest time for which a caller waits until the cluster has a change.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The end of a drain's time, which is left for the answer that names those who lack the change.
+const ANSWER_TIME: Duration = Duration::from_millis(100);
+
 /// What an agent knows of its host.
 #[derive(Clone, Debug)]
 pub struct Settings {
@@ -124,14 +127,18 @@ impl Agent {
     /// that change, but at most for `wait`.
     ///
     /// # Errors
-    /// See [`Client::drain`].
+    /// See [`Client::drain`]. It fails in time, too.
     pub async fn drain(&self, app: &str, id: &str, wait: Duration) -> Result<DrainView, Error> {
-        let began = Instant::now();
+        let until = Instant::now() + wait;
         self.force_health(id, Health::new(HealthStatus::Draining, "asked to stop"));
-        // No earlier health may be on its way when the wait begins.
-        self.flush(id).await;
-        let id = id_on_host(id, &self.0.settings.name);
-        self.0.client.drain(app, &id, None, wait.saturating_sub(began.elapsed())).await
+        let drain = async {
+            // No earlier health may be on its way when the wait begins.
+            self.flush(id).await;
+            let left = until.saturating_duration_since(Instant::now() + ANSWER_TIME);
+            self.0.client.drain(app, &id_on_host(id, &self.0.settings.name), None, left).await
+        };
+        let late = |_| Error::Background(format!("no node has answered within {wait:?}"));
+        timeout_at(until, drain).await.map_err(late)?
     }
 
     /// Ends the checks, closes the ports and deregisters all services. If the cluster does not

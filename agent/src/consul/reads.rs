@@ -89,9 +89,10 @@ async fn read(
     {
         return Err(bad_request("the name cannot be a segment of a path"));
     }
-    // A token of Consul means nothing to the nodes, and should not reach their logs.
+    // A token of Consul means nothing to the nodes, and should not reach their logs. With `stale`, a
+    // query would stay at a node that is cut off; without a leader, it gets old data anyway.
     let pairs = form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes());
-    let pairs = pairs.filter(|(name, _)| !["index", "wait", "token"].contains(&&**name));
+    let pairs = pairs.filter(|(name, _)| !["index", "wait", "token", "stale"].contains(&&**name));
     let query = form_urlencoded::Serializer::new(String::new()).extend_pairs(pairs).finish();
     let question = format!("{}?{query}", uri.path());
     let (mut call, mut wait) = (Call::get(question.clone()), Duration::ZERO);

@@ -14,13 +14,13 @@ use parking_lot::Mutex;
 use roster_client::{Client, Error, Event, Item, WatchRequest, new_subscriber_id};
 use roster_registry::names::AppName;
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::Settings;
 use super::directory::{Directory, Host, Replica, Target};
 use crate::service::is_host_name;
-use crate::{Agent, AgentError};
+use crate::{Agent, AgentError, FLUSH_TIMEOUT};
 
 /// The largest answers: by UDP without EDNS, with it (what no network fragments), and by TCP.
 const PLAIN_BYTES: u16 = 512;
@@ -125,8 +125,15 @@ impl Zone {
             (hash(&agent.0.settings.name), Mutex::default(), CancellationToken::new());
         let zone = Arc::new(Self { settings, origin, salt, known, is_loaded });
         let (of_cluster, client) = (zone.clone(), agent.0.client.clone());
+        let (subscriber, stop) = (new_subscriber_id(), agent.0.stop.clone());
+        let leaving = (client.clone(), subscriber.clone());
+        agent.0.tasks.spawn(async move {
+            stop.cancelled().await;
+            // Otherwise drains wait a lease for its return.
+            drop(timeout(FLUSH_TIMEOUT, leaving.0.unsubscribe(&leaving.1)).await);
+        });
         agent.spawn(async move {
-            let (subscriber, mut last) = (new_subscriber_id(), None);
+            let mut last = None;
             loop {
                 let Err(why) = of_cluster.follow_cluster(&client, Some(&subscriber)).await;
                 if last.as_ref() != why.code() {

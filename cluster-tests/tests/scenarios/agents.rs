@@ -143,27 +143,63 @@ async fn dns_leaves_a_node_that_is_cut_off_and_starts_without_a_leader() {
     Host::start(&cluster, 3).await.resolves_to(&[1, 9]).expect("node 1 has both in its memory");
 }
 
-#[apply(simulated)]
-async fn blocking_queries_at_an_agent_leave_a_frozen_node_within_the_lease() {
-    let cluster = three_nodes().start().await;
+/// Lets the node of an agent fail while it holds blocking queries, and then changes their answer.
+async fn blocking_queries_move_when(fail: impl FnOnce(&mut Cluster, u64)) {
+    let mut cluster = three_nodes().start().await;
     let (leader, followers) = cluster.leader_and_followers().await;
     let host = Host::with_pay(&cluster, followers[0] as usize - 1).await;
     until_listed(&cluster, RECOVERS_WITHIN, &[&format!("pay@host-{} up", followers[0] - 1)]).await;
     let port = host.port.with_timeout(Duration::from_secs(60));
     let (at, path) = (port.at(0), "/v1/health/service/pay");
     let index = at.get(path).await.expect("a list").consul_index.expect("an index");
-    let query = format!("{path}?index={index}");
+    let (query, stale) = (format!("{path}?index={index}"), format!("{path}?stale&index={index}"));
     let change = async {
-        sleep(Duration::from_secs(3)).await;
-        cluster.pause(followers[0]);
+        sleep(Duration::from_millis(2_100)).await;
+        fail(&mut cluster, followers[0]);
         cluster.client().at(leader).register("pay", "b", "10m").await.expect("registered");
         Instant::now()
     };
-    let (one, other, changed) = tokio::join!(at.get(&query), at.get(&query), change);
+    let (one, other, changed) = tokio::join!(at.get(&query), at.get(&stale), change);
     assert!(changed.elapsed() < LEASE, "they were answered after {:?}", changed.elapsed());
     for answer in [one, other] {
         assert_eq!(answer.expect("a list").json().as_array().map(Vec::len), Some(2));
     }
+}
+
+#[apply(simulated)]
+async fn blocking_queries_at_an_agent_leave_a_frozen_node_within_the_lease() {
+    blocking_queries_move_when(|cluster, node| cluster.pause(node)).await;
+}
+
+#[apply(simulated)]
+async fn blocking_queries_at_an_agent_leave_a_node_that_is_cut_off_even_if_they_are_stale() {
+    blocking_queries_move_when(|cluster, node| {
+        cluster.network().cut((1..=3).filter(|it| *it != node).map(|it| (node, it)));
+    })
+    .await;
+}
+
+#[apply(simulated)]
+async fn blocking_queries_at_an_agent_notice_that_their_node_has_lost_its_power_and_is_back() {
+    blocking_queries_move_when(|cluster, node| {
+        cluster.cut_power(node);
+        cluster.start(node, &[]);
+    })
+    .await;
+}
+
+#[apply(simulated)]
+async fn an_agent_that_stops_is_no_subscriber_and_its_drain_ends_in_time_without_any_node() {
+    let cluster = three_nodes().start().await;
+    let (one, two) = (Host::with_pay(&cluster, 1).await, Host::with_pay(&cluster, 2).await);
+    two.agent.stop().await;
+    let listed = cluster.client().at(1).get("/v1/apps/pay/subscribers").await.expect("a list");
+    assert_eq!(listed.json()["subscribers"].as_array().map(Vec::len), Some(1));
+
+    (1..=3).for_each(|node| cluster.pause(node));
+    let (began, wait) = (Instant::now(), Duration::from_secs(7));
+    one.agent.drain("pay", "pay", wait).await.expect_err("no node answers");
+    assert_eq!(began.elapsed().as_secs(), wait.as_secs());
 }
 
 #[apply(simulated)]
