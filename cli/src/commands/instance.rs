@@ -96,7 +96,7 @@ enum InstanceCommand {
     /// The instance stays registered with the state `draining`, and must keep sending heartbeats.
     /// Clients that list only available instances leave it out, and its hash ring keys and shards
     /// move to other instances. The drain ends with this registration, so the next process under
-    /// this id is in service. Undo with `roster instance resume`.
+    /// this id is in service. It replaces maintenance. Undo with `roster instance resume`.
     #[command(
         after_help = "Example: roster instance drain pay 10.0.0.1:8719 --wait 30s --expires 2h"
     )]
