@@ -3,14 +3,15 @@ package roster.grpc;
 import io.grpc.EquivalentAddressGroup;
 import io.grpc.NameResolver;
 import io.grpc.Status;
-import io.grpc.StatusOr;
 import java.net.InetSocketAddress;
 import java.util.Collections;
+import java.util.HashSet;
 import java.util.List;
+import java.util.Set;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.logging.Logger;
 import java.util.stream.Collectors;
-import roster.client.Instance;
 import roster.client.Instances;
 import roster.client.Roster;
 import roster.client.RosterException;
@@ -28,6 +29,9 @@ final class RosterResolver extends NameResolver {
     private Listener2 listener;
     private CompletableFuture<Instances> following;
     private boolean isShutDown;
+    // These two belong to `update` instead.
+    private final AtomicBoolean isUpdateDue = new AtomicBoolean();
+    private Set<EquivalentAddressGroup> passed;
 
     RosterResolver(Roster roster, String app, String authority, Args args) {
         this.roster = roster;
@@ -47,47 +51,70 @@ final class RosterResolver extends NameResolver {
         refresh();
     }
 
-    /** gRPC calls this, with a backoff, after an error. A cache that has started needs no refresh. */
+    /** gRPC calls this, with a backoff, after an error, and when a connection fails: a host name may have a new address. */
     @Override
     public void refresh() {
         if (following != null && !following.isCompletedExceptionally()) {
+            if (!isUpdateDue.getAndSet(true)) {
+                following.thenAcceptAsync(this::update, args.getOffloadExecutor());
+            }
             return;
         }
+        isUpdateDue.set(false);
         CompletableFuture<Instances> attempt = following = new CompletableFuture<>();
         args.getOffloadExecutor().execute(() -> {
             try {
                 Instances instances = roster.follow(app);
-                instances.addListener(this::update);
+                instances.addListener(changed -> update(instances));
                 attempt.complete(instances);
             } catch (RosterException e) {
                 attempt.completeExceptionally(e);
                 Status status = Status.UNAVAILABLE.withDescription(e.getMessage()).withCause(e);
-                args.getSynchronizationContext().execute(() -> pass(StatusOr.fromStatus(status)));
+                args.getSynchronizationContext().execute(() -> fail(status));
             }
         });
     }
 
     /** Returns when the channel has the instances, so that a drain is acknowledged only then. */
-    private void update(List<Instance> instances) {
-        List<EquivalentAddressGroup> addresses = instances.stream().filter(it -> it.port() > 0 && it.port() < 65_536)
+    private synchronized void update(Instances instances) {
+        isUpdateDue.set(false);
+        List<EquivalentAddressGroup> addresses = instances.list().stream().filter(it -> it.port() > 0 && it.port() < 65_536)
             .map(it -> new EquivalentAddressGroup(new InetSocketAddress(it.ip(), it.port()))).collect(Collectors.toList());
+        Set<EquivalentAddressGroup> before = passed;
+        passed = new HashSet<>(addresses);
+        if (passed.equals(before)) {
+            return;
+        }
         // With pick_first, not all callers must choose the same instance.
         Collections.shuffle(addresses);
-        CompletableFuture.runAsync(() -> replace(addresses), args.getSynchronizationContext()).join();
+        CompletableFuture<Void> applied = new CompletableFuture<>();
+        args.getSynchronizationContext().execute(() -> {
+            replace(addresses);
+            // The channel has only queued the addresses so far.
+            args.getSynchronizationContext().execute(() -> applied.complete(null));
+        });
+        applied.join();
     }
 
     private void replace(List<EquivalentAddressGroup> addresses) {
         // After an empty list or an error, round_robin goes on calling the addresses that it had.
-        pass(StatusOr.fromValue(addresses.isEmpty() ? NOWHERE : addresses));
+        pass(addresses.isEmpty() ? NOWHERE : addresses);
         if (addresses.isEmpty()) {
-            pass(StatusOr.fromStatus(Status.UNAVAILABLE.withDescription("the app " + app + " has no instance in service")));
+            fail(Status.UNAVAILABLE.withDescription("the app " + app + " has no instance in service"));
         }
     }
 
     /** A service config in the result would replace that of the caller. */
-    private void pass(StatusOr<List<EquivalentAddressGroup>> addresses) {
+    @SuppressWarnings("deprecation") // gRPC 1.63, which net.devh's starters bring, lacks the successor of `setAddresses`.
+    private void pass(List<EquivalentAddressGroup> addresses) {
         if (!isShutDown) {
-            listener.onResult2(ResolutionResult.newBuilder().setAddressesOrError(addresses).build());
+            listener.onResult(ResolutionResult.newBuilder().setAddresses(addresses).build());
+        }
+    }
+
+    private void fail(Status status) {
+        if (!isShutDown) {
+            listener.onError(status);
         }
     }
 
