@@ -19,6 +19,7 @@ import java.util.concurrent.ThreadLocalRandom;
 import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.concurrent.atomic.AtomicInteger;
 import java.util.function.Consumer;
+import java.util.function.Predicate;
 import java.util.stream.Collectors;
 
 /**
@@ -126,6 +127,11 @@ public final class Instances implements AutoCloseable {
      * lock. The result is empty if there is no instance.
      */
     public Optional<Choice> choose() {
+        return choose(any -> true);
+    }
+
+    /** Like {@link #choose()}, among some of the instances: for a retry, all but the one that has failed. */
+    public Optional<Choice> choose(Predicate<Instance> isWanted) {
         while (true) {
             Member chosen = null;
             double sum = 0;
@@ -133,7 +139,7 @@ public final class Instances implements AutoCloseable {
             long warmUpMs = this.warmUpMs;
             for (Member member : members.values()) {
                 double warmth = warmUpMs == 0 ? 1 : (double) (now - member.calls.sinceMs) / warmUpMs;
-                double weight = member.weight * Math.min(Math.max(warmth, COLD), 1);
+                double weight = isWanted.test(member.instance) ? member.weight * Math.min(Math.max(warmth, COLD), 1) : 0;
                 sum += weight;
                 chosen = ThreadLocalRandom.current().nextDouble() * sum < weight ? member : chosen;
             }
