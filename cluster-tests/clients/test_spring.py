@@ -39,9 +39,9 @@ def serve(tmp_path: Path) -> Iterator[Serve]:
         yield start
 
 
-def elsewhere(app: str, port: int) -> str:
+def elsewhere(app: str, port: int, number: int = 0) -> str:
     """Returns the setting by which another DiscoveryClient, Spring's simple one, knows an instance."""
-    return f"--spring.cloud.discovery.client.simple.instances.{app}[0].uri=http://127.0.0.1:{port}"
+    return f"--spring.cloud.discovery.client.simple.instances.{app}[{number}].uri=http://127.0.0.1:{port}"
 
 
 def get(port: int, path: str) -> str:
@@ -58,20 +58,61 @@ def test_a_service_finds_others_and_reports_its_readiness(boot: str, cluster: Cl
     [port], disk = free_ports(1), tmp_path / "disk"
     disk.mkdir()
     readiness = ["--management.endpoint.health.group.readiness.include=diskSpace", f"--management.health.diskspace.path={disk}"]
-    programs.start(spring(boot, "pay", "a", f"--server.port={port}", elsewhere("stock", serve("old")), *readiness), endpoints(cluster))
+    times = ["--roster.health-interval=100ms", "--roster.health-timeout=2s", "--roster.drain-wait=1s"]
+    moving = serve("moving")
+    calls = [elsewhere("stock", serve("old")), elsewhere("stock", moving, 1), "--spring.cloud.loadbalancer.retry.enabled=true"]
+    cluster.register("stock", "moving", ip="127.0.0.1", port=moving, health={"status": "starting"})
+    service = programs.start(spring(boot, "pay", "a", f"--server.port={port}", *calls, *readiness, *times), endpoints(cluster))
     wait_until("it is up", lambda: state(cluster, "a") == "up")
     assert cluster.get("/v1/apps/pay/instances/a")["port"] == port
     assert get(port, "/services") == "[pay, stock]"
     assert get(port, "/instances/pay") == "[a]"
 
-    assert get(port, "/call/stock") == "old"
-    cluster.register("stock", "new", ip="127.0.0.1", port=serve("new"))
-    wait_until("the app is called where it has moved", lambda: get(port, "/call/stock") == "new")
-    cluster.call("DELETE", "/v1/apps/stock/instances/new")
-    wait_until("the move is undone", lambda: get(port, "/call/stock") == "old")
+    def called() -> set[str]:
+        return {get(port, "/call/stock") for _ in range(6)}
 
+    # One instance is in both registries. While Roster has it out of service, the other registry does not bring it back.
+    wait_until("only the other instance is called", lambda: called() == {"old"})
+    cluster.call("PUT", "/v1/apps/stock/instances/moving/health", {"status": "healthy"})
+    wait_until("the app is called where it has moved", lambda: called() == {"moving"})
+
+    # Nearly all calls go to a dead instance first, and Spring repeats each only once.
+    cluster.register("stock", "dead", ip="127.0.0.1", port=free_ports(1)[0], weight=1_000)
+    wait_until("the dead instance is known", lambda: get(port, "/instances/stock") == "[dead, moving]")
+    assert called() == {"moving"}
+    cluster.call("DELETE", "/v1/apps/stock/instances/dead")
+
+    assert cluster.call("PUT", "/v1/apps/stock/instances/moving/health?wait=30s", {"status": "draining"})["drain"]["complete"]
+    assert called() == {"old"}
+    cluster.call("DELETE", "/v1/apps/stock/instances/moving")
+    wait_until("the move is undone", lambda: called() == {"old", "moving"})
+
+    def until_unhealthy(detail: str) -> None:
+        health = {"status": "unhealthy", "detail": detail}
+        wait_until(detail, lambda: cluster.get("/v1/apps/pay/instances/a").get("health") == health)
+
+    get(port, "/indicator/exception")
+    until_unhealthy("a health indicator has thrown IllegalStateException")
+    get(port, "/indicator/error")
+    until_unhealthy("a health indicator has thrown NoClassDefFoundError")
+    get(port, "/indicator/hangs")
+    until_unhealthy("a health indicator has not answered within 2000 ms")
+    get(port, "/readiness/REFUSING_TRAFFIC")
+    until_unhealthy("readiness is OUT_OF_SERVICE")
+    get(port, "/readiness/ACCEPTING_TRAFFIC")
+    get(port, "/indicator/none")
+    wait_until("it is up again", lambda: state(cluster, "a") == "up")
     disk.rmdir()
-    wait_until("it is unhealthy", lambda: state(cluster, "a") == "unhealthy")
+    until_unhealthy("readiness is DOWN")
+
+    with contextlib.ExitStack() as outage:
+        for node in NODES:
+            outage.enter_context(cluster.frozen(node))
+        service.terminate()
+        assert service.wait(TIMEOUT) == 143
+    log = (programs.folder / "0.log").read_text()
+    for step in ["a deregistration", "the end of its subscriptions"]:
+        assert f"Stopping without {step}: no node of Roster has answered in time" in log
 
 
 @pytest.mark.parametrize("boot", BOOTS)

@@ -33,8 +33,13 @@ public class RosterAutoConfiguration {
     }
 
     @Bean
-    RosterDiscoveryClient rosterDiscoveryClient(Roster roster, ApplicationContext context) {
-        return new RosterDiscoveryClient(roster, context);
+    ShutdownLimit rosterShutdownLimit(RosterProperties settings) {
+        return new ShutdownLimit(settings.drainWait());
+    }
+
+    @Bean
+    RosterDiscoveryClient rosterDiscoveryClient(Roster roster, ApplicationContext context, ShutdownLimit limit) {
+        return new RosterDiscoveryClient(roster, context, limit);
     }
 
     @Configuration(proxyBeanMethods = false)
@@ -49,11 +54,11 @@ public class RosterAutoConfiguration {
     @Bean
     @ConditionalOnProperty(name = "roster.register", matchIfMissing = true)
     RosterRegistration rosterRegistration(Roster roster, RosterProperties settings, ApplicationContext context, InetUtils host,
-                                          ApplicationAvailability availability) {
+                                          ApplicationAvailability availability, ShutdownLimit limit) {
         String app = context.getEnvironment().getProperty(APP);
         if (app == null) {
             throw new IllegalStateException("set " + APP + " to the name of the app in Roster, or roster.register=false");
         }
-        return new RosterRegistration(roster, settings, app, host, availability, context);
+        return new RosterRegistration(roster, settings, app, host, availability, context, limit);
     }
 }

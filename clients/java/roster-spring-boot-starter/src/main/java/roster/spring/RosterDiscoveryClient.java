@@ -1,11 +1,18 @@
 package roster.spring;
 
+import com.google.gson.JsonObject;
+import com.google.gson.JsonParser;
+import java.net.URLEncoder;
+import java.nio.charset.StandardCharsets;
+import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
+import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.TimeUnit;
+import java.util.concurrent.TimeoutException;
 import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.concurrent.atomic.AtomicLong;
 import org.apache.commons.logging.Log;
@@ -20,6 +27,7 @@ import roster.client.Instance;
 import roster.client.Instances;
 import roster.client.Roster;
 import roster.client.RosterException;
+import roster.client.Watch;
 
 /**
  * Finds the instances that may be called. The first request for an app begins to follow it; later ones read memory.
@@ -33,15 +41,19 @@ public final class RosterDiscoveryClient implements DiscoveryClient, AutoCloseab
 
     private final Roster roster;
     private final ApplicationEventPublisher events;
+    private final ShutdownLimit limit;
     private final Map<String, Loaded<Instances>> caches = new ConcurrentHashMap<>();
+    /** The {@code ip:port} of an app's instances in any state. Only for apps that are called through another registry. */
+    private final Map<String, Loaded<Set<String>>> addresses = new ConcurrentHashMap<>();
     private final Loaded<List<String>> apps = new Loaded<>();
     /** Rises when the names of the apps change, and when an app without instances gets one. */
     private final AtomicLong changes = new AtomicLong();
     private final CountDownLatch closed = new CountDownLatch(1);
 
-    RosterDiscoveryClient(Roster roster, ApplicationEventPublisher events) {
+    RosterDiscoveryClient(Roster roster, ApplicationEventPublisher events, ShutdownLimit limit) {
         this.roster = roster;
         this.events = events;
+        this.limit = limit;
     }
 
     /** What a thread of its own reads from Roster. Requests wait together for its first attempt, and for no later one. */
@@ -122,6 +134,41 @@ public final class RosterDiscoveryClient implements DiscoveryClient, AutoCloseab
         return apps.get(this::pollApps);
     }
 
+    /** Returns those of Spring's instances whose host and port no instance of the app has in Roster, in whatever state. */
+    Mono<List<ServiceInstance>> unknown(String app, List<ServiceInstance> instances) {
+        // Spring's list may have come from Roster, while it had instances.
+        List<ServiceInstance> others = instances.stream().filter(it -> !(it instanceof Found)).toList();
+        if (others.isEmpty()) {
+            return Mono.just(others);
+        }
+        Loaded<Set<String>> known = addresses.computeIfAbsent(app, name -> new Loaded<>());
+        return follow(app).flatMap(isReadable -> known.get(() -> watchAddresses(app, known)))
+            .map(taken -> others.stream().filter(it -> !taken.contains(it.getHost() + ":" + it.getPort())).toList())
+            .defaultIfEmpty(others);
+    }
+
+    private void watchAddresses(String app, Loaded<Set<String>> known) {
+        Map<String, String> byId = new HashMap<>();
+        Watch.Listener listener = (changes, isInitial) -> {
+            if (isInitial) {
+                byId.clear();
+            }
+            for (String change : changes) {
+                JsonObject event = JsonParser.parseString(change).getAsJsonObject();
+                JsonObject it = event.get("event").getAsString().equals("put") ? event.getAsJsonObject("value") : null;
+                byId.compute(event.get("id").getAsString(),
+                    (id, old) -> it == null || !it.has("ip") ? null : it.get("ip").getAsString() + ":" + it.get("port"));
+            }
+            known.set(Set.copyOf(byId.values()));
+        };
+        try (Watch watch = roster.watch("kind=instance&app=" + URLEncoder.encode(app, StandardCharsets.UTF_8), listener)) {
+            while (pause()) {
+                known.fail(new TimeoutException("no node has sent the addresses of " + app));
+            }
+        }
+        known.tried.complete(null);
+    }
+
     private void load(String app, Loaded<Instances> cache) {
         do {
             try {
@@ -169,26 +216,19 @@ public final class RosterDiscoveryClient implements DiscoveryClient, AutoCloseab
         }
     }
 
-    /** Returns false if no node answers. */
-    private static boolean unfollow(Loaded<Instances> cache) {
+    private static void unfollow(Loaded<Instances> cache) {
         try {
             if (cache.value != null) {
                 cache.value.close();
             }
-            return true;
         } catch (RosterException e) {
             LOG.info("Drains wait a little longer for this process: " + e.getMessage());
-            return false;
         }
     }
 
     @Override
     public void close() {
         closed.countDown();
-        for (Loaded<Instances> cache : caches.values()) {
-            if (!unfollow(cache)) {
-                return;
-            }
-        }
+        limit.run("the end of its subscriptions", () -> caches.values().forEach(RosterDiscoveryClient::unfollow));
     }
 }

@@ -1,13 +1,18 @@
 package roster.spring;
 
+import java.util.List;
+import java.util.Optional;
+import org.springframework.beans.factory.ObjectProvider;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnMissingBean;
 import org.springframework.cloud.client.ServiceInstance;
 import org.springframework.cloud.client.loadbalancer.CompletionContext;
 import org.springframework.cloud.client.loadbalancer.DefaultResponse;
-import org.springframework.cloud.client.loadbalancer.EmptyResponse;
 import org.springframework.cloud.client.loadbalancer.LoadBalancerLifecycle;
 import org.springframework.cloud.client.loadbalancer.Request;
 import org.springframework.cloud.client.loadbalancer.Response;
+import org.springframework.cloud.client.loadbalancer.RetryableRequestContext;
+import org.springframework.cloud.loadbalancer.core.DelegatingServiceInstanceListSupplier;
+import org.springframework.cloud.loadbalancer.core.NoopServiceInstanceListSupplier;
 import org.springframework.cloud.loadbalancer.core.ReactorLoadBalancer;
 import org.springframework.cloud.loadbalancer.core.ReactorServiceInstanceLoadBalancer;
 import org.springframework.cloud.loadbalancer.core.RoundRobinLoadBalancer;
@@ -15,6 +20,7 @@ import org.springframework.cloud.loadbalancer.core.ServiceInstanceListSupplier;
 import org.springframework.cloud.loadbalancer.support.LoadBalancerClientFactory;
 import org.springframework.context.annotation.Bean;
 import org.springframework.core.env.Environment;
+import reactor.core.publisher.Flux;
 import reactor.core.publisher.Mono;
 import roster.client.Instances;
 
@@ -32,7 +38,31 @@ final class RosterLoadBalancer
     private RosterLoadBalancer(RosterDiscoveryClient discovery, String app, LoadBalancerClientFactory factory) {
         this.discovery = discovery;
         this.app = app;
-        others = new RoundRobinLoadBalancer(factory.getLazyProvider(app, ServiceInstanceListSupplier.class), app);
+        others = new RoundRobinLoadBalancer(new ObjectProvider<>() {
+            @Override
+            public ServiceInstanceListSupplier getIfAvailable() {
+                return new Elsewhere(factory.getLazyProvider(app, ServiceInstanceListSupplier.class)
+                    .getIfAvailable(NoopServiceInstanceListSupplier::new));
+            }
+        }, app);
+    }
+
+    /** Spring's list, without the instances that Roster knows: it has none of them in service. */
+    private final class Elsewhere extends DelegatingServiceInstanceListSupplier {
+        Elsewhere(ServiceInstanceListSupplier all) {
+            super(all);
+        }
+
+        @Override
+        public Flux<List<ServiceInstance>> get() {
+            return delegate.get().concatMap(all -> discovery.unknown(app, all));
+        }
+
+        @Override
+        @SuppressWarnings("rawtypes")
+        public Flux<List<ServiceInstance>> get(Request request) {
+            return delegate.get(request).concatMap(all -> discovery.unknown(app, all));
+        }
     }
 
     /** Spring loads this once for each app that is called. */
@@ -58,11 +88,17 @@ final class RosterLoadBalancer
     @SuppressWarnings("rawtypes")
     public Mono<Response<ServiceInstance>> choose(Request request) {
         return Mono.defer(() -> discovery.follow(app))
-            .flatMap(cache -> Mono.justOrEmpty(cache.choose()))
+            .flatMap(cache -> Mono.justOrEmpty(choose(cache, request)))
             .<Response<ServiceInstance>>map(choice -> new DefaultResponse(new Chosen(choice)))
-            // Spring's list may have come from Roster, while it had instances.
-            .switchIfEmpty(Mono.defer(() -> others.choose(request))
-                .map(other -> other.getServer() instanceof RosterDiscoveryClient.Found ? new EmptyResponse() : other));
+            .switchIfEmpty(Mono.defer(() -> others.choose(request)));
+    }
+
+    /** A retry goes to another instance, if there is one. */
+    private static Optional<Instances.Choice> choose(Instances cache, Request<?> request) {
+        ServiceInstance failed = request != null && request.getContext() instanceof RetryableRequestContext retry
+            ? retry.getPreviousServiceInstance() : null;
+        return failed == null ? cache.choose()
+            : cache.choose(it -> it.port() != failed.getPort() || !it.ip().equals(failed.getHost())).or(cache::choose);
     }
 
     @Override

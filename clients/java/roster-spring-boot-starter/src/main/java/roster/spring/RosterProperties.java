@@ -11,14 +11,16 @@ import org.springframework.boot.context.properties.bind.DefaultValue;
  * @param endpoint       the nodes, separated by commas
  * @param drainWait      the longest wait for the app's subscribers before the graceful shutdown; 0 for none
  * @param healthInterval the time between two looks at the actuator's readiness
+ * @param healthTimeout  the time after which a look without an answer counts as failed
  */
 @ConfigurationProperties("roster")
 public record RosterProperties(
     @DefaultValue("127.0.0.1:7401,127.0.0.1:7402,127.0.0.1:7403") String endpoint,
     String tokenFile,
     String caFile,
-    @DefaultValue("10s") Duration drainWait,
+    @DefaultValue("7s") Duration drainWait,
     @DefaultValue("2s") Duration healthInterval,
+    @DefaultValue("5s") Duration healthTimeout,
     @DefaultValue Own instance) {
 
     /**

@@ -1,8 +1,12 @@
 package roster.spring;
 
+import java.util.concurrent.ExecutionException;
+import java.util.concurrent.ExecutorService;
 import java.util.concurrent.Executors;
+import java.util.concurrent.Future;
 import java.util.concurrent.ScheduledExecutorService;
 import java.util.concurrent.TimeUnit;
+import java.util.concurrent.TimeoutException;
 import org.apache.commons.logging.Log;
 import org.apache.commons.logging.LogFactory;
 import org.springframework.boot.availability.ApplicationAvailability;
@@ -15,6 +19,7 @@ import org.springframework.context.SmartLifecycle;
 import org.springframework.context.event.ContextClosedEvent;
 import org.springframework.context.event.ContextRefreshedEvent;
 import org.springframework.context.event.EventListener;
+import org.springframework.core.NestedExceptionUtils;
 import org.springframework.core.Ordered;
 import org.springframework.core.annotation.Order;
 import org.springframework.expression.Expression;
@@ -46,25 +51,33 @@ final class RosterRegistration implements SmartLifecycle, AutoCloseable {
     private final InetUtils host;
     private final ApplicationAvailability availability;
     private final ApplicationContext context;
+    private final ShutdownLimit limit;
     private final ScheduledExecutorService reporter;
+    /** Calls the application's health indicators, which may hang. */
+    private final ExecutorService checker;
     private volatile int grpcPort;
     private volatile Instance instance;
     private volatile boolean isRunning;
     private Registration registration;
-    private Health reported;
+    /** The health that Roster has, with its detail. */
+    private String reported;
+    private Future<String> check;
+    private String lastProblem;
     private boolean wasReady;
 
     RosterRegistration(Roster roster, RosterProperties settings, String app, InetUtils host,
-                       ApplicationAvailability availability, ApplicationContext context) {
+                       ApplicationAvailability availability, ApplicationContext context, ShutdownLimit limit) {
         this.roster = roster;
         this.settings = settings;
         this.app = app;
         this.host = host;
         this.availability = availability;
         this.context = context;
+        this.limit = limit;
         CustomizableThreadFactory threads = new CustomizableThreadFactory("roster-readiness-");
         threads.setDaemon(true);
         reporter = Executors.newSingleThreadScheduledExecutor(threads);
+        checker = Executors.newSingleThreadExecutor(threads);
     }
 
     @EventListener
@@ -112,26 +125,51 @@ final class RosterRegistration implements SmartLifecycle, AutoCloseable {
 
     private void report() {
         try {
-            String status = readiness();
-            wasReady |= status.equals(UP);
-            Health health = status.equals(UP) ? Health.HEALTHY : wasReady ? Health.UNHEALTHY : Health.STARTING;
-            report(health, health == Health.HEALTHY ? "" : "readiness is " + status);
+            lastProblem = problem();
+            wasReady |= lastProblem.isEmpty();
+            report(lastProblem.isEmpty() ? Health.HEALTHY : wasReady ? Health.UNHEALTHY : Health.STARTING, lastProblem);
+        } catch (InterruptedException e) {
+            Thread.currentThread().interrupt();
         } catch (RosterException | RuntimeException e) {
             LOG.warn("Cannot report to Roster; trying on: " + e.getMessage());
         }
     }
 
-    private String readiness() {
+    /** Returns why the application is not ready, or an empty text. No second check begins while one hangs. */
+    private String problem() throws InterruptedException {
         if (availability.getReadinessState() != ReadinessState.ACCEPTING_TRAFFIC) {
-            return "OUT_OF_SERVICE";
+            return "readiness is OUT_OF_SERVICE";
         }
+        if (check == null || check.isDone()) {
+            check = checker.submit(this::readiness);
+        }
+        try {
+            String status = check.get(settings.healthTimeout().toMillis(), TimeUnit.MILLISECONDS);
+            return status.equals(UP) ? "" : "readiness is " + status;
+        } catch (ExecutionException e) {
+            // The message may hold a secret, so only the log gets it.
+            Throwable cause = NestedExceptionUtils.getMostSpecificCause(e);
+            return logged("a health indicator has thrown " + cause.getClass().getSimpleName(), e.getCause());
+        } catch (TimeoutException e) {
+            return logged("a health indicator has not answered within " + settings.healthTimeout().toMillis() + " ms", null);
+        }
+    }
+
+    private String logged(String problem, Throwable cause) {
+        if (!problem.equals(lastProblem)) {
+            LOG.warn("This instance gets no calls, since " + problem + "; check those of the group readiness", cause);
+        }
+        return problem;
+    }
+
+    private String readiness() {
         String group = context.containsBean(HEALTH_ENDPOINT)
             ? READINESS.getValue(context.getBean(HEALTH_ENDPOINT), String.class) : null;
         return group == null ? UP : group;
     }
 
     private synchronized void report(Health health, String detail) throws RosterException {
-        if (!isRunning || health == reported) {
+        if (!isRunning || (health + detail).equals(reported)) {
             return;
         }
         reported = null; // A failure may have taken effect.
@@ -140,7 +178,7 @@ final class RosterRegistration implements SmartLifecycle, AutoCloseable {
         } else {
             registration.setHealth(health, detail);
         }
-        reported = health;
+        reported = health + detail;
     }
 
     @Override
@@ -149,16 +187,16 @@ final class RosterRegistration implements SmartLifecycle, AutoCloseable {
     }
 
     @Override
-    public synchronized void stop() {
+    public void stop() {
         isRunning = false;
+        limit.drain(this::drain);
+    }
+
+    private synchronized void drain() throws RosterException {
         reported = null;
-        try {
-            Drain drain = registration == null ? null : registration.drain(settings.drainWait());
-            if (drain != null && !drain.isComplete() && !settings.drainWait().isZero()) {
-                LOG.warn("Stopping, although the drain is " + drain);
-            }
-        } catch (RosterException e) {
-            LOG.warn("Stopping without a drain: " + e.getMessage());
+        Drain drain = registration == null ? null : registration.drain(settings.drainWait());
+        if (drain != null && !drain.isComplete() && !settings.drainWait().isZero()) {
+            LOG.warn("Stopping, although the drain is " + drain);
         }
     }
 
@@ -168,8 +206,13 @@ final class RosterRegistration implements SmartLifecycle, AutoCloseable {
     }
 
     @Override
-    public synchronized void close() throws RosterException {
+    public void close() {
         reporter.shutdownNow();
+        checker.shutdownNow();
+        limit.run("a deregistration", this::deregister);
+    }
+
+    private synchronized void deregister() throws RosterException {
         if (registration != null) {
             registration.close();
         }
