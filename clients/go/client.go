@@ -134,6 +134,9 @@ type request struct {
 	// The time for one node to answer, that for all attempts, and the longest pause between two of
 	// them; 0 for the defaults.
 	attempt, retryFor, pauseMax time.Duration
+	// If set, the retries end at this time. However many nodes are silent, the call outlasts it only by
+	// the time for one answer.
+	until time.Time
 }
 
 // path joins segments below /v1.
@@ -180,13 +183,21 @@ func (c *Client) call(ctx context.Context, r request, out any) (revision uint64,
 func (c *Client) failOver(ctx context.Context, r request, try func(node string, wait, limit time.Duration) *Error) error {
 	retryFor, attempt := cmp.Or(r.retryFor, c.config.RetryTimeout), cmp.Or(r.attempt, attemptTimeout)
 	giveUp, waitUntil := time.Now().Add(retryFor), time.Now().Add(r.wait)
+	hasEnd, end := !r.until.IsZero(), r.until.Add(attempt)
+	if hasEnd {
+		giveUp = r.until
+	}
 	var reported *Error
 	mayHaveApplied := false
 	for failures := 0; ; {
 		node, count := c.nodes.current()
 		began, wait := time.Now(), time.Until(waitUntil)
 		rounds := min(failures/count, 5)
-		failure := try(node, wait, min(max(wait, 0), pollWait)+attempt<<min(rounds, 2))
+		limit := min(max(wait, 0), pollWait) + attempt<<min(rounds, 2)
+		if hasEnd {
+			limit = min(limit, time.Until(end))
+		}
+		failure := try(node, wait, limit)
 		if failure == nil {
 			c.learnNodes(node)
 			return nil
@@ -200,12 +211,14 @@ func (c *Client) failOver(ctx context.Context, r request, try func(node string, 
 			reported = failure
 		}
 		reported.MayHaveApplied = mayHaveApplied
-		if !failure.Retryable {
+		if !failure.Retryable || hasEnd && time.Now().After(end) {
 			return reported
 		}
 		if wait > 0 && time.Since(began) > servedAfter && failure.Status == 0 {
 			// A proxy has ended a silent connection, or the node is gone, which the next attempt shows.
-			giveUp, failures = time.Now().Add(retryFor), 0
+			if failures = 0; !hasEnd {
+				giveUp = time.Now().Add(retryFor)
+			}
 			if !errors.Is(failure, context.DeadlineExceeded) {
 				continue
 			}

@@ -242,9 +242,16 @@ func (r *Registration) putHealth(health Health) request {
 
 // Drain takes the instance out of service, and waits until every subscriber of its app knows that, but
 // at most for wait; then it returns a [*DrainError]. Whatever it returns, stop serving next, and Close.
+// If no node answers, it fails at the latest 2 s after wait or the RetryTimeout, whichever is longer.
 func (r *Registration) Drain(ctx context.Context, wait time.Duration) error {
 	put := r.putHealth(Health{"draining", "asked to stop"})
-	put.wait, put.retryFor = wait, max(wait, r.client.config.RetryTimeout)
+	began := time.Now()
+	put.until = began.Add(max(wait, r.client.config.RetryTimeout))
+	// A request that waits would take long to notice a silent node, and the instance would stay in service.
+	if _, err := r.client.call(ctx, put, nil); err != nil || wait <= 0 {
+		return err
+	}
+	put.wait = max(wait-time.Since(began), time.Millisecond)
 	var answer struct {
 		Drain *struct {
 			DrainError

@@ -16,7 +16,7 @@ import javax.net.ssl.SSLHandshakeException;
 final class Call {
     /** A request that waits is sent again after this time, so that a silent node is noticed. */
     static final Duration POLL_WAIT = Duration.ofSeconds(10);
-    private static final long RETRY_MS = 5_000;
+    static final long RETRY_MS = 5_000;
     /** A request that a node has held for this long does not count as a failure when it breaks. */
     static final long SERVED_AFTER_MS = 1_000;
 
@@ -29,6 +29,7 @@ final class Call {
     private long waitMs;
     private long attemptMs = 2_000;
     private long retryMs = RETRY_MS;
+    private long endMs = Long.MAX_VALUE;
     private BooleanSupplier isWanted = () -> true;
     /** The revision of the answer. */
     String revision;
@@ -80,6 +81,13 @@ final class Call {
         return this;
     }
 
+    /** Retries until this time. However many nodes are silent, the call outlasts it only by the time for one answer. */
+    Call until(long giveUpMs) {
+        retryMs = giveUpMs - nowMs();
+        endMs = giveUpMs + attemptMs;
+        return this;
+    }
+
     /** Ends the retries when the condition is false. */
     Call onlyWhile(BooleanSupplier isWanted) {
         this.isWanted = isWanted;
@@ -98,6 +106,9 @@ final class Call {
             long began = nowMs();
             long leftMs = Math.max(waitUntil - began, 0);
             long timeoutMs = Math.min(leftMs, POLL_WAIT.toMillis()) + (attemptMs << Math.min(rounds, 2));
+            if (began + timeoutMs > endMs) {
+                timeoutMs = Math.max(endMs - began, 1);
+            }
             Nodes.Response response = null;
             RosterException failure;
             try {
@@ -119,12 +130,12 @@ final class Call {
             // A refusal says more than a connection that failed.
             reported = reported == null || failure.status != 0 || reported.status == 0 ? failure : reported;
             reported.mayHaveApplied = mayHaveApplied;
-            if (!failure.isRetryable || !isWanted.getAsBoolean() || Thread.currentThread().isInterrupted()) {
+            if (!failure.isRetryable || nowMs() >= endMs || !isWanted.getAsBoolean() || Thread.currentThread().isInterrupted()) {
                 throw reported;
             }
             if (leftMs > 0 && failure.status == 0 && nowMs() - began > SERVED_AFTER_MS) {
                 // A proxy has ended a silent connection, or the node is gone, which the next attempt shows.
-                giveUp = Math.max(giveUp, nowMs() + RETRY_MS);
+                giveUp = Math.min(Math.max(giveUp, nowMs() + RETRY_MS), endMs);
                 failures = 0;
                 if (!(failure.getCause() instanceof SocketTimeoutException)) {
                     continue;

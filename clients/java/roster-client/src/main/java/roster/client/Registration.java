@@ -75,9 +75,19 @@ public final class Registration implements AutoCloseable {
     /**
      * Takes the instance out of service, and waits until every subscriber of its app knows that, but at most for
      * {@code wait}. Whatever the result is, stop serving next, and close this registration.
+     *
+     * @throws RosterException if no node answers, at the latest 2 s after {@code wait} or 5 s, whichever is longer
      */
     public Drain drain(Duration wait) throws RosterException {
-        return new Drain(putHealth(Health.DRAINING, "asked to stop").waiting(wait).send().getAsJsonObject("drain"));
+        long waitUntil = Call.nowMs() + wait.toMillis();
+        long giveUp = Math.max(waitUntil, Call.nowMs() + Call.RETRY_MS);
+        // A request that waits would take long to notice a silent node, and the instance would stay in service.
+        JsonObject answer = putHealth(Health.DRAINING, "asked to stop").until(giveUp).send();
+        if (wait.toMillis() > 0) {
+            Duration left = Duration.ofMillis(Math.max(waitUntil - Call.nowMs(), 1));
+            answer = putHealth(Health.DRAINING, "asked to stop").waiting(left).until(giveUp).send();
+        }
+        return new Drain(answer.getAsJsonObject("drain"));
     }
 
     /**
