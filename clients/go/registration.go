@@ -64,10 +64,11 @@ type Registration struct {
 	stop   context.CancelCauseFunc
 	done   chan struct{}
 
-	mutex    sync.Mutex
-	instance Instance
-	current  *incarnation
-	changed  chan struct{} // Closed when current is replaced.
+	mutex     sync.Mutex
+	instance  Instance
+	isDrained bool // By this process, as its last word on the health.
+	current   *incarnation
+	changed   chan struct{} // Closed when current is replaced.
 }
 
 // An incarnation is a registration with one of its leases.
@@ -208,6 +209,10 @@ func (r *Registration) heartbeat(last *registered) error {
 		if _, err := r.client.call(r.ctx, get, &live); err == nil && live.Incarnation == current.number {
 			r.mutex.Lock()
 			live.TTL, last.Revision = r.instance.TTL, live.Revision
+			// The record may lack a drain that is on its way or has failed.
+			if r.isDrained {
+				live.Health = r.instance.Health
+			}
 			r.instance = live.Instance
 			r.mutex.Unlock()
 		}
@@ -236,7 +241,7 @@ func (r *Registration) SetHealth(ctx context.Context, health Health) error {
 func (r *Registration) putHealth(health Health) request {
 	r.mutex.Lock()
 	defer r.mutex.Unlock()
-	r.instance.Health = &health
+	r.instance.Health, r.isDrained = &health, health.Status == "draining"
 	return request{method: "PUT", path: r.path + "/health", body: health, query: url.Values{"incarnation": number(r.current.number)}}
 }
 

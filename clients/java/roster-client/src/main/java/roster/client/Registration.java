@@ -2,6 +2,7 @@ package roster.client;
 
 import com.google.gson.JsonObject;
 import java.time.Duration;
+import java.util.Objects;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.TimeUnit;
@@ -19,6 +20,8 @@ public final class Registration implements AutoCloseable {
     private final CompletableFuture<RosterException> refusal = new CompletableFuture<>();
     private final Thread heartbeats;
     private long recordRevision;
+    /** The detail with which this process has drained the instance; null if its last word was another health. */
+    private volatile String drained;
     volatile Incarnation current;
 
     /** A registration with one of its leases. */
@@ -118,6 +121,7 @@ public final class Registration implements AutoCloseable {
     }
 
     private Call putHealth(Health status, String detail) {
+        drained = status == Health.DRAINING ? Objects.toString(detail, "") : null;
         instance.updateAndGet(it -> it.withHealth(status, detail));
         return new Call(nodes, "PUT", path + "/health").query("incarnation", current.number).body(status.json(detail));
     }
@@ -215,7 +219,11 @@ public final class Registration implements AutoCloseable {
             JsonObject record = own.lease.timed(new Call(nodes, "GET", path)).send();
             if (record.get("incarnation").getAsLong() == own.number) {
                 recordRevision = record.get("revision").getAsLong();
-                instance.updateAndGet(it -> it.updated(record));
+                // The record may lack a drain that is on its way or has failed.
+                instance.updateAndGet(it -> {
+                    String detail = drained;
+                    return detail == null ? it.updated(record) : it.updated(record).withHealth(Health.DRAINING, detail);
+                });
             }
         }
     }
