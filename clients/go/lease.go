@@ -25,25 +25,27 @@ type lease struct {
 type timing struct {
 	TTL      span `json:"ttl"`
 	Interval span `json:"heartbeat_interval"`
+	// When the request was first sent.
+	sent time.Time
 }
 
-// newLease begins a lease with the answer to a request that was sent at that time.
-func newLease(sent time.Time, t timing) *lease {
+// newLease begins a lease with the answer to a request.
+func newLease(t timing) *lease {
 	l := &lease{}
 	l.ctx, l.end = context.WithCancelCause(context.Background())
-	until := t.safeUntil(sent)
+	until := t.safeUntil()
 	l.until.Store(&until)
 	l.timer = time.AfterFunc(time.Until(until), func() { l.end(ErrLeaseLost) })
 	return l
 }
 
 // renew returns false if it comes too late.
-func (l *lease) renew(sent time.Time, t timing) bool {
+func (l *lease) renew(t timing) bool {
 	if !l.isSafe() || !l.timer.Stop() {
 		l.end(ErrLeaseLost)
 		return false
 	}
-	until := t.safeUntil(sent)
+	until := t.safeUntil()
 	l.until.Store(&until)
 	l.timer.Reset(time.Until(until))
 	return true
@@ -52,7 +54,7 @@ func (l *lease) renew(sent time.Time, t timing) bool {
 // isSafe also reads the clock, since the timer may be late in a process that has stood still.
 func (l *lease) isSafe() bool { return l.ctx.Err() == nil && time.Now().Before(*l.until.Load()) }
 
-func (t timing) safeUntil(sent time.Time) time.Time { return sent.Add(time.Duration(t.TTL) * 4 / 5) }
+func (t timing) safeUntil() time.Time { return t.sent.Add(time.Duration(t.TTL) * 4 / 5) }
 
 // pause returns the time until the next heartbeat, after one that has ended with err. It varies, so
 // that processes that began together do not stay together.
@@ -61,7 +63,8 @@ func (t timing) pause(err error) time.Duration {
 	if err != nil {
 		return interval/20 + rand.N(interval/5)
 	}
-	return interval*9/10 + rand.N(interval/10)
+	// Like the lease, it counts from the last request, which may have taken long.
+	return interval*9/10 + rand.N(interval/10) - time.Since(t.sent)
 }
 
 // heartbeat returns a request that leaves time for another node before the TTL is over.

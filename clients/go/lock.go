@@ -106,12 +106,12 @@ func (c *Client) hold(ctx context.Context, lock string, options LockOptions, get
 		timing
 		Session string
 	}
-	sent := time.Now()
+	opened.sent = time.Now()
 	open := request{method: "POST", path: path("sessions"), body: body, header: http.Header{"Idempotency-Key": {key}}}
 	if _, err := c.call(ctx, open, &opened); err != nil {
 		return nil, err
 	}
-	l := &Lock{client: c, path: lock, session: opened.Session, lease: newLease(sent, opened.timing)}
+	l := &Lock{client: c, path: lock, session: opened.Session, lease: newLease(opened.timing)}
 	go l.keep(opened.timing)
 	waiting, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
@@ -152,9 +152,9 @@ func (l *Lock) ask(ctx context.Context, verb string, body map[string]string, wai
 
 func (l *Lock) keep(last timing) {
 	for err := error(nil); sleep(l.lease.ctx, last.pause(err)); {
-		sent := time.Now()
+		last.sent = time.Now()
 		if _, err = l.client.call(l.lease.ctx, last.heartbeat(path("sessions", l.session, "heartbeat")), &last); err == nil {
-			l.lease.renew(sent, last)
+			l.lease.renew(last)
 		} else if isGone(err) {
 			l.lease.end(err)
 		}

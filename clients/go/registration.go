@@ -138,9 +138,9 @@ func (r *Registration) register(ctx context.Context, replaces uint64) (answer re
 	if replaces > 0 {
 		put.header, put.query = http.Header{"If-Match": {fmt.Sprintf(`"r%d"`, replaces)}}, url.Values{"takeover": {"true"}}
 	}
-	sent := time.Now()
+	answer.sent = time.Now()
 	if _, err = r.client.call(ctx, put, &answer); err == nil {
-		r.begin(&incarnation{newLease(sent, answer.timing), answer.Incarnation})
+		r.begin(&incarnation{newLease(answer.timing), answer.Incarnation})
 	}
 	return answer, err
 }
@@ -191,17 +191,17 @@ func (r *Registration) keep(last registered) {
 
 func (r *Registration) heartbeat(last *registered) error {
 	current, _ := r.state()
-	put, sent := last.heartbeat(r.path+"/heartbeat"), time.Now()
+	put := last.heartbeat(r.path + "/heartbeat")
 	put.query = url.Values{"incarnation": number(current.number)}
-	var answer registered
+	answer := registered{timing: timing{sent: time.Now()}}
 	if _, err := r.client.call(r.ctx, put, &answer); err != nil {
 		if isGone(err) {
 			current.end(err)
 		}
 		return err
 	}
-	if last.timing = answer.timing; !current.renew(sent, answer.timing) {
-		r.begin(&incarnation{newLease(sent, answer.timing), current.number})
+	if last.timing = answer.timing; !current.renew(answer.timing) {
+		r.begin(&incarnation{newLease(answer.timing), current.number})
 	}
 	// Changes that others have made must survive an eviction.
 	if get, live := last.heartbeat(r.path), (record{}); answer.RecordRevision > last.Revision {

@@ -16,9 +16,8 @@ import (
 	"roster"
 )
 
-const ttl = 5 * time.Second
-
 var (
+	ttl          = 5 * time.Second
 	client       *roster.Client
 	registration *roster.Registration
 	cache        *roster.Instances
@@ -51,6 +50,8 @@ func run(ctx context.Context, command string, words []string) (answer any, err e
 		return n
 	}
 	switch command {
+	case "ttl": // Sets the seconds of the TTLs that follow.
+		ttl = time.Duration(number(0)) * time.Second
 	case "register":
 		registration, err = client.Register(ctx, roster.Instance{App: words[0], ID: words[1], IP: "127.0.0.1", Port: number(2), TTL: ttl})
 	case "register-if-absent":

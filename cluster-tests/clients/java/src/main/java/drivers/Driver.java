@@ -13,6 +13,7 @@ import java.util.Objects;
 import java.util.Optional;
 import java.util.Set;
 import java.util.concurrent.ConcurrentHashMap;
+import java.util.concurrent.atomic.AtomicInteger;
 import java.util.concurrent.locks.LockSupport;
 import java.util.function.Supplier;
 import java.util.stream.Collectors;
@@ -28,9 +29,8 @@ import roster.client.ShardWorker;
 
 /** Lets the conformance suite drive the Java client. driver.py describes the commands. */
 public final class Driver {
-    private static final Duration TTL = Duration.ofSeconds(5);
-
     private final Roster roster = Roster.fromEnvironment("driver");
+    private Duration ttl = Duration.ofSeconds(5);
     private Registration registration;
     private Thread aside;
     private volatile String heard = "";
@@ -69,8 +69,10 @@ public final class Driver {
 
     private Object run(String[] words) throws IOException {
         switch (words[0]) {
+            // Sets the seconds of the TTLs that follow.
+            case "ttl" -> ttl = Duration.ofSeconds(Long.parseLong(words[1]));
             case "register", "register-if-absent" -> {
-                Instance instance = Instance.of(words[1], words[2], "127.0.0.1", Integer.parseInt(words[3])).withTtl(TTL);
+                Instance instance = Instance.of(words[1], words[2], "127.0.0.1", Integer.parseInt(words[3])).withTtl(ttl);
                 registration = words[0].equals("register") ? roster.register(instance) : roster.registerIfAbsent(instance);
                 registration.onEnded(why -> isReplaced = true);
             }
@@ -107,6 +109,16 @@ public final class Driver {
                 heard = value.orElse("nobody");
                 hangWhile(new File(words[2]));
             });
+            // Watches the instances of an app with a listener that fails some times, and then notes the number of events.
+            case "watch" -> {
+                AtomicInteger failures = new AtomicInteger(Integer.parseInt(words[2]));
+                roster.watch("kind=instance&app=" + words[1], (events, isInitial) -> {
+                    if (failures.getAndDecrement() > 0) {
+                        throw new AssertionError("a listener fails");
+                    }
+                    heard = String.valueOf(events.size());
+                });
+            }
             case "leader" -> {
                 return leader.get().orElse("nobody");
             }
@@ -132,10 +144,10 @@ public final class Driver {
             case "call-ended" -> endCall();
             case "unfollow" -> cache.close();
             case "lock" -> {
-                return hold(roster.lock(words[1], TTL), Duration.ofSeconds(Long.parseLong(words[2])));
+                return hold(roster.lock(words[1], ttl), Duration.ofSeconds(Long.parseLong(words[2])));
             }
             case "lead" -> {
-                return hold(roster.candidacy(words[1], words[2], TTL), Duration.ofDays(1));
+                return hold(roster.candidacy(words[1], words[2], ttl), Duration.ofDays(1));
             }
             case "held" -> {
                 return lock.isHeld();
@@ -145,7 +157,7 @@ public final class Driver {
             case "owner" -> {
                 return Objects.requireNonNullElse(ring.get().owner(words[1]), "");
             }
-            case "work" -> worker = roster.work(words[1], Instance.of(words[2], words[3], "", 0).withTtl(TTL),
+            case "work" -> worker = roster.work(words[1], Instance.of(words[2], words[3], "", 0).withTtl(ttl),
                 new Journal(words[4], new FileOutputStream(words[4], true), words[3], ConcurrentHashMap.newKeySet()));
             case "stop-working" -> worker.close();
             default -> throw new IllegalArgumentException(words[0]);

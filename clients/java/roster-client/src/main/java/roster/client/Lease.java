@@ -14,6 +14,7 @@ final class Lease {
     private static final Pattern PART = Pattern.compile("(\\d+)(ms|s|m|h)");
 
     private final CountDownLatch ended = new CountDownLatch(1);
+    private volatile long sentMs;
     private volatile long untilMs;
     private volatile long intervalMs;
     volatile long ttlMs;
@@ -34,6 +35,7 @@ final class Lease {
     private void take(long sentMs, JsonObject answer) {
         ttlMs = millis(answer.get("ttl").getAsString());
         intervalMs = Math.max(millis(answer.get("heartbeat_interval").getAsString()), 100);
+        this.sentMs = sentMs;
         untilMs = sentMs + ttlMs * 4 / 5;
     }
 
@@ -68,7 +70,11 @@ final class Lease {
 
     /** Returns the time until the next heartbeat. It varies, so that processes that began together drift apart. */
     long pauseMs(boolean hasFailed) {
-        return hasFailed ? intervalMs / 20 + Call.random(intervalMs / 5) : intervalMs - Call.random(intervalMs / 10);
+        if (hasFailed) {
+            return intervalMs / 20 + Call.random(intervalMs / 5);
+        }
+        // Like the lease, it counts from the last request, which may have taken long.
+        return sentMs + intervalMs - Call.random(intervalMs / 10) - Call.nowMs();
     }
 
     /** Leaves a call time for another node before the TTL is over. */
