@@ -1,4 +1,4 @@
-"""What only the Java client has: interrupts, listeners, and the log of the JDK."""
+"""What only the Java client has: interrupts, watches, listeners, and the log of the JDK."""
 
 from __future__ import annotations
 
@@ -6,10 +6,18 @@ import contextlib
 import hashlib
 import re
 import secrets
+import time
 from pathlib import Path
 
 from cluster import NODES, Cluster, SecuredCluster, running_cluster, wait_until
 from conftest import Programs, drain, endpoints
+
+
+def issue_token(cluster: Cluster, file: Path) -> str:
+    token = f"rst_pay_{secrets.token_hex(32)}"
+    cluster.call("PUT", "/v1/tokens/pay", {"grants": ["join pay"], "sha256": hashlib.sha256(token.encode()).hexdigest()})
+    file.write_text(token)
+    return token
 
 
 def test_an_interrupt_ends_a_wait_and_the_thread_can_still_clean_up(cluster: Cluster, programs: Programs) -> None:
@@ -31,9 +39,7 @@ def test_an_interrupt_ends_a_wait_and_the_thread_can_still_clean_up(cluster: Clu
 
 def test_the_log_of_the_jdk_has_neither_the_token_nor_the_secret_of_a_session(programs: Programs, tmp_path: Path) -> None:
     with running_cluster(SecuredCluster) as cluster:
-        token = f"rst_pay_{secrets.token_hex(32)}"
-        cluster.call("PUT", "/v1/tokens/pay", {"grants": ["join pay"], "sha256": hashlib.sha256(token.encode()).hexdigest()})
-        (tmp_path / "token").write_text(token)
+        token = issue_token(cluster, tmp_path / "token")
         (tmp_path / "logging").write_text("handlers=java.util.logging.ConsoleHandler\n.level=ALL\njava.util.logging.ConsoleHandler.level=ALL\n")
         client = programs.driver(
             "java", endpoints(cluster), ROSTER_TOKEN_FILE=str(tmp_path / "token"), ROSTER_CA_FILE=str(cluster.ca_file),
@@ -44,6 +50,34 @@ def test_the_log_of_the_jdk_has_neither_the_token_nor_the_secret_of_a_session(pr
     log = (tmp_path / "0.log").read_text()
     assert "Authorization" in log and token not in log
     assert "DELETE /v1/sessions/" in log and not re.search(r"/v1/sessions/\d+\.\w", log)
+
+
+def test_a_refusal_ends_the_wait_for_a_cache_and_has_its_code(programs: Programs, tmp_path: Path) -> None:
+    with running_cluster(SecuredCluster) as cluster:
+        issue_token(cluster, tmp_path / "token")
+        client = programs.driver("java", endpoints(cluster), ROSTER_TOKEN_FILE=str(tmp_path / "token"), ROSTER_CA_FILE=str(cluster.ca_file))
+        assert client.ask("follow other").startswith("error forbidden")
+        issue_token(cluster, tmp_path / "token")
+        client.do("follow pay")
+
+
+def test_a_watch_begins_past_a_frozen_node(cluster: Cluster, programs: Programs) -> None:
+    frozen = min(set(NODES) - {cluster.leader()})
+    client = programs.driver("java", endpoints(cluster, frozen))
+    with cluster.frozen(frozen):
+        # It has expired before an open watch would give up a silent node.
+        cluster.register("pay", "a", ttl="12s")
+        client.do("watch pay 0")
+        assert wait_until("it has a state", lambda: client.ask("heard")) == "1"
+
+
+def test_the_listener_of_a_watch_that_fails_is_called_again_after_growing_pauses(cluster: Cluster, programs: Programs) -> None:
+    cluster.register("pay", "a")
+    client = programs.driver("java", endpoints(cluster))
+    began = time.monotonic()
+    client.do("watch pay 5").until("heard", "1")
+    # A busy machine only makes the pauses longer.
+    assert time.monotonic() - began > 0.1 + 0.2 + 0.4 + 0.8 + 1.6
 
 
 def test_a_listener_that_fails_or_hangs_holds_up_only_drains(cluster: Cluster, programs: Programs, tmp_path: Path) -> None:

@@ -169,7 +169,7 @@ final class Call {
         return Background.interruptibly(() -> nodes.sendTo(node, method, target, timeoutMs, "application/json", text, headers));
     }
 
-    private static RosterException refusal(String node, Nodes.Response response, JsonObject problem) {
+    static RosterException refusal(String node, Nodes.Response response, JsonObject problem) {
         RosterException refusal = new RosterException(node + ": " + response, problem.get("code").getAsString(),
             response.status, problem.get("retryable").getAsBoolean(), null);
         refusal.mayHaveApplied = problem.get("outcome").getAsString().equals("unknown");

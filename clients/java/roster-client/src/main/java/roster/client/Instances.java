@@ -113,7 +113,8 @@ public final class Instances implements AutoCloseable {
             throw Call.interrupted("the instances of " + app, e);
         } catch (ExecutionException e) {
             watch.close();
-            throw Call.unanswered("cannot follow " + app + ": " + e.getCause().getMessage(), e);
+            throw e.getCause() instanceof RosterException ? (RosterException) e.getCause()
+                : Call.unanswered("cannot follow " + app + ": " + e.getCause().getMessage(), e);
         }
     }
 

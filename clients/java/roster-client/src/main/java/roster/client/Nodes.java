@@ -105,7 +105,7 @@ public final class Nodes {
 
     /**
      * Sends a request to one node after the other, until one answers with a status below 500. A redirect is not
-     * followed, and counts as a failure of the node.
+     * followed, and counts as a failure of the node. An interrupt does not end this, so that a thread can still clean up.
      *
      * @param timeoutMs maximum time for each node to answer
      * @param body      may be null
@@ -167,27 +167,47 @@ public final class Nodes {
     /**
      * Opens a streaming response, such as a watch, on the first node that accepts the request. Reading from the stream
      * fails if no data arrives for {@code silenceMs}.
+     *
+     * @throws RosterException if none accepts it, and one has refused it for good
      */
     InputStream open(String path, int silenceMs, String... headers) throws IOException {
         List<String> urls = this.urls;
         int first = current;
         StringBuilder failures = new StringBuilder();
+        RosterException refusal = null;
         for (int i = 0; i < urls.size(); i++) {
             int node = (first + i) % urls.size();
             String url = urls.get(node);
             try {
+                // A connection has one limit for its opening and its silences, so a short request finds a silent node.
+                if (silenceMs > CONNECT_TIMEOUT_MS) {
+                    sendTo(url, "GET", "/v1/node", CONNECT_TIMEOUT_MS, null, null);
+                }
                 HttpURLConnection connection = ask(url, "GET", path, silenceMs, null, null, headers);
                 if (connection.getResponseCode() == 200) {
                     current = node;
                     readMembersIfDue(url);
                     return connection.getInputStream();
                 }
-                describe(failures, url, refusal(connection.getResponseCode(), read(connection.getErrorStream())));
+                Response response = new Response(connection.getResponseCode(), read(connection.getErrorStream()), null, 0);
+                describe(failures, url, response.toString());
+                // The others are still asked: a node that is cut off does not know the newest tokens.
+                refusal = refusal == null ? finalRefusal(url, response) : refusal;
             } catch (IOException e) {
                 describe(failures, url, reason(e));
             }
         }
-        throw new IOException("no answer from " + failures);
+        throw refusal != null ? refusal : new IOException("no answer from " + failures);
+    }
+
+    /** Returns null if the same request may succeed later, or if the response is not Roster's. */
+    private static RosterException finalRefusal(String url, Response response) {
+        try {
+            RosterException refusal = Call.refusal(url, response, JsonParser.parseString(response.body).getAsJsonObject());
+            return refusal.isRetryable ? null : refusal;
+        } catch (RuntimeException e) {
+            return null;
+        }
     }
 
     /** Makes the next request begin at another node. */

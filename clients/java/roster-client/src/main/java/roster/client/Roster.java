@@ -8,6 +8,7 @@ import java.util.List;
 import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.concurrent.atomic.AtomicInteger;
 import java.util.concurrent.atomic.AtomicReference;
 import java.util.function.Consumer;
 import java.util.function.Supplier;
@@ -54,21 +55,29 @@ public final class Roster {
     }
 
     /**
-     * Begins to watch any objects, and returns at once. If the listener throws, it gets the same events again.
+     * Begins to watch any objects, and returns at once. If the listener throws, it gets the same events again, after
+     * a pause that grows from 0.1 s to 5 s.
      *
      * @param query the encoded parameters of {@code GET /v1/watch} that select them, such as {@code kind=document&app=pay}
      */
     public Watch watch(String query, Watch.Listener listener) {
+        AtomicInteger failures = new AtomicInteger();
         return new Watch(nodes, query, (events, isInitial) -> {
             List<String> texts = new ArrayList<>();
             events.forEach(event -> texts.add(event.toString()));
             if (!Background.notify(() -> listener.changed(texts, isInitial))) {
+                Call.sleep(Math.min(100 << Math.min(failures.getAndIncrement(), 6), Call.RETRY_MS));
                 throw new IllegalStateException("the listener has failed");
             }
+            failures.set(0);
         }, null);
     }
 
-    /** Keeps the instances of an app in memory, and returns once it has them. The app need not exist yet. */
+    /**
+     * Keeps the instances of an app in memory, and returns once it has them. The app need not exist yet.
+     *
+     * @throws RosterException if no node answers. A refusal, such as {@code forbidden}, comes after one request to each
+     */
     public Instances follow(String app) throws RosterException {
         return new Instances(nodes, app, this.app);
     }

@@ -32,7 +32,7 @@ public final class Watch implements AutoCloseable {
         void changed(List<String> events, boolean isInitial);
     }
 
-    /** Complete after the first initial state; fails if none has come in time. */
+    /** Complete after the first initial state; fails if none has come in time, or if a subscriber is refused. */
     final CompletableFuture<Void> loaded = new CompletableFuture<>();
     volatile IOException failure;
     /** The last time at which a node said that no change is lacking. */
@@ -42,6 +42,7 @@ public final class Watch implements AutoCloseable {
     private final String query;
     private final BiConsumer<List<JsonObject>, Boolean> changed;
     private final LongConsumer asked;
+    private final boolean isSubscriber;
     private final int usualSilenceMs;
     private volatile boolean isClosed;
 
@@ -56,7 +57,8 @@ public final class Watch implements AutoCloseable {
         this.query = query;
         this.changed = changed;
         this.asked = asked == null ? revision -> { } : asked;
-        usualSilenceMs = asked == null ? SILENCE_MS : SUBSCRIBER_SILENCE_MS;
+        isSubscriber = asked != null;
+        usualSilenceMs = isSubscriber ? SUBSCRIBER_SILENCE_MS : SILENCE_MS;
         Background.start("watch", this::follow);
     }
 
@@ -83,6 +85,9 @@ public final class Watch implements AutoCloseable {
                 failures = 0;
                 isAtFault = read(lines, silenceMs);
             } catch (IOException | RuntimeException e) {
+                if (isSubscriber && e instanceof RosterException && loaded.completeExceptionally(e)) {
+                    return;
+                }
                 isAtFault = e instanceof SocketTimeoutException;
                 if (isAtFault && confirmedMs == before) {
                     silences = Math.min(silences + 1, 4);
