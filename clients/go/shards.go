@@ -24,7 +24,8 @@ type Shard struct {
 // If work returns while its context lasts, it is called again after a second. Work that does not return
 // holds up only its own shard. A panic ends the process, as in any goroutine.
 //
-// When ctx ends, Work waits for all work, deregisters the worker, and returns nil. It returns
+// When ctx ends, Work waits for all work, deregisters the worker, and returns nil. If the work on one
+// shard hangs then, the worker keeps all its shards until that returns or the process ends. Work returns
 // [ErrReplaced] if another process takes the worker's id.
 func (c *Client) Work(ctx context.Context, set string, worker Instance, work func(context.Context, Shard)) error {
 	registration, err := c.Register(ctx, worker)
