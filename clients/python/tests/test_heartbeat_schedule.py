@@ -44,10 +44,14 @@ def test_later_heartbeats_keep_the_interval_within_the_jitter() -> None:
     assert steady().pause(SAFE, 0.000_9) > steady().pause(SAFE, 0.000_1)
 
 
+def test_a_heartbeat_comes_within_a_lease_that_is_nearly_used_up() -> None:
+    assert max(pauses(HeartbeatSchedule(INTERVAL), 1) + pauses(steady(), 1)) < 1
+
+
 def test_a_new_interval_applies_from_the_next_heartbeat() -> None:
     schedule = steady()
     schedule.answered(INTERVAL * 3, SOON)
-    assert all(pause >= INTERVAL * 2.7 for pause in pauses(schedule))
+    assert all(pause >= INTERVAL * 2.7 for pause in pauses(schedule, SAFE * 3))
     schedule.answered(INTERVAL, SOON)
     assert all(pause <= INTERVAL * 1.1 for pause in pauses(schedule))
     schedule.answered(0, SOON)

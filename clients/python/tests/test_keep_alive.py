@@ -326,7 +326,9 @@ def test_a_longer_interval_from_a_response_is_used() -> None:
 
 def test_heartbeats_of_instances_that_start_together_are_spread(clock: Clock) -> None:
     hour = 3_600.0
-    with ScriptedServer(App(interval="1h")) as node:
+    app = App()
+    app.register = Reply({**REGISTERED, "ttl": "3h", "heartbeat_interval": "1h"}, 201)
+    with ScriptedServer(app) as node:
         keep = keep_alive(node)
         first = [keep._pause(clock.now) for _ in range(200)]
         keep._schedule.answered(hour, 0.0)

@@ -32,7 +32,7 @@ const FIRST_RETRY_PARTS: u32 = 10;
 /// soon even with a long TTL. The limit doubles with each further failure, up to the interval.
 const FIRST_RETRY_MAX: Duration = Duration::from_secs(1);
 
-/// The pause after a failed heartbeat is at most the lease's remaining time divided by this number,
+/// The pause after any heartbeat is at most the lease's remaining time divided by this number,
 /// even if a node's `Retry-After` asks for more. This leaves time for another attempt before the
 /// lease ends.
 const SAFE_PARTS: u32 = 2;
@@ -100,7 +100,9 @@ impl HeartbeatSchedule {
             0 => self.interval.mul_f64(1.0 - JITTER + 2.0 * JITTER * chance),
             failures => self.retry_pause(failures, safe_for, chance),
         };
-        pause.max(INTERVAL_MIN)
+        // A request that has passed silent nodes has used up much of the lease.
+        let most = if safe_for.is_zero() { pause } else { safe_for / SAFE_PARTS };
+        pause.min(most).max(INTERVAL_MIN)
     }
 
     /// Returns the pause after `failures` failures in a row: the node's `Retry-After` plus a random
@@ -112,13 +114,7 @@ impl HeartbeatSchedule {
         let asked = self.retry_after.unwrap_or_default().min(RETRY_AFTER_MAX);
         let pause = asked + limit.mul_f64(chance);
         let most = self.interval / 2 * FAILING_HALVES_MAX;
-        if !safe_for.is_zero() {
-            pause.min(safe_for / SAFE_PARTS)
-        } else if pause > most {
-            spread_below(most, chance)
-        } else {
-            pause
-        }
+        if safe_for.is_zero() && pause > most { spread_below(most, chance) } else { pause }
     }
 }
 
@@ -181,10 +177,18 @@ mod tests {
     }
 
     #[test]
+    fn a_heartbeat_comes_within_a_lease_that_is_nearly_used_up() {
+        let left = Duration::from_secs(1);
+        for schedule in [HeartbeatSchedule::new(INTERVAL), running_schedule(INTERVAL)] {
+            assert!(pauses(schedule, left).iter().all(|pause| *pause < left));
+        }
+    }
+
+    #[test]
     fn a_new_interval_applies_from_the_next_heartbeat() {
         let mut schedule = running_schedule(INTERVAL);
         schedule.answered(INTERVAL * 3, SOON);
-        assert!(pauses(schedule, SAFE).iter().all(|pause| *pause >= INTERVAL.mul_f64(2.7)));
+        assert!(pauses(schedule, SAFE * 3).iter().all(|pause| *pause >= INTERVAL.mul_f64(2.7)));
         schedule.answered(INTERVAL, SOON);
         assert!(pauses(schedule, SAFE).iter().all(|pause| *pause <= INTERVAL.mul_f64(1.1)));
         schedule.answered(Duration::ZERO, SOON);

@@ -36,7 +36,7 @@ _LATE_PART = 0.1
 _FIRST_RETRY_PART = 0.1
 _FIRST_RETRY_SECONDS_MAX = 1.0
 
-# Longest pause before retrying a failed heartbeat, as a fraction of the lease's remaining time. It
+# Longest pause before a heartbeat, as a fraction of the lease's remaining time. It
 # overrides a longer ``Retry-After``, so that the retry comes before the lease ends.
 _SAFE_PART = 0.5
 
@@ -88,6 +88,9 @@ class HeartbeatSchedule:
             pause = self._interval * (_FIRST_MIN + chance * (1.0 - _FIRST_MIN))
         else:
             pause = self._interval * (1.0 - _JITTER + 2.0 * _JITTER * chance)
+        if safe_for > 0:
+            # A request that has passed silent nodes has used up much of the lease.
+            pause = min(pause, safe_for * _SAFE_PART)
         return max(pause, INTERVAL_SECONDS_MIN)
 
     def _after_failures(self, safe_for: float, chance: float) -> float:
@@ -102,7 +105,7 @@ class HeartbeatSchedule:
             # Cap the pause at a random point below `most`. A fixed cap would make all clients with
             # the same `Retry-After` retry together.
             return most * (0.5 + chance / 2)
-        return min(pause, safe_for * _SAFE_PART) if safe_for > 0 else pause
+        return pause
 
 
 def _bounded(interval: float) -> float:
