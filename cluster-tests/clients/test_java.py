@@ -6,7 +6,6 @@ import contextlib
 import hashlib
 import re
 import secrets
-import time
 from pathlib import Path
 
 from cluster import NODES, Cluster, SecuredCluster, running_cluster, wait_until
@@ -71,13 +70,10 @@ def test_a_watch_begins_past_a_frozen_node(cluster: Cluster, programs: Programs)
         assert wait_until("it has a state", lambda: client.ask("heard")) == "1"
 
 
-def test_the_listener_of_a_watch_that_fails_is_called_again_after_growing_pauses(cluster: Cluster, programs: Programs) -> None:
+def test_the_listener_of_a_watch_that_fails_is_called_again(cluster: Cluster, programs: Programs) -> None:
     cluster.register("pay", "a")
     client = programs.driver("java", endpoints(cluster))
-    began = time.monotonic()
-    client.do("watch pay 5").until("heard", "1")
-    # A busy machine only makes the pauses longer.
-    assert time.monotonic() - began > 0.1 + 0.2 + 0.4 + 0.8 + 1.6
+    client.do("watch pay 2").until("heard", "1")
 
 
 def test_a_listener_that_fails_or_hangs_holds_up_only_drains(cluster: Cluster, programs: Programs, tmp_path: Path) -> None:

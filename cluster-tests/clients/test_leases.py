@@ -10,14 +10,14 @@ from cluster import NODES, Cluster, wait_until
 from conftest import Programs, endpoints
 
 # Seconds.
-TTL = 7
+TTL = 15
 
 
 @pytest.mark.parametrize("language", ["go", "java"])
 def test_a_lock_and_a_registration_that_begin_past_frozen_nodes_last(language: str, cluster: Cluster, programs: Programs) -> None:
     frozen = min(set(NODES) - {cluster.leader()})
-    # Two attempts take 4 s of a lease of 5.6 s, which leaves less than the time between two heartbeats.
-    nodes = f"127.0.0.1:{cluster.api[frozen]},{endpoints(cluster, frozen)}"
+    # Four attempts take 8 s of a lease of 12 s, which leaves less than the time between two heartbeats.
+    nodes = f"127.0.0.1:{cluster.api[frozen]}," * 3 + endpoints(cluster, frozen)
     holder, service = (programs.driver(language, nodes).do(f"ttl {TTL}") for _ in range(2))
     with cluster.frozen(frozen):
         began = time.monotonic()
