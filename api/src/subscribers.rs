@@ -34,8 +34,9 @@ const ABSENT_BYTES_MAX: usize = 16 << 20;
 const SUBSCRIBER_BYTES: usize = 384;
 const FOLLOWED_BYTES: usize = 96;
 
-/// Maximum number of subscribers in a report for a drain, which asks many times a second.
-const LACKING_MAX: usize = 1_000;
+/// Maximum number of subscribers in a report for a drain. It asks many times a second, and must keep
+/// the reports of all nodes in the memory that a watch may take.
+const LACKING_MAX: usize = 32;
 
 /// Maximum number of dependencies in a report.
 pub(crate) const DEPENDENCIES_MAX: usize = 10_000;

@@ -271,7 +271,7 @@ func (r *Registration) Drain(ctx context.Context, wait time.Duration) error {
 
 // DrainError names those who may still call an instance when the wait of its drain is over.
 type DrainError struct {
-	// Lacking are the first 100 subscribers that lack the change, and LeftOff counts the others.
+	// Lacking are up to 100 subscribers that lack the change, and LeftOff counts the others.
 	Lacking []struct{ ID, App, Token, Address, Protocol, Node string }
 	LeftOff int `json:"left_off"`
 	// UnansweredNodes are the nodes whose subscribers are unknown.

@@ -66,7 +66,7 @@ pub struct SubscriberList {
 pub struct DrainView {
     /// True if nobody is left to wait for; false if the wait was over first.
     pub complete: bool,
-    /// The first 100 subscribers that lack the change. After a complete drain, all of them are `stalled`.
+    /// Up to 100 subscribers that lack the change. After a complete drain, all of them are `stalled`.
     pub lacking: Vec<SubscriberView>,
     /// Number of further subscribers that lack it.
     pub left_off: usize,

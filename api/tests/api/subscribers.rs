@@ -205,12 +205,12 @@ async fn the_drains_and_lists_of_one_token_ask_the_nodes_one_at_a_time() {
 async fn a_drain_counts_the_subscribers_that_a_node_does_not_name() {
     let server = with_instances("pay").await;
     let mut streams = Vec::new();
-    for id in 0..1_001 {
+    for id in 0..40 {
         streams.push(server.lines(&format!("/v1/watch?app=pay&subscriber={id}")).await);
     }
     let line = "PUT /v1/apps/pay/instances/a/health?wait=0s";
     let drain = server.call(line, r#"{"status":"draining"}"#).await.json()["drain"].take();
-    assert_eq!((&drain["complete"], &drain["left_off"]), (&json!(false), &json!(901)));
+    assert_eq!((&drain["complete"], &drain["left_off"]), (&json!(false), &json!(8)));
 }
 
 #[tokio::test(start_paused = true)]

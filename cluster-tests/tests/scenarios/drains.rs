@@ -92,6 +92,25 @@ async fn a_drain_returns_once_the_caches_at_all_nodes_have_it() {
 }
 
 #[apply(simulated)]
+async fn a_drain_waits_for_more_callers_than_a_node_names_also_if_most_have_moved() {
+    let cluster = cluster_with(&["a"]).await;
+    let mut caches = Vec::new();
+    for _ in 0..40 {
+        caches.push(follow(&cluster, &[1, 2]).await);
+    }
+    reset(MAIN_HOST, 1);
+    sleep(AT_ONCE).await;
+    let last = follow(&cluster, &[1]).await;
+    let (chosen, call_takes) = (last.choose().expect("an instance"), Duration::from_secs(1));
+    let call = async {
+        sleep(call_takes).await;
+        drop(chosen);
+    };
+    let ((drain, took), ()) = tokio::join!(drain(&cluster, 3, "a"), call);
+    assert!(drain.complete && (call_takes..call_takes + AT_ONCE).contains(&took), "{took:?}");
+}
+
+#[apply(simulated)]
 async fn a_drain_waits_for_a_call_that_has_chosen_the_instance() {
     let cluster = cluster_with(&["a"]).await;
     let cache = follow(&cluster, &[2]).await;

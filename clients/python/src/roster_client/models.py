@@ -102,7 +102,7 @@ class Drain:
     complete: bool
     """True if every subscriber on every node has the change; false if the wait was over first."""
     lacking: Tuple[Mapping[str, Any], ...]
-    """The first 100 subscribers that lack it, as the API's JSON objects."""
+    """Up to 100 subscribers that lack it, as the API's JSON objects."""
     unanswered_nodes: Tuple[str, ...]
 
 

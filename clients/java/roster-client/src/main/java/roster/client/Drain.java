@@ -19,7 +19,7 @@ public final class Drain {
         return json != null && json.get("complete").getAsBoolean();
     }
 
-    /** Returns the first 100 subscribers that lack the change, each as the JSON of the API. */
+    /** Returns up to 100 subscribers that lack the change, each as the JSON of the API. */
     public List<String> lacking() {
         return texts("lacking");
     }
