@@ -192,16 +192,14 @@ impl CatalogBuilder {
         is_next
     }
 
-    /// Ends a block of session or instance records: notes which sessions are suspect or persistent,
-    /// as shard tables must know, and inserts the collected instances into their app.
+    /// Ends a block of session or instance records: notes which sessions are suspect, and inserts
+    /// the collected instances into their app.
     fn finish_block(&mut self) {
         let catalog = &mut self.catalog;
         if !self.has_all_sessions && !self.sessions.is_empty() {
             self.has_all_sessions = true;
             let suspects = self.sessions.iter().filter(|(_, session)| session.suspect);
             catalog.suspects = suspects.map(|(id, _)| *id).collect();
-            let persistent = self.sessions.iter().filter(|(_, session)| session.is_persistent());
-            catalog.sessions = persistent.cloned().collect();
         }
         let mut instances = std::mem::take(&mut self.instances);
         let app = self.app.as_ref().and_then(|name| catalog.apps.get_mut(&**name));
@@ -238,6 +236,7 @@ impl CatalogBuilder {
             hash: self.hash,
             ..self.catalog
         };
+        catalog.remove_persistent_workers();
         catalog.ledger = catalog.recomputed_ledger();
         catalog
     }

@@ -417,6 +417,21 @@ impl Catalog {
         table
     }
 
+    /// Completes the tables of a snapshot, which are built before the sessions tell which instances
+    /// are persistent: a restore adds the sessions last.
+    pub(super) fn remove_persistent_workers(&mut self) {
+        for (name, mut set) in self.shard_sets.clone() {
+            let workers = BTreeMap::from_iter(self.workers_in(&set.record.config.workers));
+            let others =
+                set.table.workers().map(|(id, _)| id).filter(|id| !workers.contains_key(*id));
+            for id in Vec::from_iter(others.cloned()) {
+                let table = &mut Arc::make_mut(&mut set).table;
+                table.remove_worker(table.epoch(), &id);
+            }
+            self.shard_sets.insert(name, set);
+        }
+    }
+
     /// Restores a shard from a snapshot. Returns false if the set is missing or has the shard
     /// already.
     pub(super) fn restore_shard(
