@@ -277,7 +277,7 @@ async fn a_drain_leaves_a_frozen_node_and_fails_in_time_if_all_are_frozen() {
     assert!(began.elapsed() < LEASE + 2 * AT_ONCE, "{:?}", began.elapsed());
 
     [leader, other].into_iter().for_each(|node| cluster.pause(node));
-    let (began, wait) = (Instant::now(), 2 * LEASE);
+    let (began, wait) = (Instant::now(), Duration::from_secs(7));
     client.drain("pay", "a", None, wait).await.expect_err("no node answers");
     assert!(began.elapsed() < wait + 5 * AT_ONCE, "{:?}", began.elapsed());
 }
