@@ -2,8 +2,6 @@ package roster.spring;
 
 import com.google.gson.JsonObject;
 import com.google.gson.JsonParser;
-import java.net.URLEncoder;
-import java.nio.charset.StandardCharsets;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
@@ -25,6 +23,7 @@ import org.springframework.context.ApplicationEventPublisher;
 import reactor.core.publisher.Mono;
 import roster.client.Instance;
 import roster.client.Instances;
+import roster.client.Nodes;
 import roster.client.Roster;
 import roster.client.RosterException;
 import roster.client.Watch;
@@ -161,7 +160,7 @@ public final class RosterDiscoveryClient implements DiscoveryClient, AutoCloseab
             }
             known.set(Set.copyOf(byId.values()));
         };
-        try (Watch watch = roster.watch("kind=instance&app=" + URLEncoder.encode(app, StandardCharsets.UTF_8), listener)) {
+        try (Watch watch = roster.watch("kind=instance&app=" + Nodes.encode(app), listener)) {
             while (pause()) {
                 known.fail(new TimeoutException("no node has sent the addresses of " + app));
             }
