@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use roster_client::{Health, HealthStatus};
 use roster_registry::duration::Span;
 use roster_registry::limits::HEALTH_DETAIL_BYTES_MAX;
+use roster_world::wall_ms;
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{Error, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
@@ -39,12 +40,18 @@ const TIMES: RangeInclusive<Duration> =
 const STARTING_INTERVAL: Duration = Duration::from_secs(1);
 const STARTING_TIME: Duration = Duration::from_secs(60);
 
+/// A pass outlasts a restart of the agent by this much longer than it would have counted. A service
+/// cannot report while no agent runs, and the times on disk are some seconds old.
+const RESTART_GRACE: Duration = Duration::from_secs(15);
+
 /// A health check, with exactly one of `http`, `tcp`, `grpc`, `command` and `ttl`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Check {
     /// Unique within the agent. By default made from the id of its service.
     pub id: Option<String>,
+    /// Stands before its text in the instance's health; its id by default.
+    pub name: Option<String>,
     /// A URL that must answer with an expected status. No redirect is followed.
     pub http: Option<String>,
     /// `GET` by default.
@@ -219,11 +226,28 @@ struct Tally {
     since: Instant,
     /// Number of results in a row that contradict `health`.
     streak: u32,
+    /// The wall clock at the last result, in milliseconds since 1970.
+    at_ms: u64,
+}
+
+/// What a check has found before a restart of the agent.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct LastResult {
+    health: Health,
+    at_ms: u64,
+}
+
+impl Tally {
+    fn new(health: Health, at_ms: u64) -> Self {
+        Self { health, since: Instant::now(), streak: 0, at_ms }
+    }
 }
 
 impl Monitor {
     /// Starts a check, which keeps the result of the one with its id until it has its own.
+    /// Its time of failing begins anew, since whoever defines it again is alive.
     pub fn replacing(before: Option<Self>, check: &Check, changed: &Arc<Notify>) -> Self {
+        before.iter().for_each(|it| it.verdict.tally.lock().since = Instant::now());
         let tally = match before {
             Some(before) if (Check { id: check.id.clone(), ..before.check.clone() }) == *check => {
                 return before;
@@ -235,14 +259,38 @@ impl Monitor {
                 } else {
                     HealthStatus::Starting
                 };
-                Tally { health: Health::new(status, ""), since: Instant::now(), streak: 0 }
+                Tally::new(Health::new(status, ""), wall_ms())
             }
         };
+        Self::start(check, tally, Duration::MAX, changed)
+    }
+
+    /// Starts a check with its result from before a restart. A pass that is too old by now, as after a
+    /// reboot, does not count.
+    pub fn resuming(last: LastResult, check: &Check, changed: &Arc<Notify>) -> Self {
+        let LastResult { mut health, at_ms } = last;
+        let counts_for =
+            check.ttl.or(check.interval).map_or(INTERVAL, |Span(it)| it) + RESTART_GRACE;
+        let left =
+            counts_for.saturating_sub(Duration::from_millis(wall_ms().saturating_sub(at_ms)));
+        if health.status == HealthStatus::Healthy && left.is_zero() {
+            health = Health::new(HealthStatus::Starting, "");
+        }
+        Self::start(check, Tally::new(health, at_ms), left, changed)
+    }
+
+    /// A TTL check fails without a report `within` this time, if that is shorter than its TTL.
+    fn start(check: &Check, tally: Tally, within: Duration, changed: &Arc<Notify>) -> Self {
         let verdict =
             Verdict { tally: Mutex::new(tally), reported: Notify::new(), changed: changed.clone() };
         let verdict = Arc::new(verdict);
-        let task = tokio::spawn(verdict.clone().follow(check.clone()));
+        let task = tokio::spawn(verdict.clone().follow(check.clone(), within));
         Self { check: check.clone(), verdict, _task: AbortOnDropHandle::new(task) }
+    }
+
+    pub fn last_result(&self) -> LastResult {
+        let tally = self.verdict.tally.lock();
+        LastResult { health: tally.health.clone(), at_ms: tally.at_ms }
     }
 
     pub fn health(&self) -> Health {
@@ -264,11 +312,12 @@ impl Monitor {
 }
 
 impl Verdict {
-    async fn follow(self: Arc<Self>, check: Check) {
+    async fn follow(self: Arc<Self>, check: Check, mut within: Duration) {
         match check.kind() {
             Ok(Kind::Probe(probe)) => self.probe(&probe, &check).await,
             Ok(Kind::Ttl(ttl)) => loop {
-                if timeout(ttl, self.reported.notified()).await.is_err() {
+                let limit = ttl.min(std::mem::replace(&mut within, ttl));
+                if timeout(limit, self.reported.notified()).await.is_err() {
                     let text = format!("no report within {}", String::from(Span(ttl)));
                     self.set(HealthStatus::Unhealthy, &text);
                     self.reported.notified().await;
@@ -330,6 +379,6 @@ impl Verdict {
         if tally.health != health && !(was_healthy && is_healthy) {
             self.changed.notify_one();
         }
-        (tally.health, tally.streak) = (health, 0);
+        (tally.health, tally.streak, tally.at_ms) = (health, 0, wall_ms());
     }
 }

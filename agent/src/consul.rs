@@ -1,36 +1,31 @@
 //! Consul's agent API, for programs on this host: registrations, checks and maintenance are the
-//! agent's own, and reads go to the nodes. docs/from-consul.md lists the differences.
+//! agent's own, and reads come from its cache or the nodes. docs/from-consul.md lists the differences.
 //!
 //! Whoever reaches the port acts with the agent's token. So it listens only on a loopback address,
 //! refuses what a browser sends for another site, and takes no check that runs a command.
 
 mod messages;
 mod reads;
+mod relay;
 mod services;
 
 use std::net::{IpAddr, SocketAddr};
-use std::time::Duration;
+use std::sync::Arc;
 
 use axum::extract::{DefaultBodyLimit, Request};
 use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
 use http::header::{HOST, ORIGIN};
 use http::{HeaderMap, Method, StatusCode, Uri};
-use hyper::server::conn::http1;
-use hyper_util::rt::{TokioIo, TokioTimer};
-use hyper_util::service::TowerToHyperService;
-use tokio::time::sleep;
 
-use crate::{Agent, AgentError};
+use crate::connections::{Turns, accept, serve_http};
+use crate::{Agent, AgentError, status};
 
 /// Maximum size of a request's body, as in Consul.
 const BODY_BYTES_MAX: usize = 512 * 1024;
 
-/// Time for which a connection may stay open without a request. Longer than clients keep theirs.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
-
-/// Pause after a failure of the port, such as a lack of file descriptors.
-const RETRY_AFTER: Duration = Duration::from_millis(200);
+/// Maximum number of connections. Each blocking query has one.
+const CONNECTIONS_MAX: u64 = 2_048;
 
 /// An error as Consul sends it: a status and a plain text.
 type Refusal = (StatusCode, String);
@@ -47,26 +42,29 @@ pub fn serve(agent: &Agent, address: SocketAddr) -> Result<SocketAddr, AgentErro
     let failed = |source| AgentError::Listen { callers: "Consul's clients", address, source };
     let listener = roster_world::listen(address).map_err(failed)?;
     let address = listener.local_addr().map_err(failed)?;
+    let turns = Arc::new(Turns::new());
+    let reads = reads::router(agent, turns.clone()).merge(relay::router(agent));
+    let in_turn = from_fn(move |request: Request, next: Next| {
+        let turns = turns.clone();
+        async move {
+            turns.take().await;
+            next.run(request).await
+        }
+    });
+    // The reports of TTL checks wait behind no other request.
     let router = services::router(agent)
-        .merge(reads::router(agent))
+        .merge(reads)
+        .merge(status::router(agent))
         .fallback(not_served)
+        .layer(in_turn)
+        .merge(services::reports(agent))
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
         .layer(from_fn(refuse_pages));
-    let connections = agent.clone();
-    agent.spawn(async move {
-        loop {
-            let Ok((socket, caller)) = listener.accept().await else {
-                sleep(RETRY_AFTER).await;
-                continue;
-            };
-            if caller.ip().to_canonical().is_loopback() {
-                let mut http = http1::Builder::new();
-                http.timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT);
-                let served = http.serve_connection(
-                    TokioIo::new(socket),
-                    TowerToHyperService::new(router.clone()),
-                );
-                connections.spawn(async move { drop(served.await) });
+    accept(agent, listener, CONNECTIONS_MAX, move |socket, connection| {
+        let router = router.clone();
+        async move {
+            if connection.client.is_loopback() {
+                serve_http(socket, connection, router).await;
             }
         }
     });

@@ -1,32 +1,37 @@
-//! DNS on UDP and TCP: A, AAAA and SRV for `APP.service.ZONE`, from a copy of the instances that one
-//! watch keeps. Nothing is ever forwarded. docs/dns.md says what real resolvers need, and why.
+//! DNS on UDP and TCP: A, AAAA and SRV for `APP.service.ZONE`, from the agent's cache.
+//! Nothing is ever forwarded. docs/dns.md says what real resolvers need, and why.
 
-mod directory;
+mod target;
+mod udp;
 mod zone;
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use roster_world::{Listener, Socket};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream, UdpSocket};
-use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
+use udp::Udp;
 pub use zone::{Transport, Zone};
 
+use crate::connections::{Connection, RETRY_AFTER, Turns, accept};
 use crate::{Agent, AgentError};
 
 /// Maximum size of a query. One with the longest name and the usual options has a tenth of it.
 const QUERY_BYTES_MAX: usize = 4096;
 
 /// Maximum number of TCP connections, and the time that one gets for each query and its answer.
-const CONNECTIONS_MAX: usize = 256;
+const CONNECTIONS_MAX: u64 = 256;
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Pause after a failure of a port, such as a lack of file descriptors.
-const RETRY_AFTER: Duration = Duration::from_millis(200);
+/// Maximum number of queries by UDP that wait for the nodes, in all and of one asker. Further ones get
+/// SERVFAIL.
+const WAITING_MAX: usize = 1_024;
+const WAITING_OF_ONE_MAX: usize = 256;
 
 /// Maximum number of free TCP ports to try for one whose UDP port is free, too.
 const PORTS_TRIED_MAX: usize = 16;
@@ -55,9 +60,6 @@ impl Settings {
 /// Answers at `address` until the agent stops, and returns that address with its port, which is a
 /// free one for 0.
 ///
-/// The port stays closed until the agent has its first copy, so that resolvers ask their next server
-/// at once instead of learning that no service exists.
-///
 /// # Errors
 /// The settings are not valid, or the port is not available.
 pub async fn serve(
@@ -65,34 +67,33 @@ pub async fn serve(
     address: SocketAddr,
     settings: Settings,
 ) -> Result<SocketAddr, AgentError> {
-    let bound = bind(address).await.and_then(|(tcp, _)| tcp.local_addr());
-    let address = bound.map_err(|source| AgentError::Listen { callers: "DNS", address, source })?;
-    start(agent, address, Zone::follow(agent, settings)?);
+    let failed = |source| AgentError::Listen { callers: "DNS", address, source };
+    let (tcp, udp) = bind(address).await.map_err(failed)?;
+    let address = tcp.local_addr().map_err(failed)?;
+    start(agent, tcp, udp, Zone::new(agent, settings)?);
     Ok(address)
 }
 
 /// Spawns the server. Not a part of [`serve`], since the tasks of an async function are compiled in
 /// the crate that calls it.
-fn start(agent: &Agent, address: SocketAddr, zone: Arc<Zone>) {
-    let connections = agent.clone();
-    agent.spawn(async move {
-        zone.loaded().await;
-        let (tcp, udp) = loop {
-            match bind(address).await {
-                Ok(sockets) => break sockets,
-                Err(e) => tracing::error!("cannot listen for DNS on {address}: {e}"),
+fn start(agent: &Agent, tcp: Box<dyn Listener>, udp: Udp, zone: Arc<Zone>) {
+    agent.spawn(serve_udp(agent.clone(), Arc::new(udp), zone.clone()));
+    let turns = Arc::new(Turns::new());
+    accept(agent, tcp, CONNECTIONS_MAX, move |mut socket, connection| {
+        let (zone, turns) = (zone.clone(), turns.clone());
+        async move {
+            while let Ok(Ok(())) =
+                timeout(EXCHANGE_TIMEOUT, exchange(&mut socket, &connection, &zone, &turns)).await
+            {
             }
-            sleep(EXCHANGE_TIMEOUT).await;
-        };
-        tracing::info!("answering DNS on {address}");
-        tokio::join!(serve_udp(&udp, &zone), serve_tcp(&tcp, &zone, &connections));
+        }
     });
 }
 
-async fn bind(address: SocketAddr) -> io::Result<(TcpListener, UdpSocket)> {
+async fn bind(address: SocketAddr) -> io::Result<(Box<dyn Listener>, Udp)> {
     let both = async || {
-        let tcp = TcpListener::bind(address).await?;
-        let udp = UdpSocket::bind(tcp.local_addr()?).await?;
+        let tcp = roster_world::listen(address)?;
+        let udp = Udp::bind(tcp.local_addr()?).await?;
         Ok((tcp, udp))
     };
     for _ in 1..PORTS_TRIED_MAX {
@@ -104,48 +105,55 @@ async fn bind(address: SocketAddr) -> io::Result<(TcpListener, UdpSocket)> {
     both().await
 }
 
-async fn serve_udp(socket: &UdpSocket, zone: &Zone) {
-    let mut query = vec![0; QUERY_BYTES_MAX];
+async fn serve_udp(agent: Agent, socket: Arc<Udp>, zone: Arc<Zone>) {
+    let (mut packet, mut control) = (vec![0; QUERY_BYTES_MAX], Udp::control_buffer());
+    // Each query that waits has a clone of its asker's entry, and one of `all`.
+    let (all, mut askers) = (Arc::new(()), BTreeMap::<IpAddr, Arc<()>>::new());
     loop {
-        let Ok((length, asker)) = socket.recv_from(&mut query).await else {
+        let Ok((length, route)) = socket.receive(&mut packet, &mut control).await else {
             sleep(RETRY_AFTER).await;
             continue;
         };
-        if let Some(answer) = zone.answer(&query[..length], asker.ip(), Transport::Udp) {
-            // The asker repeats a query whose answer is lost.
-            drop(socket.send_to(&answer, asker).await);
+        let (query, asker) = (&packet[..length], route.asker.ip());
+        let Some(reply) = zone.answer_at_once(query, asker, Transport::Udp) else { continue };
+        let has_room = || {
+            Arc::strong_count(&all) <= WAITING_MAX
+                && askers.get(&asker).is_none_or(|it| Arc::strong_count(it) <= WAITING_OF_ONE_MAX)
+        };
+        if reply.lacks.is_none() || !has_room() {
+            socket.send(&zone.counted(reply), route);
+            continue;
         }
-    }
-}
-
-async fn serve_tcp(listener: &TcpListener, zone: &Arc<Zone>, agent: &Agent) {
-    let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-    while let Ok(place) = places.clone().acquire_owned().await {
-        let Ok((mut stream, asker)) = listener.accept().await else {
-            sleep(RETRY_AFTER).await;
-            continue;
-        };
-        let zone = zone.clone();
+        askers.retain(|_, waiting| Arc::strong_count(waiting) > 1);
+        let places = (all.clone(), askers.entry(asker).or_default().clone());
+        let (socket, zone, query) = (socket.clone(), zone.clone(), query.to_vec());
         agent.spawn(async move {
-            drop(stream.set_nodelay(true));
-            while let Ok(Ok(())) =
-                timeout(EXCHANGE_TIMEOUT, exchange(&mut stream, asker.ip(), &zone)).await
-            {
+            if let Some(answer) = zone.answer(&query, asker, Transport::Udp).await {
+                socket.send(&answer, route);
             }
-            drop(place);
+            drop(places);
         });
     }
 }
 
 /// Answers one query. By TCP, each message begins with its length.
-async fn exchange(stream: &mut TcpStream, asker: IpAddr, zone: &Zone) -> io::Result<()> {
-    let length = usize::from(stream.read_u16().await?);
+async fn exchange(
+    socket: &mut Box<dyn Socket>,
+    connection: &Connection,
+    zone: &Zone,
+    turns: &Turns,
+) -> io::Result<()> {
+    let length = usize::from(socket.read_u16().await?);
     if length > QUERY_BYTES_MAX {
         return Err(io::ErrorKind::InvalidData.into());
     }
     let mut query = vec![0; length];
-    stream.read_exact(&mut query).await?;
-    let answer = zone.answer(&query, asker, Transport::Tcp).ok_or(io::ErrorKind::InvalidData)?;
+    socket.read_exact(&mut query).await?;
+    let answer = connection.busy_with(async {
+        turns.take().await;
+        zone.answer(&query, connection.client, Transport::Tcp).await
+    });
+    let answer = answer.await.ok_or(io::ErrorKind::InvalidData)?;
     let length = u16::try_from(answer.len()).map_err(io::Error::other)?;
-    stream.write_all(&[&length.to_be_bytes()[..], &answer].concat()).await
+    socket.write_all(&[&length.to_be_bytes()[..], &answer].concat()).await
 }

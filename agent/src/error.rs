@@ -18,6 +18,15 @@ pub enum AgentError {
     /// The registrations in the data folder cannot be parsed.
     #[error("{} is damaged: {source}; remove it, and let its services register again", path.display())]
     Damaged { path: PathBuf, source: serde_json::Error },
+    #[error("another agent uses {}; stop that one, or give this one another --data-dir", path.display())]
+    InUse { path: PathBuf },
+    /// Somebody else could choose what the agent runs.
+    #[error(
+        "{} has checks that run commands, so it must belong to root or the agent's user, and not be \
+         writable for all",
+        path.display()
+    )]
+    Untrusted { path: PathBuf },
     #[error("cannot listen for {callers} on {address}: {source}")]
     Listen { callers: &'static str, address: SocketAddr, source: io::Error },
     #[error(

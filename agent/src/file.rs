@@ -1,8 +1,11 @@
 //! The file with the services of a host, in TOML. `deploy/agent.toml` is an example.
 
 use std::collections::BTreeSet;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::{fs, io};
 
+use rustix::process::geteuid;
 use serde::Deserialize;
 use toml::Spanned;
 
@@ -18,13 +21,21 @@ struct File {
 /// Reads the services in a file.
 ///
 /// # Errors
-/// `FILE:LINE: PROBLEM`, or why the file cannot be read.
+/// `FILE:LINE: PROBLEM`, or why the file cannot be read or trusted.
 pub fn read(path: &Path) -> Result<Vec<Service>, AgentError> {
-    let text = std::fs::read_to_string(path).map_err(|e| AgentError::io("read", path, e))?;
-    parse(&text).map_err(|(offset, problem)| {
+    let read = |mut file: fs::File| Ok((file.metadata()?, io::read_to_string(&mut file)?));
+    let (metadata, text) =
+        fs::File::open(path).and_then(read).map_err(|e| AgentError::io("read", path, e))?;
+    let services = parse(&text).map_err(|(offset, problem)| {
         let line = 1 + text.bytes().take(offset).filter(|byte| *byte == b'\n').count();
         AgentError::InFile { path: path.into(), line, problem }
-    })
+    })?;
+    let is_trusted =
+        [0, geteuid().as_raw()].contains(&metadata.uid()) && metadata.mode() & 0o002 == 0;
+    if !is_trusted && services.iter().any(Service::runs_commands) {
+        return Err(AgentError::Untrusted { path: path.into() });
+    }
+    Ok(services)
 }
 
 /// Fails with the offset of the problem in bytes, and its text.

@@ -5,12 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use roster_client::{Health, HealthStatus, Registration};
+use roster_registry::limits::HEALTH_DETAIL_BYTES_MAX;
 use roster_wire::app::dns_label;
 use roster_wire::instance::id_on_host;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::checks::{Monitor, short};
+use crate::checks::{LastResult, Monitor, short};
 use crate::store::Stored;
 use crate::{Service, Settings};
 
@@ -48,6 +49,8 @@ pub(crate) struct Host {
     settings: Settings,
     changed: Arc<Notify>,
     pub services: BTreeMap<String, Entry>,
+    /// While the agent starts: the results of its earlier process, by the id of the check.
+    results: BTreeMap<String, LastResult>,
 }
 
 pub(crate) struct Entry {
@@ -67,7 +70,7 @@ pub(crate) struct Entry {
 impl Host {
     /// `changed` is notified whenever the result of a check changes.
     pub fn new(settings: Settings, changed: Arc<Notify>) -> Self {
-        Self { settings, changed, services: BTreeMap::new() }
+        Self { settings, changed, services: BTreeMap::new(), results: BTreeMap::new() }
     }
 
     /// Adds a service, or replaces the one with its id.
@@ -82,7 +85,11 @@ impl Host {
         }
         let monitors = service.named_checks().map(|(id, check)| {
             let before = old.as_mut().and_then(|old| old.monitors.remove(&id));
-            (id, Monitor::replacing(before, check, &self.changed))
+            let monitor = match self.results.remove(&id) {
+                Some(last) => Monitor::resuming(last, check, &self.changed),
+                None => Monitor::replacing(before, check, &self.changed),
+            };
+            (id, monitor)
         });
         let monitors = monitors.collect();
         let forced = old.as_ref().and_then(|old| old.forced.clone());
@@ -116,19 +123,43 @@ impl Host {
         self.services.values().find(|entry| entry.monitors.contains_key(check))
     }
 
-    pub fn restore(&mut self, stored: Vec<Stored>) {
-        for Stored { service, forced } in stored {
+    /// Adds the services of the file and of the data folder, as they were before a restart.
+    pub fn restore(
+        &mut self,
+        stored: Vec<Stored>,
+        of_file: Vec<Service>,
+        results: BTreeMap<String, LastResult>,
+    ) {
+        self.results = results;
+        self.replace_all(Origin::File, of_file);
+        for Stored { service, forced, is_in_file } in stored {
             let id = service.id().to_owned();
-            self.put(Origin::Port, service);
+            if !is_in_file && !self.services.contains_key(&id) {
+                self.put(Origin::Port, service);
+            }
             self.force(&id, forced);
         }
+        self.results.clear();
     }
 
     pub fn to_store(&self) -> Vec<Stored> {
-        let entries = self.services.values().filter(|entry| entry.origin == Origin::Port);
-        entries
-            .map(|it| Stored { service: it.service.clone(), forced: it.forced.clone() })
-            .collect()
+        let stored = |Entry { service, origin, forced, .. }: &Entry| {
+            let is_in_file = *origin == Origin::File;
+            let checks = if is_in_file { Vec::new() } else { service.checks.clone() };
+            Stored {
+                service: Service { checks, ..service.clone() },
+                forced: forced.clone(),
+                is_in_file,
+            }
+        };
+        let entries = self.services.values();
+        entries.filter(|it| it.origin == Origin::Port || it.forced.is_some()).map(stored).collect()
+    }
+
+    /// Returns the last result of each check, by its id.
+    pub fn results(&self) -> BTreeMap<String, LastResult> {
+        let monitors = self.services.values().flat_map(|entry| &entry.monitors);
+        monitors.map(|(id, monitor)| (id.clone(), monitor.last_result())).collect()
     }
 
     /// Removes the services whose checks have failed for as long as they allow. Returns whether
@@ -160,14 +191,31 @@ impl Host {
     }
 }
 
-/// Returns the health of the worst check.
+/// Returns the status of the worst check. The text has each check that does not pass, as `NAME: TEXT`,
+/// with `; ` between them. A single check without a name needs none.
 fn health_of(monitors: &BTreeMap<String, Monitor>) -> Health {
-    let rank = |health: &Health| match health.status {
-        HealthStatus::Healthy => 2,
-        HealthStatus::Starting => 1,
-        _ => 0,
+    let all = monitors.iter().map(|(id, it)| (it.check.name.as_ref().unwrap_or(id), it.health()));
+    let (passing, failing): (Vec<_>, Vec<_>) =
+        all.partition(|(_, health)| health.status == HealthStatus::Healthy);
+    let is_unhealthy = failing.iter().any(|(_, health)| health.status != HealthStatus::Starting);
+    let status = if is_unhealthy { HealthStatus::Unhealthy } else { HealthStatus::Starting };
+    match &failing[..] {
+        [] => passing.into_iter().next().map(|(_, health)| health).unwrap_or_default(),
+        [(name, only)] if passing.is_empty() && name.starts_with("service:") => only.clone(),
+        _ => Health::new(status, named(&failing)),
+    }
+}
+
+/// The names come first in the room that a health has, and the texts share the rest.
+fn named(checks: &[(&String, Health)]) -> String {
+    let names: usize = checks.iter().map(|(name, _)| name.len() + ": ; ".len()).sum();
+    let each = HEALTH_DETAIL_BYTES_MAX.saturating_sub(names) / checks.len();
+    let part = |(name, Health { detail, .. }): &(&String, Health)| {
+        let text = &detail[..detail.floor_char_boundary(each)];
+        let part = if text.is_empty() { name.to_string() } else { format!("{name}: {text}") };
+        part.replace("; ", ", ")
     };
-    monitors.values().map(Monitor::health).min_by_key(rank).unwrap_or_default()
+    short(&Vec::from_iter(checks.iter().map(part)).join("; "))
 }
 
 impl Entry {

@@ -2,17 +2,21 @@
 //! keeps them registered, takes registrations from clients of Consul, and answers DNS.
 //!
 //! It is a client of the public API, so no holder of a token decides what the nodes call. Each part
-//! is a task of its own, so that none waits for the cluster but the one that writes to it:
+//! is a task of its own, so that none waits for the cluster but those that talk to it:
 //!
 //! ```text
 //! file, consul -> host <- checks        the services of this host, and their health
 //!                  |  \
-//!             publish  dns <- a watch   what the cluster should know; what others may ask
+//!             publish  cache <- a watch   what the cluster should know; what this host asks about
+//!                      /   \
+//!                    dns   consul
 //! ```
 //!
 //! docs/agent.md is the manual.
 
+mod cache;
 mod checks;
+mod connections;
 pub mod consul;
 pub mod dns;
 mod error;
@@ -20,8 +24,10 @@ pub mod file;
 mod host;
 mod publish;
 mod service;
+pub mod status;
 mod store;
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,23 +37,30 @@ pub use checks::transport::tls_without_verification;
 pub use error::AgentError;
 use futures::FutureExt;
 use parking_lot::Mutex;
-use roster_client::{Client, DrainView, Error, Health, HealthStatus};
+use roster_client::{Client, Code, DrainView, Error, Health, HealthStatus, new_subscriber_id_on};
 use roster_wire::instance::id_on_host;
+use serde::{Deserialize, Serialize};
 pub use service::Service;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::cache::{Cache, Follower};
+use crate::checks::LastResult;
 use crate::host::{Host, Origin, Wanted};
 use crate::publish::{Progress, Publisher};
-use crate::store::Store;
+use crate::status::Counters;
+use crate::store::{CACHE, Kept, STATE, Store};
 
 /// Longest time for which a caller waits until the cluster has a change.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The end of a drain's time, which is left for the answer that names those who lack the change.
 const ANSWER_TIME: Duration = Duration::from_millis(100);
+
+/// Interval at which the times of the checks' last results are written. A change is written at once.
+const REMEMBER_EVERY: Duration = Duration::from_secs(5);
 
 /// What an agent knows of its host.
 #[derive(Clone, Debug)]
@@ -56,14 +69,28 @@ pub struct Settings {
     pub name: String,
     /// The address of the services that name none.
     pub ip: String,
+    /// The zone of the services that name none; may be empty.
+    pub zone: String,
+    /// Tells this agent from others on its host, as in `agent` or `run pay-8080`.
+    pub role: String,
     /// The time after which the services of a dead host are evicted, 1 s to 24 h. `None` for the
     /// cluster's default.
     pub ttl: Option<Duration>,
-    /// The folder in which the registrations of Consul's clients outlast a restart.
+    /// The folder in which registrations, the results of checks, the session and the cache outlast a
+    /// restart.
     pub data_dir: Option<PathBuf>,
 }
 
-/// A handle of a running agent. Clones share it. It runs until [`Agent::stop`].
+impl Settings {
+    /// Returns the defaults for a host with this name and address.
+    pub fn new(name: impl Into<String>, ip: impl Into<String>) -> Self {
+        let (name, ip, role) = (name.into(), ip.into(), "agent".into());
+        Self { name, ip, zone: String::new(), role, ttl: None, data_dir: None }
+    }
+}
+
+/// A handle of a running agent. Clones share it. It runs until [`Agent::stop`] or
+/// [`Agent::stop_for_restart`].
 #[derive(Clone)]
 pub struct Agent(Arc<Shared>);
 
@@ -71,36 +98,74 @@ struct Shared {
     client: Client,
     settings: Settings,
     host: Mutex<Host>,
+    cache: Arc<Cache>,
     store: Store,
+    counters: Counters,
     /// Wakes [`Agent::follow_checks`].
     changed: Arc<Notify>,
+    /// Has the [`State`] written.
+    remember: Arc<Notify>,
     wanted: watch::Sender<Arc<Wanted>>,
     progress: watch::Receiver<Progress>,
     stop: CancellationToken,
+    /// Cancelled before `stop` if the session is to be closed.
+    leave: CancellationToken,
     tasks: TaskTracker,
 }
 
+/// What lets the next process go on where this one has ended.
+#[derive(Default, Serialize, Deserialize)]
+struct State {
+    /// The whole id of the session.
+    session: Option<String>,
+    /// By the id of the check.
+    results: BTreeMap<String, LastResult>,
+}
+
 impl Agent {
-    /// Starts an agent with the services that its data folder has. It needs no running cluster, and
-    /// opens its session with its first service. Needs a Tokio runtime.
+    /// Starts an agent with the services of its file, and those that its data folder has. Each must
+    /// have passed [`Service::validate`]. It needs no running cluster, but a Tokio runtime.
     ///
     /// # Errors
     /// A setting is not valid, or the data folder cannot be used.
-    pub fn start(client: Client, settings: Settings) -> Result<Self, AgentError> {
+    pub fn start(
+        client: Client,
+        settings: Settings,
+        services: Vec<Service>,
+    ) -> Result<Self, AgentError> {
         service::validate_host(&settings).map_err(AgentError::Invalid)?;
-        let (store, stored) = Store::open(settings.data_dir.as_deref())?;
-        let changed = Arc::new(Notify::new());
-        let host = Mutex::new(Host::new(settings.clone(), changed.clone()));
-        let (wanted, (progress_sender, progress)) =
-            (watch::Sender::default(), watch::channel(Progress::default()));
-        let (stop, tasks) = (CancellationToken::new(), TaskTracker::new());
-        let publisher = Publisher::new(client.clone(), &settings, progress_sender);
-        tasks.spawn(publisher.run(wanted.subscribe(), stop.clone()));
-        let shared =
-            Shared { client, settings, host, store, changed, wanted, progress, stop, tasks };
-        let agent = Self(Arc::new(shared));
-        agent.change(|host| host.restore(stored));
+        let store = Store::open(settings.data_dir.as_deref())?;
+        let (stored, State { session, results }) = (store.services()?, store.recall(STATE));
+        let (changed, remember) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
+        let mut host = Host::new(settings.clone(), changed.clone());
+        host.restore(stored, services, results);
+        let wanted = Wanted { number: 1, instances: host.instances() };
+        let wanted = watch::Sender::new(Arc::new(wanted));
+        let (report, progress) = watch::channel(Progress::resuming(session));
+        let cache = Arc::new(Cache::new(store.recall(CACHE), wanted.subscribe(), progress.clone()));
+        let publisher = Publisher::new(client.clone(), &settings, report, remember.clone());
+        let agent = Self(Arc::new(Shared {
+            client,
+            settings,
+            host: Mutex::new(host),
+            cache,
+            store,
+            counters: Counters::default(),
+            changed,
+            remember,
+            wanted,
+            progress,
+            stop: CancellationToken::new(),
+            leave: CancellationToken::new(),
+            tasks: TaskTracker::new(),
+        }));
+        let Shared { client, settings, cache, wanted, stop, leave, tasks, .. } = &*agent.0;
+        tasks.spawn(publisher.run(wanted.subscribe(), stop.clone(), leave.clone()));
+        let subscriber = new_subscriber_id_on(&settings.name);
+        tasks.spawn(Follower::new(cache.clone(), client.clone(), subscriber).run(stop.clone()));
         agent.spawn(agent.clone().follow_checks());
+        agent.keep(STATE, agent.0.remember.clone(), Self::state);
+        agent.keep(CACHE, cache.changed.clone(), |agent| agent.0.cache.to_keep());
         Ok(agent)
     }
 
@@ -120,22 +185,34 @@ impl Agent {
     pub async fn flush(&self, id: &str) -> Option<Error> {
         let (number, mut progress) = (self.0.wanted.borrow().number, self.0.progress.clone());
         let reached = progress.wait_for(|progress| progress.number >= number);
-        timeout(FLUSH_TIMEOUT, reached).await.ok()?.ok()?.refusals.get(id).cloned()
+        let reached = timeout(FLUSH_TIMEOUT, reached).await.ok().and_then(Result::ok);
+        let refusal = reached.and_then(|progress| progress.refusals.get(id).cloned());
+        self.0.cache.doubt();
+        refusal
     }
 
     /// Takes the service `id` of `app` out of service, and waits until every subscriber of the app has
-    /// that change, but at most for `wait`.
+    /// that change, but at most for `wait`. If another process has the id by now, it only waits.
     ///
     /// # Errors
     /// See [`Client::drain`]. It fails in time, too.
     pub async fn drain(&self, app: &str, id: &str, wait: Duration) -> Result<DrainView, Error> {
         let until = Instant::now() + wait;
+        let left = || until.saturating_duration_since(Instant::now() + ANSWER_TIME);
         self.force_health(id, Health::new(HealthStatus::Draining, "asked to stop"));
         let drain = async {
             // No earlier health may be on its way when the wait begins.
             self.flush(id).await;
-            let left = until.saturating_duration_since(Instant::now() + ANSWER_TIME);
-            self.0.client.drain(app, &id_on_host(id, &self.0.settings.name), None, left).await
+            let own = self.0.progress.borrow().incarnations.get(id).copied();
+            if own.is_some() {
+                let id = id_on_host(id, &self.0.settings.name);
+                match self.0.client.drain(app, &id, own, left()).await {
+                    Err(why) if why.is(Code::StaleIncarnation) || why.is(Code::UnknownInstance) => {
+                    }
+                    drained => return drained,
+                }
+            }
+            self.0.client.wait_for_subscribers(app, left()).await
         };
         let late = |_| Error::Background(format!("no node has answered within {wait:?}"));
         timeout_at(until, drain).await.map_err(late)?
@@ -144,10 +221,21 @@ impl Agent {
     /// Ends the checks, closes the ports and deregisters all services. If the cluster does not
     /// answer within 2 s, they are left to expire.
     pub async fn stop(&self) {
+        self.0.leave.cancel();
+        self.stop_for_restart().await;
+    }
+
+    /// Like [`Self::stop`], but with a data folder the services stay registered. An agent that starts
+    /// with that folder within the TTL goes on with them, so that no caller notices anything.
+    pub async fn stop_for_restart(&self) {
+        if self.0.settings.data_dir.is_none() {
+            self.0.leave.cancel();
+        }
         self.0.stop.cancel();
         self.0.tasks.close();
         self.0.tasks.wait().await;
         self.0.host.lock().clear();
+        self.0.store.close().await;
     }
 
     /// Runs a task until the agent stops.
@@ -156,7 +244,26 @@ impl Agent {
         self.0.tasks.spawn(self.0.stop.clone().run_until_cancelled_owned(task.boxed()));
     }
 
-    /// Changes the services, and passes the result on to the cluster and to DNS.
+    /// Writes what `content` returns to the data folder after each change, and when the agent stops.
+    fn keep<T: Serialize + Send + 'static>(
+        &self,
+        file: Kept,
+        changed: Arc<Notify>,
+        content: impl Fn(&Self) -> T + Send + Sync + 'static,
+    ) {
+        let agent = self.clone();
+        self.0.tasks.spawn(async move {
+            let Shared { store, stop, .. } = &*agent.0;
+            store.keep(file, &changed, stop, || content(&agent)).await;
+        });
+    }
+
+    fn state(&self) -> State {
+        let session = self.0.progress.borrow().session.clone();
+        State { session, results: self.0.host.lock().results() }
+    }
+
+    /// Changes the services, and passes the result on to the cluster and to the cache.
     fn change<T>(&self, change: impl FnOnce(&mut Host) -> T) -> T {
         let mut host = self.0.host.lock();
         let result = change(&mut host);
@@ -185,13 +292,15 @@ impl Agent {
                 self.pass_on(&mut host);
                 (has_removed, host.next_due())
             };
+            self.0.remember.notify_one();
             if has_removed && let Err(why) = self.save().await {
                 tracing::warn!("{why}");
             }
-            match due {
-                Some(due) => drop(timeout_at(due, self.0.changed.notified()).await),
-                None => self.0.changed.notified().await,
-            }
+            let latest = Instant::now() + REMEMBER_EVERY;
+            drop(
+                timeout_at(due.map_or(latest, |it| it.min(latest)), self.0.changed.notified())
+                    .await,
+            );
         }
     }
 

@@ -1,84 +1,146 @@
-//! Makes the cluster know the instances of this host, on one session, and puts right whatever
+//! Makes the cluster know this host and its instances, on one session, and puts right whatever
 //! differs there: after an outage, in a new or restored cluster, or after somebody else's change.
 
-use std::collections::BTreeMap;
+mod slot;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::stream::{self, StreamExt};
+use futures::future::{FutureExt, select_all};
+use futures::stream::{self, BoxStream, StreamExt};
 use roster_client::{
-    Call, Client, Code, Error, Incarnation, Instance, KeptSession, Registration, SessionSettings,
-    path, session_number,
+    Call, Client, Code, Error, HeartbeatStatus, Incarnation, KeptSession, Lease, Revision,
+    SessionSettings, path, session_number,
 };
+use roster_registry::limits::{HEARTBEATS_PER_TTL, TTL_MS_DEFAULT};
+use roster_registry::names::SessionId;
+use roster_wire::host::HostBody;
 use roster_wire::instance::service_id;
-use tokio::sync::watch;
+use roster_wire::query::PollParams;
+use roster_wire::session::SessionView;
+use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use crate::Settings;
 use crate::host::{Key, Wanted};
+use slot::{Slot, Writer};
 
-/// Time between two comparisons with the cluster, in milliseconds. It is random, so that the agents
-/// of a fleet do not ask together.
+/// Time after which the instances of the session are compared with the cluster's even if none has
+/// come or gone, in milliseconds. It is random, so that the agents of a fleet do not ask together.
 const AUDIT_EVERY_MS: Range<u64> = 30_000..60_000;
+
+/// Shortest time between two such comparisons, and the time after one that has failed.
+const AUDIT_PAUSE: Duration = Duration::from_millis(250);
+const AUDIT_RETRY_AFTER: Duration = Duration::from_secs(5);
 
 /// Pause after a failed round, in milliseconds. The client has already retried for seconds.
 const RETRY_AFTER_MS: Range<u64> = 500..2_500;
 
-/// Maximum number of registrations on their way.
+/// Maximum number of registrations on their way, and of long polls for the instances of a twin.
 const CALLS_AT_ONCE: usize = 16;
 
-/// The last [`Wanted`] that was tried.
+/// Time after which the instances of a twin are read again even if those long polls have no news.
+const TWIN_READ_EVERY: Duration = Duration::from_secs(5);
+
+/// Time for which a newcomer must be healthy before it replaces a process at its own address, whose
+/// answers its checks may have got. A program that cannot have its port has usually ended by then.
+const PROBATION: Duration = Duration::from_secs(3);
+
+/// The last [`Wanted`] that was tried. The maps are by the id of the service.
 #[derive(Debug, Default)]
 pub(crate) struct Progress {
     pub number: u64,
-    /// By the id of the service.
+    /// The whole id of the last session, which may be that of an earlier process.
+    pub session: Option<String>,
+    /// `None` while this process has no session.
+    pub lease: Option<Lease>,
+    /// The reason why the cluster may lack something.
+    pub failure: Option<Error>,
     pub refusals: BTreeMap<String, Error>,
+    pub incarnations: BTreeMap<String, Incarnation>,
+    /// The services whose id another process has.
+    pub replaced: BTreeSet<String>,
+}
+
+impl Progress {
+    pub fn resuming(session: Option<String>) -> Self {
+        Self { session, ..Self::default() }
+    }
+
+    pub fn session_number(&self) -> Option<SessionId> {
+        session_number(self.session.as_ref()?).parse().ok()
+    }
 }
 
 pub(crate) struct Publisher {
     client: Client,
     name: String,
-    ttl: Option<Duration>,
-    session: Option<KeptSession>,
-    sent: BTreeMap<Key, Sent>,
+    /// `resumes` is the last session.
+    settings: SessionSettings,
+    open: Option<Open>,
+    slots: BTreeMap<Key, Slot>,
     progress: watch::Sender<Progress>,
+    /// Notified when there is another session.
+    opened: Arc<Notify>,
 }
 
-/// What the cluster may know of an instance.
-#[derive(Default)]
-struct Sent {
-    /// The record that the cluster has stored or refused; `None` if it must be sent again.
-    record: Option<Arc<Registration>>,
-    incarnation: Option<Incarnation>,
-    /// The revision at which the cluster has stored the record.
-    revision: u64,
-    refusal: Option<Error>,
+/// A session, and what the cluster has on it whenever that changes.
+struct Open {
+    session: KeptSession,
+    listings: BoxStream<'static, Result<(Revision, SessionView), Error>>,
 }
 
 impl Publisher {
-    pub fn new(client: Client, settings: &Settings, progress: watch::Sender<Progress>) -> Self {
-        let (name, ttl) = (settings.name.clone(), settings.ttl);
-        Self { client, name, ttl, session: None, sent: BTreeMap::new(), progress }
+    pub fn new(
+        client: Client,
+        host: &Settings,
+        progress: watch::Sender<Progress>,
+        opened: Arc<Notify>,
+    ) -> Self {
+        let settings = SessionSettings {
+            name: format!("{} on {}", host.role, host.name),
+            ttl: host.ttl,
+            host: Some(HostBody {
+                name: host.name.as_str().into(),
+                address: host.ip.as_str().into(),
+                version: env!("CARGO_PKG_VERSION").into(),
+                zone: host.zone.as_str().into(),
+            }),
+            resumes: progress.borrow().session.clone(),
+        };
+        let (name, slots) = (host.name.clone(), BTreeMap::new());
+        Self { client, name, settings, open: None, slots, progress, opened }
     }
 
-    pub async fn run(mut self, wanted: watch::Receiver<Arc<Wanted>>, stop: CancellationToken) {
+    /// Runs until `stop`, and then closes the session if the agent is to `leave`.
+    pub async fn run(
+        mut self,
+        wanted: watch::Receiver<Arc<Wanted>>,
+        stop: CancellationToken,
+        leave: CancellationToken,
+    ) {
         stop.run_until_cancelled(self.follow(wanted)).await;
-        if let Some(session) = self.session {
+        if let Some(Open { session, .. }) = self.open.filter(|_| leave.is_cancelled()) {
             session.try_close().await;
         }
     }
 
     async fn follow(&mut self, mut changes: watch::Receiver<Arc<Wanted>>) {
-        let after = |ms| Duration::from_millis(fastrand::u64(ms));
-        let (mut audit_at, mut was_failing) = (Instant::now() + after(AUDIT_EVERY_MS), false);
+        let mut was_failing = false;
         loop {
             let wanted = changes.borrow_and_update().clone();
             let failure = self.publish(&wanted).await.err();
-            self.report(&wanted, failure.as_ref());
+            // A host that only asks may have a token that opens no session.
+            let is_unlisted = wanted.instances.is_empty()
+                && failure.as_ref().is_some_and(|why| why.is(Code::Forbidden));
             match (&failure, was_failing) {
+                (Some(why), false) if is_unlisted => {
+                    tracing::info!("the cluster will not list this host: {why}");
+                }
                 (Some(why), false) => tracing::warn!(
                     "cannot register; the checks go on, and so do the attempts: {why}"
                 ),
@@ -86,153 +148,190 @@ impl Publisher {
                 (Some(_), true) | (None, false) => {}
             }
             was_failing = failure.is_some();
+            self.report(&wanted, failure);
+            let retry_after = any_ms(if is_unlisted { AUDIT_EVERY_MS } else { RETRY_AFTER_MS });
             tokio::select! {
                 Ok(()) = changes.changed() => {}
-                () = sleep(after(RETRY_AFTER_MS)), if was_failing => {}
-                () = sleep_until(audit_at), if !was_failing => {
-                    self.audit().await;
-                    audit_at = Instant::now() + after(AUDIT_EVERY_MS);
+                () = sleep(retry_after), if was_failing => {}
+                () = twin_changed(&self.client, &self.slots), if !was_failing => {
+                    self.slots.values_mut().for_each(Slot::doubt_twin);
                 }
-                why = ended(self.session.as_ref()) => self.forget_session(&why),
+                listed = next_listing(self.open.as_mut()) => match listed {
+                    Ok((revision, session)) => self.audit(revision, session),
+                    Err(why) => self.forget_session(&why),
+                },
             }
         }
     }
 
     fn forget_session(&mut self, why: &Error) {
         tracing::warn!("registering all services again: {why}");
-        self.session = None;
-        self.sent.clear();
+        self.open = None;
+        self.slots.values_mut().for_each(Slot::forget);
     }
 
     /// Sends what the cluster lacks. Fails if that is worth another attempt soon.
     async fn publish(&mut self, wanted: &Wanted) -> Result<(), Error> {
-        let is_stored = |(key, record): &(&Key, &Arc<Registration>)| {
-            self.sent.get(*key).is_some_and(|sent| sent.record.as_ref() == Some(*record))
-        };
-        let due = wanted.instances.iter().filter(|instance| !is_stored(instance));
-        let due: Vec<_> = due.map(|(key, record)| (key.clone(), record.clone())).collect();
-        if !due.is_empty() {
-            let result = self.register(due).await;
-            if let Err(why) = &result
-                && why.is(Code::UnknownSession)
-            {
-                self.forget_session(why);
+        let ttl = self.settings.ttl.unwrap_or(Duration::from_millis(TTL_MS_DEFAULT));
+        // A dead predecessor must not be evicted meanwhile.
+        let probation = PROBATION.min(ttl / HEARTBEATS_PER_TTL as u32);
+        for key in wanted.instances.keys() {
+            if !self.slots.contains_key(key) {
+                self.slots.insert(key.clone(), Slot::default());
             }
-            result?;
         }
-        let gone = self.sent.iter().filter(|(key, _)| !wanted.instances.contains_key(*key));
-        for (key, incarnation) in
-            Vec::from_iter(gone.map(|(key, it)| (key.clone(), it.incarnation)))
-        {
-            match self.client.deregister(&key.0, &key.1, incarnation).await {
-                Err(why) if may_pass(&why) => return Err(why),
-                // A refusal means that the instance is gone, or another process's by now.
-                Ok(()) | Err(_) => self.sent.remove(&key),
-            };
+        for (key, slot) in &mut self.slots {
+            slot.want(wanted.instances.get(key), probation);
         }
+        let session = self.session().await?;
+        let writer = Writer { client: &self.client, session: &session };
+        // Those that have gone come last, so that a service which changes its id is never missing.
+        for is_wanted in [true, false] {
+            let due = self.slots.iter_mut().filter(|(_, slot)| slot.is_wanted() == is_wanted);
+            let due = due.filter(|(_, slot)| slot.is_due());
+            let calls = Vec::from_iter(due.map(|(key, slot)| slot.settle(&writer, key).boxed()));
+            let mut calls = stream::iter(calls).buffer_unordered(CALLS_AT_ONCE).boxed();
+            while let Some(result) = calls.next().await {
+                let Err(why) = result else { continue };
+                drop(calls);
+                if why.is(Code::UnknownSession) {
+                    self.forget_session(&why);
+                }
+                return Err(why);
+            }
+        }
+        self.slots.retain(|_, slot| slot.is_wanted());
         Ok(())
     }
 
-    async fn register(&mut self, due: Vec<(Key, Arc<Registration>)>) -> Result<(), Error> {
-        let session = match &self.session {
-            Some(session) => session,
-            None => {
-                let settings =
-                    SessionSettings { name: format!("agent {}", self.name), ttl: self.ttl };
-                self.session.insert(self.client.keep_session(&settings).await?)
-            }
-        };
-        for (key, _) in &due {
-            // Whatever becomes of the call, the instance may exist from now on.
-            self.sent.entry(key.clone()).or_default().record = None;
+    /// Returns the whole id of the session, which it opens if there is none.
+    async fn session(&mut self) -> Result<String, Error> {
+        if let Some(open) = &self.open {
+            return Ok(open.session.id().into());
         }
-        let (client, session) = (&self.client, Some(session.id().to_owned()));
-        let calls = stream::iter(due).map(|(key, record)| {
-            let on_session =
-                Registration { session: session.clone(), ..Registration::clone(&record) };
-            async move { (client.register(&key.0, &key.1, &on_session).await, key, record) }
-        });
-        let mut calls = calls.buffer_unordered(CALLS_AT_ONCE);
-        while let Some((result, key, record)) = calls.next().await {
-            let sent = self.sent.entry(key.clone()).or_default();
-            match result {
-                Ok(done) => {
-                    (sent.incarnation, sent.refusal) = (Some(done.incarnation), None);
-                    sent.revision = done.revision.0;
-                }
-                Err(why) if may_pass(&why) || why.is(Code::UnknownSession) => return Err(why),
-                Err(why) => {
-                    tracing::error!(
-                        app = key.0,
-                        id = key.1,
-                        "the cluster refuses the instance: {why}"
-                    );
-                    sent.refusal = Some(why);
-                }
-            }
-            sent.record = Some(record);
+        let session = self.client.keep_session(&self.settings).await?;
+        let id = session.id().to_owned();
+        if self.settings.resumes.replace(id.clone()).is_some_and(|earlier| earlier == id) {
+            self.slots.values_mut().for_each(Slot::doubt);
         }
-        Ok(())
+        self.progress.send_modify(|progress| progress.session = Some(id.clone()));
+        self.opened.notify_one();
+        self.open = Some(Open { listings: listings(self.client.clone(), id.clone()), session });
+        Ok(id)
     }
 
     /// `failure` counts as a refusal of all services if it is about the token.
-    fn report(&self, wanted: &Wanted, failure: Option<&Error>) {
-        let of_all = failure.filter(|why| !why.is_retryable() && !why.is(Code::UnknownSession));
-        let refusals = wanted.instances.keys().filter_map(|key| {
-            let refusal = self.sent.get(key).and_then(|sent| sent.refusal.as_ref()).or(of_all)?;
-            Some((service_id(&key.1, &self.name)?.to_owned(), refusal.clone()))
-        });
-        self.progress
-            .send_replace(Progress { number: wanted.number, refusals: refusals.collect() });
+    fn report(&self, wanted: &Wanted, failure: Option<Error>) {
+        let of_all =
+            failure.as_ref().filter(|why| !why.is_retryable() && !why.is(Code::UnknownSession));
+        let mut progress = Progress {
+            number: wanted.number,
+            session: self.settings.resumes.clone(),
+            lease: self.open.as_ref().map(|open| open.session.lease().clone()),
+            failure: failure.clone(),
+            ..Progress::default()
+        };
+        for ((_, id), slot) in self.slots.iter().filter(|(_, slot)| slot.is_wanted()) {
+            let Some(id) = service_id(id, &self.name) else { continue };
+            progress.refusals.extend(slot.refusal().or(of_all).map(|why| (id.into(), why.clone())));
+            progress.incarnations.extend(slot.incarnation.map(|it| (id.into(), it)));
+            progress.replaced.extend(slot.twin_read_at().map(|_| id.into()));
+        }
+        self.progress.send_replace(progress);
     }
 
-    /// Marks the instances that the cluster has refused, lacks or has with another record.
-    async fn audit(&mut self) {
-        let Some(session) = &self.session else { return };
-        for ((app, id), sent) in &mut self.sent {
-            let Some(record) = sent.record.as_ref().filter(|_| sent.refusal.is_none()) else {
-                sent.record = None;
-                continue;
-            };
-            let is_equal = match read(&self.client, app, id, sent.revision).await {
-                Ok(live) => {
-                    let is_own = live.session.to_string() == session_number(session.id());
-                    let mut stored = Registration::clone(record);
-                    stored.update(live);
-                    is_own && stored == **record
-                }
-                Err(why) if may_pass(&why) => return,
-                Err(_) => false,
-            };
-            if !is_equal {
-                tracing::warn!(
-                    app,
-                    id,
-                    "somebody else has changed or removed the instance; registering it again"
-                );
-                sent.record = None;
-            }
+    /// Compares the slots with what the session had at a revision.
+    fn audit(&mut self, revision: Revision, session: SessionView) {
+        let listed = session.instances.into_iter().map(|it| ((it.app, it.id), it.revision));
+        let listed = BTreeMap::from_iter(listed);
+        for key in listed.keys() {
+            self.slots.entry(key.clone()).or_default();
+        }
+        for (key, slot) in &mut self.slots {
+            slot.audit(revision, listed.get(key).copied().flatten());
         }
     }
 }
 
-/// Reads an instance from a node that has at least `revision`, which need not ask the leader.
-async fn read(client: &Client, app: &str, id: &str, revision: u64) -> Result<Instance, Error> {
-    let call = Call::get(path(&["v1", "apps", app, "instances", id])?);
-    client.send(call.query("consistency", "stale").query("min_revision", revision)).await?.json()
+fn any_ms(range: Range<u64>) -> Duration {
+    Duration::from_millis(fastrand::u64(range))
 }
 
-/// Returns whether a failure is of the cluster or the token, and not of the one instance.
-fn may_pass(error: &Error) -> bool {
-    match error {
-        Error::Refused(problem) => problem.status == 401 || problem.status >= 500,
-        _ => true,
+/// Reads a session whenever it gains or loses an instance, and at the latest after [`AUDIT_EVERY_MS`].
+/// An error means that it has ended.
+fn listings(
+    client: Client,
+    id: String,
+) -> BoxStream<'static, Result<(Revision, SessionView), Error>> {
+    let next = |(client, id, mut index): (Client, String, Option<Revision>)| async move {
+        loop {
+            sleep(AUDIT_PAUSE).await;
+            match read_session(&client, &id, index.take()).await {
+                Err(why) if !why.is(Code::UnknownSession) => sleep(AUDIT_RETRY_AFTER).await,
+                listed => {
+                    let index = listed.as_ref().ok().map(|(revision, _)| *revision);
+                    return Some((listed, (client, id, index)));
+                }
+            }
+        }
+    };
+    stream::unfold((client, id, None), next).boxed()
+}
+
+async fn read_session(
+    client: &Client,
+    id: &str,
+    index: Option<Revision>,
+) -> Result<(Revision, SessionView), Error> {
+    let wait = index.map(|_| any_ms(AUDIT_EVERY_MS));
+    let call = Call::get(path(&["v1", "sessions", id])?);
+    let call = call.params(&PollParams { index, wait: wait.map(Into::into) })?;
+    let answer = client.poll_patiently(call, wait.unwrap_or_default()).await?;
+    Ok((answer.revision.unwrap_or_default(), answer.json()?))
+}
+
+/// Cancel safe.
+async fn next_listing(open: Option<&mut Open>) -> Result<(Revision, SessionView), Error> {
+    let Some(Open { session, listings }) = open else { return pending().await };
+    let on_status = |status| match status {
+        HeartbeatStatus::Unacknowledged => tracing::warn!(
+            "no node answers the heartbeats, so the services of this host may be evicted"
+        ),
+        HeartbeatStatus::Acknowledged => tracing::info!("the heartbeats are answered again"),
+    };
+    tokio::select! {
+        Some(listed) = listings.next() => listed,
+        why = session.wait_until_ended(on_status) => Err(why),
     }
 }
 
-async fn ended(session: Option<&KeptSession>) -> Error {
-    match session {
-        Some(session) => session.wait_until_ended(|_| {}).await,
-        None => pending().await,
+/// Waits until an instance that another process has may have changed, or a probation is over.
+async fn twin_changed(client: &Client, slots: &BTreeMap<Key, Slot>) {
+    let held = slots.iter().filter_map(|(key, slot)| Some((key.clone(), slot.twin_read_at()?)));
+    let held = Vec::from_iter(held.take(CALLS_AT_ONCE));
+    if held.is_empty() {
+        return pending().await;
+    }
+    let poll = |((app, id), index): (Key, Revision)| {
+        let params = PollParams { index: Some(index), wait: Some(TWIN_READ_EVERY.into()) };
+        let call = slot::get(&app, &id).and_then(|call| call.params(&params));
+        async move {
+            let Ok(call) = call else { return };
+            if client
+                .poll_patiently(call, TWIN_READ_EVERY)
+                .await
+                .is_err_and(|why| !slot::is_absent(&why))
+            {
+                sleep(TWIN_READ_EVERY).await;
+            }
+        }
+        .boxed()
+    };
+    let latest = Instant::now() + TWIN_READ_EVERY;
+    let due = slots.values().filter_map(Slot::probation_ends).fold(latest, Instant::min);
+    let polls = select_all(held.into_iter().map(poll));
+    tokio::select! {
+        _ = polls => {}
+        () = sleep_until(due) => {}
     }
 }

@@ -37,6 +37,7 @@ pub struct Service {
     pub port: u16,
     #[serde(default)]
     pub version: String,
+    /// That of the agent by default.
     #[serde(default)]
     pub zone: String,
     /// 1 to 1,024; 1 by default.
@@ -63,11 +64,8 @@ impl Service {
         AppName::check(&self.name).map_err(|why| format!("name {why}"))?;
         validate_id("id", self.id(), ID_BYTES_MAX)?;
         self.ip.as_deref().map_or(Ok(()), validate_ip)?;
-        for (field, text) in [("version", &self.version), ("zone", &self.zone)] {
-            if text.len() > TEXT_BYTES_MAX || text.contains(char::is_control) {
-                return Err(format!("{field} must be one line of at most {TEXT_BYTES_MAX} bytes"));
-            }
-        }
+        validate_text("version", &self.version)?;
+        validate_text("zone", &self.zone)?;
         if self.weight.is_some_and(|weight| !(1..=WEIGHT_MAX).contains(&weight)) {
             return Err(format!("weight must be 1 to {WEIGHT_MAX}"));
         }
@@ -90,6 +88,10 @@ impl Service {
                 Err(format!("two checks have the id {id:?}"))
             }
         })
+    }
+
+    pub(crate) fn runs_commands(&self) -> bool {
+        self.checks.iter().any(|check| !check.command.is_empty())
     }
 
     /// Returns the checks with their ids. As in Consul, a single check is `service:ID`, and several
@@ -126,7 +128,7 @@ impl Service {
             port: self.port,
             hostname: host.name.clone(),
             version: self.version.clone(),
-            zone: self.zone.clone(),
+            zone: if self.zone.is_empty() { &host.zone } else { &self.zone }.clone(),
             weight: Some(self.weight.unwrap_or(1)),
             metadata: self.metadata_with_tags(),
             ..Registration::default()
@@ -140,7 +142,15 @@ pub(crate) fn validate_host(settings: &Settings) -> Result<(), String> {
     if settings.ttl.is_some_and(|ttl| !ttls.contains(&ttl.as_millis())) {
         return Err("the TTL must be from 1s to 24h".into());
     }
+    validate_text("zone", &settings.zone)?;
     validate_ip(&settings.ip)
+}
+
+fn validate_text(field: &str, text: &str) -> Result<(), String> {
+    if text.len() > TEXT_BYTES_MAX || text.contains(char::is_control) {
+        return Err(format!("{field} must be one line of at most {TEXT_BYTES_MAX} bytes"));
+    }
+    Ok(())
 }
 
 fn validate_id(what: &str, id: &str, bytes_max: usize) -> Result<(), String> {

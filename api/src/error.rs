@@ -518,6 +518,7 @@ impl From<Refusal> for ApiError {
             Refusal::UnknownApp(_) => Code::UnknownApp,
             Refusal::UnknownInstance { .. } => Code::UnknownInstance,
             Refusal::UnknownSession(_) => Code::UnknownSession,
+            Refusal::UnknownHost(_) => Code::UnknownHost,
             Refusal::AppExists(_) => Code::AppExists,
             Refusal::InstanceExists { .. } => Code::InstanceExists,
             Refusal::UnknownDocument { .. } => Code::UnknownDocument,

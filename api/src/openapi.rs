@@ -32,6 +32,7 @@ use shapes::WatchLine;
         (name = "apps", description = "Named sets of instances, and their policies."),
         (name = "instances", description = "Register, read, search, change and deregister instances."),
         (name = "heartbeats", description = "Keep instances and sessions alive."),
+        (name = "hosts", description = "The machines on which agents run."),
         (name = "sessions", description = "Leases kept alive by heartbeats, which own instances, locks and candidacies."),
         (name = "documents", description = "Small JSON documents that belong to an app."),
         (name = "rings", description = "Consistent hashing: which instances of an app own a key."),

@@ -615,9 +615,9 @@ pub struct SelfPreservationSettings {
     /// within `window_ms`.
     pub app_threshold_percent: u64,
     pub window_ms: u64,
-    /// Number of instances of one app that may expire within the window without starting
+    /// Number of one app's sessions that may expire within the window without starting
     /// self-preservation, even if they exceed `app_threshold_percent`.
-    pub min_instances: u64,
+    pub min_sessions: u64,
     /// Time within which all expired instances are evicted during self-preservation.
     pub evict_within_ms: u64,
     /// Maximum number of evictions per second outside self-preservation.
@@ -625,10 +625,10 @@ pub struct SelfPreservationSettings {
 }
 
 impl SelfPreservationSettings {
-    /// Returns the number of instances across all apps that may expire within the window without
+    /// Returns the number of sessions across all apps that may expire within the window without
     /// starting self-preservation, even if they exceed `threshold_percent`.
-    pub fn min_instances_of_all(&self) -> u64 {
-        self.min_instances * 3
+    pub fn min_sessions_of_all(&self) -> u64 {
+        self.min_sessions * 3
     }
 }
 
@@ -638,7 +638,7 @@ impl Default for SelfPreservationSettings {
             threshold_percent: 25,
             app_threshold_percent: 50,
             window_ms: 60_000,
-            min_instances: 10,
+            min_sessions: 10,
             evict_within_ms: 15 * 60_000,
             rate: 10_000,
         }

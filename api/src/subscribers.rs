@@ -119,16 +119,26 @@ enum Identity {
 /// What a node asks all nodes.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Question {
-    /// The subscribers of an app.
-    Subscribers(AppName),
-    /// Those that lack a revision, who are also asked to acknowledge it. `elsewhere` lacked it on some
-    /// node the last time, and may have moved since. `moved` had acknowledged it on some node.
-    Lacking { app: AppName, revision: Revision, elsewhere: Vec<Name>, moved: Vec<Name> },
+    /// The subscribers of an app, whose instances have last changed at this revision.
+    Subscribers(AppName, Revision),
+    /// Those that lack a revision, who are also asked to acknowledge it. Each app comes with its own
+    /// settling time. `elsewhere` lacked the revision on some node the last time, and may have moved
+    /// since. `moved` had acknowledged it on some node.
+    Lacking {
+        apps: Vec<(AppName, Option<Duration>)>,
+        revision: Revision,
+        elsewhere: Vec<Name>,
+        moved: Vec<Name>,
+    },
     /// The apps that follow each app.
     Dependencies,
     /// Passes on an acknowledgement that has come to another node than its watch.
-    Acknowledged(Name, Revision),
+    Acknowledged(Name, Revision, Relayed),
 }
+
+/// The apps whose changes a subscriber passes on to clients that cannot acknowledge, with their
+/// settling times.
+pub type Relayed = BTreeMap<String, Duration>;
 
 /// What became of a [`Question`] to one node.
 #[derive(Debug)]
@@ -153,17 +163,21 @@ pub struct Report {
     pub(crate) acknowledged: Vec<Name>,
     /// The longest settling time of the app's subscribers that cannot acknowledge, if it has any.
     pub(crate) settles_in: Option<Duration>,
+    /// The same of the clients behind those that acknowledge, which begins when these have.
+    pub(crate) relays_in: Option<Duration>,
     /// The number of subscribers, by the app that they follow and the one that they belong to.
     pub(crate) dependencies: BTreeMap<(Option<AppName>, Option<AppName>), usize>,
 }
 
 impl Report {
     /// Names the first `limit` of these entries, the stalled ones last.
-    fn name(&mut self, mut entries: Vec<&Entry>, limit: usize, node: NodeId, now: Instant) {
+    fn name(&mut self, mut entries: Vec<&Entry>, limit: usize, node: NodeId, changed: Revision) {
+        let now = Instant::now();
         entries.sort_by_key(|entry| entry.is_stalled(now));
         self.left_off = entries.len().saturating_sub(limit);
         self.has_more_to_wait_for = entries.get(limit).is_some_and(|next| !next.is_stalled(now));
-        self.subscribers = entries.iter().take(limit).map(|entry| entry.view(node, now)).collect();
+        self.subscribers =
+            entries.iter().take(limit).map(|entry| entry.view(node, changed, now)).collect();
     }
 }
 
@@ -229,8 +243,8 @@ impl Subscribers {
     }
 
     /// Records an acknowledgement, and returns whether its subscriber is connected to this node.
-    pub(crate) fn acknowledge(&self, name: &Name, revision: Revision) -> bool {
-        self.table().acknowledge(name, revision)
+    pub(crate) fn acknowledge(&self, name: &Name, revision: Revision, relayed: &Relayed) -> bool {
+        self.table().acknowledge(name, revision, Some(relayed))
     }
 
     /// Answers a question, as the node `node`.
@@ -239,25 +253,29 @@ impl Subscribers {
         let is_new = Some(now) < table.new_until;
         let mut report = Report { is_new, ..Report::default() };
         match question {
-            Question::Subscribers(app) => {
+            Question::Subscribers(app, changed) => {
                 let entries = table.following(app).map(|number| &table.entries[&number]);
-                report.name(entries.collect(), LIMIT_MAX, node, now);
+                report.name(entries.collect(), LIMIT_MAX, node, *changed);
             }
-            Question::Lacking { app, revision, elsewhere, moved } => {
-                moved.iter().for_each(|name| _ = table.acknowledge(name, *revision));
-                let mut lacking = Vec::new();
-                for number in Vec::from_iter(table.following(app)) {
-                    let Some(entry) = table.entries.get_mut(&number) else { continue };
-                    if entry.subscriber.id.is_none() {
-                        report.settles_in = report.settles_in.max(Some(entry.protocol.settles_in));
-                    }
-                    if entry.known() < *revision {
-                        entry.ask(*revision, now);
-                        lacking.push(number);
+            Question::Lacking { apps, revision, elsewhere, moved } => {
+                moved.iter().for_each(|name| _ = table.acknowledge(name, *revision, None));
+                let mut lacking = BTreeSet::new();
+                for (app, settle) in apps {
+                    for number in Vec::from_iter(table.following(app)) {
+                        let Some(entry) = table.entries.get_mut(&number) else { continue };
+                        let usual =
+                            entry.subscriber.id.is_none().then_some(entry.protocol.settles_in);
+                        let or_own = |usual: Option<Duration>| usual.map(|it| settle.unwrap_or(it));
+                        report.settles_in = report.settles_in.max(or_own(usual));
+                        report.relays_in =
+                            report.relays_in.max(or_own(entry.relayed.get(app).copied()));
+                        if entry.known() < *revision && lacking.insert(number) {
+                            entry.ask(*revision, now);
+                        }
                     }
                 }
                 let lacking = lacking.iter().map(|number| &table.entries[number]);
-                report.name(lacking.collect(), limit!(LACKING_MAX), node, now);
+                report.name(lacking.collect(), limit!(LACKING_MAX), node, *revision);
                 let has_acknowledged = |name: &&Name| {
                     let identity = Identity::Named((*name).clone());
                     let mut numbers = table.numbers_of(&identity);
@@ -274,7 +292,9 @@ impl Subscribers {
                     }
                 }
             }
-            Question::Acknowledged(name, revision) => drop(table.acknowledge(name, *revision)),
+            Question::Acknowledged(name, revision, relayed) => {
+                table.acknowledge(name, *revision, Some(relayed));
+            }
         }
         report
     }
@@ -348,6 +368,8 @@ struct Entry {
     /// The oldest revision that a drain has found it to lack, and when. It may have got it since.
     lacked: Option<(Revision, Instant)>,
     absence: Option<Absence>,
+    /// The part of its last [`Relayed`] that is about the apps that it names.
+    relayed: BTreeMap<AppName, Duration>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -365,7 +387,15 @@ impl Entry {
         progress: Arc<Progress>,
     ) -> Self {
         let subscriber = Arc::new(subscriber);
-        Self { subscriber, protocol, readable, progress, lacked: None, absence: None }
+        Self {
+            subscriber,
+            protocol,
+            readable,
+            progress,
+            lacked: None,
+            absence: None,
+            relayed: BTreeMap::new(),
+        }
     }
 
     /// Returns the revision up to which the subscriber is known to have all changes.
@@ -398,7 +428,21 @@ impl Entry {
         }
     }
 
-    fn view(&self, node: NodeId, now: Instant) -> (Option<Name>, SubscriberView) {
+    /// Returns the revision up to which it has all changes, as far as anything shows.
+    fn presumed(&self) -> Revision {
+        let sent = self.known().max(self.progress.reached());
+        match self.lacked.filter(|(revision, _)| self.known() < *revision) {
+            Some((lacked, _)) => sent.min(Revision(lacked.0.saturating_sub(1))),
+            None => sent,
+        }
+    }
+
+    fn view(
+        &self,
+        node: NodeId,
+        changed: Revision,
+        now: Instant,
+    ) -> (Option<Name>, SubscriberView) {
         let Subscriber { address, protocol, token, id, app, .. } = &*self.subscriber;
         let view = SubscriberView {
             app: app.as_ref().map(ToString::to_string),
@@ -410,6 +454,9 @@ impl Entry {
             connected: self.absence.is_none(),
             stalled: self.is_stalled(now),
             revision: Some(self.known()).filter(|known| known.0 > 0),
+            behind: Some(self.presumed().0)
+                .filter(|has| *has > 0)
+                .map(|has| changed.0.saturating_sub(has)),
         };
         (id.clone().map(|id| Name { token: token.clone(), id }), view)
     }
@@ -432,10 +479,15 @@ struct Table {
 }
 
 impl Table {
-    fn acknowledge(&self, name: &Name, revision: Revision) -> bool {
+    fn acknowledge(&mut self, name: &Name, revision: Revision, relayed: Option<&Relayed>) -> bool {
         let mut is_connected = false;
-        for number in self.numbers_of(&Identity::Named(name.clone())) {
-            let entry = &self.entries[&number];
+        for number in Vec::from_iter(self.numbers_of(&Identity::Named(name.clone()))) {
+            let Some(entry) = self.entries.get_mut(&number) else { continue };
+            if let Some(relayed) = relayed {
+                let follows = entry.subscriber.follows.iter().flatten();
+                let time = |app: &AppName| Some((app.clone(), *relayed.get(app.as_str())?));
+                entry.relayed = follows.filter_map(time).collect();
+            }
             entry.progress.acknowledged.fetch_max(revision.0, Ordering::Relaxed);
             is_connected |= entry.absence.is_none();
         }

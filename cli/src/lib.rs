@@ -16,8 +16,8 @@ pub mod supervise;
 use std::process::ExitCode;
 
 use crate::commands::{
-    agent, app, cert, cluster, diagnose, election, events, health, instance, lock, login, node,
-    nova, ring, run_service, session, shards, token, watch,
+    agent, app, cert, cluster, diagnose, election, events, health, host, instance, lock, login,
+    node, nova, ring, run_service, session, shards, token, watch,
 };
 use crate::show::output::{CommandError, Running, USAGE, exit, fail};
 use crate::supervise::child_guard;
@@ -73,6 +73,10 @@ pub enum Command {
     /// metadata. If it sends no heartbeat for its TTL (time to live), the cluster evicts (removes)
     /// it.
     Instance(instance::Instance),
+    /// List, show, drain and resume hosts
+    ///
+    /// A host is a machine on which `roster agent` or `roster run` runs.
+    Host(host::Host),
     /// Open, renew, show and close sessions
     ///
     /// A session is a lease that heartbeats renew. Instances, locks and election candidates belong
@@ -174,6 +178,7 @@ impl Command {
             Self::Agent(agent) => run(Some(1), agent.run()),
             Self::App(app) => run(None, app.run()),
             Self::Instance(instance) => run(None, instance.run()),
+            Self::Host(host) => run(None, host.run()),
             Self::Session(session) => run(None, session.run()),
             Self::Watch(watch) => run(None, watch.run()),
             Self::Events(events) => run(None, events.run()),

@@ -129,7 +129,7 @@ struct HeartbeatLoad {
 
 impl HeartbeatLoad {
     async fn open(shared: Arc<Shared>, mut seed: Seed, ttl: &str) -> Self {
-        let body = SessionBody { ttl: Some(millis(ttl)), name: None };
+        let body = SessionBody { ttl: Some(millis(ttl)), name: None, ..Default::default() };
         loop {
             let permit = shared.connections.acquire().await.expect("never closed");
             let sent = Instant::now();

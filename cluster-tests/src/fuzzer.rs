@@ -1,12 +1,13 @@
 //! The fuzzer. One seed decides a simulated cluster, its clients, and what happens to them.
 //!
 //! A run may begin with a calm time. The **safety phase** is a series of rounds. In each, a few `faults` begin, the `operator` may
-//! change the cluster, and then the faults end. Meanwhile the `clients` work. The `checker` compares
+//! change the cluster, and then the faults end. Meanwhile the `clients` and `agents` work. The `checker` compares
 //! all that they see, and all that the nodes show to the `probe`, with the invariants and with a
 //! `model`. The **liveness phase** follows without faults.
 //!
 //! A failure's message begins with the name of the invariant in ARCHITECTURE.md.
 
+mod agents;
 mod checker;
 mod clients;
 mod faults;
@@ -31,6 +32,7 @@ use tokio::time::sleep;
 
 use crate::client::{CallResult, Client};
 use crate::cluster::Cluster;
+use agents::Agents;
 use checker::Checker;
 use clients::Clients;
 use faults::{DrawFault, Faults};
@@ -114,6 +116,7 @@ struct Fuzzer {
     /// `None` while there are no faults.
     faults: Option<Faults>,
     clients: Clients,
+    agents: Agents,
     checker: Checker,
     probe: Probe,
 }
@@ -134,6 +137,7 @@ impl Fuzzer {
             leader: 1,
             faults: None,
             clients: Clients::new(&setup, &checker, &probe),
+            agents: Agents::default(),
             checker,
             probe,
             setup,
@@ -158,6 +162,7 @@ impl Fuzzer {
                 .put(&format!("/v1/shard-sets/{app}"), json!({"workers": app, "shards": 4}))
                 .await;
         }
+        fuzzer.put(&format!("/v1/apps/{}", agents::APP), json!({"self_preservation": false})).await;
         fuzzer.install_token().await;
         if fuzzer.setup.shape == Shape::BrokenMinority {
             fuzzer.break_minority().await;
@@ -165,6 +170,11 @@ impl Fuzzer {
         fuzzer.supervise();
         fuzzer.clients.start_missing();
         fuzzer.clients.start_auditor();
+        if fuzzer.setup.has_agents && fuzzer.probe.has("agents") {
+            let token = fuzzer.setup.has_tokens().then(|| setup::token_text(setup::PLAIN));
+            let nodes = Vec::from_iter(fuzzer.members.keys().chain(fuzzer.broken.keys()).copied());
+            fuzzer.agents = Agents::start(token, &nodes, &fuzzer.checker, &fuzzer.probe);
+        }
         fuzzer
     }
 
@@ -292,6 +302,7 @@ impl Fuzzer {
             }
         }
         self.clients.set_nodes(self.members.keys().chain(self.broken.keys()));
+        self.agents.set_nodes(self.members.keys().chain(self.broken.keys()));
     }
 
     /// Asks the nodes that answer at once which of them leads.

@@ -17,7 +17,8 @@ const SEEN_WITHIN: Duration = Duration::from_secs(20);
 
 /// Opens a session and returns its id. Sends no heartbeats, so the session expires after `ttl`.
 pub async fn session(at: &NodeClient<'_>, name: &str, ttl: &str) -> String {
-    let body = SessionBody { name: Some(name.into()), ttl: Some(millis(ttl)) };
+    let body =
+        SessionBody { name: Some(name.into()), ttl: Some(millis(ttl)), ..Default::default() };
     let opened = at.post_once("/v1/sessions", &format!("session {name}"), &body).await;
     opened.unwrap_or_else(|e| panic!("{name}: {e}")).parse::<SessionOpened>().session
 }

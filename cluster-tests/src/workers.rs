@@ -233,7 +233,8 @@ async fn work_on_shards(
 }
 
 async fn work_under_lock(client: Client, work: Work, lock: &str) -> Exit {
-    let session = SessionSettings { name: work.host.to_string(), ttl: Some(TTL) };
+    let session =
+        SessionSettings { name: work.host.to_string(), ttl: Some(TTL), ..Default::default() };
     let settings = LockSettings { session, wait: READY_WITHIN, ..LockSettings::default() };
     loop {
         // Any call may fail during faults.

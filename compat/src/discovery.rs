@@ -4,8 +4,6 @@
 //! is cached, since most apps do not change between two requests. An answer consists of these
 //! buffers themselves: it can have tens of megabytes, which serde would copy for each request.
 
-use std::fmt;
-use std::net::Ipv6Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,58 +16,9 @@ use roster_api::reads::background::YieldTimer;
 use roster_api::reads::lists::ListCache;
 use roster_api::state::Api;
 use roster_registry::access::Readable;
-use roster_registry::catalog::{App, Catalog, Instance, State};
-use roster_registry::names::{AppName, InstanceId, InstanceKey};
-
-/// An instance as listed for the clients of other registries, such as Consul and Eureka. Instances
-/// without `ip` or `port` are left out, since nobody could connect to them.
-#[derive(Clone, Copy)]
-pub(crate) struct Member<'a> {
-    pub app: &'a AppName,
-    pub id: &'a InstanceId,
-    pub instance: &'a Instance,
-    pub state: State,
-    pub endpoint: Endpoint<'a>,
-}
-
-impl<'a> Member<'a> {
-    pub fn of(
-        catalog: &Catalog,
-        app: &'a AppName,
-        id: &'a InstanceId,
-        instance: &'a Instance,
-    ) -> Option<Self> {
-        let endpoint = Endpoint::of(instance)?;
-        let state = catalog.state_of(&InstanceKey::new(app.clone(), id.clone()));
-        Some(Self { app, id, instance, state, endpoint })
-    }
-}
-
-/// The address of an instance. `Display` writes `host:port`, with brackets around IPv6 addresses.
-#[derive(Clone, Copy)]
-pub(crate) struct Endpoint<'a> {
-    pub host: &'a str,
-    pub port: u16,
-}
-
-impl<'a> Endpoint<'a> {
-    pub fn of(instance: &'a Instance) -> Option<Self> {
-        let (host, port) = (instance.profile.ip(), instance.profile.port());
-        let port = u16::try_from(port).ok().filter(|port| *port > 0)?;
-        (!host.is_empty()).then_some(Self { host, port })
-    }
-}
-
-impl fmt::Display for Endpoint<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { host, port } = self;
-        let without_interface = host.split('%').next().unwrap_or_default();
-        match without_interface.parse::<Ipv6Addr>() {
-            Ok(_) => write!(f, "[{host}]:{port}"),
-            Err(_) => write!(f, "{host}:{port}"),
-        }
-    }
-}
+use roster_registry::catalog::{App, Catalog};
+use roster_registry::names::AppName;
+pub(crate) use roster_wire::discovery::{Endpoint, Member, push_item};
 
 /// The apps that a list is about.
 #[derive(Clone, Debug)]
@@ -110,15 +59,6 @@ impl Apps {
 /// Returns the number of an app's instances; 0 for an unknown app.
 pub(crate) fn instance_count(catalog: &Catalog, name: &AppName) -> usize {
     catalog.app(name).map_or(0, |app| app.instances.len())
-}
-
-/// Appends `item` as JSON to an encoded list: items with commas between them, and no brackets.
-pub(crate) fn push_item(list: &mut Vec<u8>, item: &impl serde::Serialize) {
-    if !list.is_empty() {
-        list.push(b',');
-    }
-    // Encoding cannot fail: the writer is a vector, and all keys are strings.
-    let _ = serde_json::to_writer(list, item);
 }
 
 /// Joins lists that were built with [`push_item`] into one JSON array.

@@ -11,6 +11,7 @@ mod audit;
 mod builder;
 mod documents;
 mod evictions;
+mod hosts;
 mod instances;
 mod locks;
 mod requests;
@@ -39,14 +40,16 @@ use crate::access::{Access, Author, LOCAL, SessionKey};
 use crate::command::{Command, LEVEL, Outcome, Refusal, ReleasedBy, Reply};
 use crate::events::{Address, Event};
 use crate::eviction::{EvictionMode, Scope, SelfPreservation};
-use crate::limits::{STATE_HASH_EVERY, STATE_HASHES_KEPT, TIMERS_PER_ENTRY_MAX};
+use crate::limits::{
+    SPELLED_BYTES_MAX, SPELLINGS_MAX, STATE_HASH_EVERY, STATE_HASHES_KEPT, TIMERS_PER_ENTRY_MAX,
+};
 use crate::lock::{LockOwner, LockQueue};
 use crate::names::{
-    AppName, IdempotencyKey, InstanceId, InstanceKey, LockKey, Revision, SessionId, ShardSetName,
-    TokenName,
+    AppName, HostName, IdempotencyKey, InstanceId, InstanceKey, LockKey, Revision, SessionId,
+    ShardSetName, TokenName,
 };
 pub use crate::records::{
-    App, AppRecord, At, CachedResponse, Clock, Counts, Document, Instance, Override, Record,
+    App, AppRecord, At, CachedResponse, Clock, Counts, Document, Host, Instance, Override, Record,
     Session, ShardSet, ShardSetRecord, State, StateHash, recomputed_hash,
 };
 
@@ -62,6 +65,7 @@ pub struct Catalog {
     cached_responses: OrdMap<(IdempotencyKey, u32), Arc<CachedResponse>>,
     preserved_scopes: OrdMap<Scope, SelfPreservation>,
     eviction_overrides: OrdMap<Scope, Override<EvictionMode>>,
+    host_drains: OrdMap<HostName, Override>,
     /// The clients' tokens, and the key that signs session ids. Every change replaces the whole
     /// value, so readers notice a change by comparing pointers.
     access: Arc<Access>,
@@ -75,6 +79,8 @@ pub struct Catalog {
     /// Instances attached to each shared session. Private sessions are not listed: each has a
     /// single instance, which is stored in its [`Session`].
     held: OrdSet<(SessionId, InstanceKey)>,
+    /// The sessions of agents, by the names of their hosts.
+    agents: OrdSet<(HostName, SessionId)>,
     /// Sessions that are suspect: their TTL has passed without a heartbeat, but they are not
     /// evicted yet.
     suspects: OrdSet<SessionId>,
@@ -243,6 +249,8 @@ impl Catalog {
             Command::PutToken(c) => self.put_token(at, c, events).map(Reply::PutToken),
             Command::DeleteToken(c) => self.delete_token(at, &c, events).map(Reply::DeleteToken),
             Command::RaiseLevel(c) => Ok(Reply::RaiseLevel(self.raise_level(&c))),
+            Command::DrainHost(c) => self.drain_host(at, &c, events).map(Reply::DrainHost),
+            Command::ResumeHost(c) => self.resume_host(at, &c, events).map(Reply::ResumeHost),
             Command::SetVoters(c) => {
                 self.set_voters(c.count);
                 Ok(Reply::SetVoters(()))
@@ -333,6 +341,27 @@ impl Catalog {
     /// Like [`Self::app`], but also returns a reference to the name in the catalogue.
     pub fn app_entry(&self, app: &AppName) -> Option<(&AppName, &Arc<App>)> {
         self.apps.get_key_value(app)
+    }
+
+    /// Returns the names of the apps that equal `name` but for the case of their letters, at most
+    /// [`SPELLINGS_MAX`]. It follows only the spellings with which the name of some app begins. The
+    /// usual spellings are included even if no such app exists yet.
+    pub fn spellings(&self, name: &AppName) -> BTreeSet<AppName> {
+        let begins_a_name = |begin: &String| {
+            let Ok(name) = AppName::new(begin.clone()) else { return true };
+            let next = self.apps.range::<_, AppName>(&name..).next();
+            next.is_some_and(|(next, _)| next.as_str().starts_with(begin.as_str()))
+        };
+        let name = name.as_str();
+        let mut found = Vec::from_iter((name.len() <= SPELLED_BYTES_MAX).then(String::new));
+        for letter in name.chars() {
+            let cases = BTreeSet::from([letter.to_ascii_lowercase(), letter.to_ascii_uppercase()]);
+            let longer =
+                found.iter().flat_map(|begin| cases.iter().map(move |c| format!("{begin}{c}")));
+            found = longer.filter(begins_a_name).take(SPELLINGS_MAX).collect();
+        }
+        found.extend([name.to_uppercase(), name.to_lowercase(), name.into()]);
+        found.into_iter().filter_map(|name| AppName::new(name).ok()).collect()
     }
 
     pub fn app_count(&self) -> usize {

@@ -22,10 +22,11 @@ use crate::limits::{COMMAND_BYTES_MAX, DOCUMENT_BYTES_COUNTED_MIN};
 use crate::lock::{LockOwner, LockRequest, Mode};
 use crate::msgpack;
 use crate::names::{
-    AppName, DocumentName, IdempotencyKey, Incarnation, InstanceId, InstanceKey, LockKey, Revision,
-    SessionId, ShardId, ShardSetName, TokenName,
+    AppName, DocumentName, HostName, IdempotencyKey, Incarnation, InstanceId, InstanceKey, LockKey,
+    Revision, SessionId, ShardId, ShardSetName, TokenName,
 };
 use crate::quota::{Quota, Quotas};
+use crate::records::Host;
 use crate::shards::scaling::ScalingPolicy;
 
 /// The level of this binary: the newest format version of commands and records that it supports. A
@@ -153,6 +154,9 @@ commands! {
     RaiseLevel -> ClusterLevel,
     /// Sets the number of nodes that vote. The leader then changes the membership.
     SetVoters -> (),
+    /// An operator drains all instances on a host, also those that register later, until it is resumed.
+    DrainHost -> (),
+    ResumeHost -> (),
 }
 
 /// For callers that choose their command at run time.
@@ -201,6 +205,8 @@ impl Command {
             | Self::PutToken(_)
             | Self::DeleteToken(_)
             | Self::SetVoters(_)
+            | Self::DrainHost(_)
+            | Self::ResumeHost(_)
             // `RaiseLevel` is allowed at any level: it is only proposed once the binaries of all
             // nodes support the new level. A node that is later started with an older binary stops
             // with an error that asks for a newer version.
@@ -548,11 +554,28 @@ pub struct Request {
     pub part: u32,
 }
 
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct OpenSession {
     pub ttl_ms: Option<u64>,
     pub name: SmolStr,
     pub request: Option<Request>,
+    /// Set by an agent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host: Option<Box<Host>>,
+    /// The session of the agent's earlier process, see [`crate::catalog::Catalog::resumed_by`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub resumes: Option<SessionId>,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct DrainHost {
+    pub host: HostName,
+    pub reason: SmolStr,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct ResumeHost {
+    pub host: HostName,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -903,6 +926,8 @@ pub enum Refusal {
     UnknownInstance { app: AppName, id: InstanceId },
     #[error("there is no session {0}; it ended or was never opened")]
     UnknownSession(SessionId),
+    #[error("there is no host \"{0}\": no agent runs there, or its heartbeats have stopped")]
+    UnknownHost(HostName),
     #[error("app \"{0}\" exists already")]
     AppExists(AppName),
     #[error(

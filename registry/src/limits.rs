@@ -213,3 +213,9 @@ pub const QUOTA_BYTES_DEFAULT: u64 = 64 * 1024 * 1024;
 /// Number of shard sets that a token may have, unless it has another quota. Error if exceeded: 429
 /// `rate-limited`.
 pub const QUOTA_SHARD_SETS_DEFAULT: u64 = SHARD_SETS_MAX as u64 / 4;
+
+/// Maximum number of apps that are found by one name in different cases.
+pub const SPELLINGS_MAX: usize = 8;
+
+/// Maximum length in bytes of a name that is found in any case. The search takes its square.
+pub const SPELLED_BYTES_MAX: usize = 128;

@@ -206,6 +206,11 @@ name! {
 }
 
 name! {
+    /// The name of a host, as its agents give it.
+    HostName
+}
+
+name! {
     /// The name of a shard set.
     ShardSetName
 }

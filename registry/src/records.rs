@@ -19,8 +19,8 @@ use crate::limits::{SESSION_ATTACHMENTS_MAX, TTL_MS_MAX, TTL_MS_PERSISTENT};
 use crate::lock::LockRequest;
 use crate::msgpack;
 use crate::names::{
-    AppName, DocumentName, IdempotencyKey, Incarnation, InstanceId, InstanceKey, LockKey, Revision,
-    SessionId, ShardId, ShardSetName, TokenName,
+    AppName, DocumentName, HostName, IdempotencyKey, Incarnation, InstanceId, InstanceKey, LockKey,
+    Revision, SessionId, ShardId, ShardSetName, TokenName,
 };
 use crate::quota::Usage;
 use crate::ring::Ring;
@@ -146,6 +146,16 @@ pub struct Session {
 const _: () =
     assert!(TTL_MS_MAX <= u32::MAX as u64 && SESSION_ATTACHMENTS_MAX <= u16::MAX as usize);
 
+/// The machine of the agent that has opened a session. All sessions with its name are one host.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Host {
+    pub name: HostName,
+    pub address: SmolStr,
+    /// The version of the agent.
+    pub version: SmolStr,
+    pub zone: SmolStr,
+}
+
 /// The two kinds of session.
 #[derive(Clone, Debug)]
 enum Owner {
@@ -176,9 +186,17 @@ impl Session {
         Self { owner: Owner::Instance(Some((app, id))), ..Self::of_ttl(ttl_ms) }
     }
 
-    /// Sets a name for display.
-    pub fn named(self, name: SmolStr) -> Self {
-        Self { owner: Owner::Named(name.into()), ..self }
+    /// Sets a name for display, and the host if the session is that of an agent.
+    pub fn named(self, name: SmolStr, host: Option<Host>) -> Self {
+        Self { owner: Owner::Named(SessionName::new(name, host)), ..self }
+    }
+
+    /// Returns the host if the session is that of an agent.
+    pub fn host(&self) -> Option<&Host> {
+        match &self.owner {
+            Owner::Named(SessionName(name)) => name.as_ref()?.1.as_ref(),
+            Owner::Instance(_) => None,
+        }
     }
 
     pub fn ttl_ms(&self) -> u64 {
@@ -242,14 +260,15 @@ impl PartialEq for Session {
         (self.ttl_ms, self.attachments, self.suspect, self.touched)
             == (*ttl_ms, *attachments, *suspect, *touched)
             && (self.is_private(), self.name()) == (other.is_private(), other.name())
-            && self.token == *token
+            && (&self.token, self.host()) == (token, other.host())
     }
 }
 
 impl Serialize for Session {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         // Fields are stored by position, so only the last ones can be left out.
-        let optional = if self.token.is_some() { 2 } else { usize::from(self.suspect) };
+        let are_set = [self.suspect, self.token.is_some(), self.host().is_some()];
+        let optional = are_set.iter().rposition(|is_set| *is_set).map_or(0, |last| last + 1);
         let mut fields = serializer.serialize_struct("Session", 5 + optional)?;
         fields.serialize_field("ttl_ms", &self.ttl_ms)?;
         fields.serialize_field("name", self.name())?;
@@ -261,6 +280,9 @@ impl Serialize for Session {
         }
         if optional > 1 {
             fields.serialize_field("token", &self.token)?;
+        }
+        if optional > 2 {
+            fields.serialize_field("host", &self.host())?;
         }
         fields.end()
     }
@@ -278,30 +300,35 @@ struct StoredSession {
     suspect: bool,
     #[serde(default)]
     token: Option<TokenName>,
+    #[serde(default)]
+    host: Option<Host>,
 }
 
 impl From<StoredSession> for Session {
     fn from(stored: StoredSession) -> Self {
-        let StoredSession { ttl_ms, name, private, touched, attachments, suspect, token } = stored;
-        let owner = if private { Owner::Instance(None) } else { Owner::Named(name.into()) };
+        let StoredSession { ttl_ms, name, private, touched, attachments, suspect, token, host } =
+            stored;
+        let owner = if private {
+            Owner::Instance(None)
+        } else {
+            Owner::Named(SessionName::new(name, host))
+        };
         Self { ttl_ms, attachments, suspect, touched, token, owner }
     }
 }
 
-/// The display name of a session. Most sessions have none, so the name is behind a pointer to keep
-/// [`Session`] small.
+/// The display name of a session, and its host. Most sessions have neither, so they are behind a
+/// pointer to keep [`Session`] small.
 #[derive(Clone, Debug, Default)]
-struct SessionName(Option<Arc<SmolStr>>);
+struct SessionName(Option<Arc<(SmolStr, Option<Host>)>>);
 
 impl SessionName {
-    fn as_str(&self) -> &str {
-        self.0.as_ref().map_or("", |name| name.as_str())
+    fn new(name: SmolStr, host: Option<Host>) -> Self {
+        Self((!name.is_empty() || host.is_some()).then(|| Arc::new((name, host))))
     }
-}
 
-impl From<SmolStr> for SessionName {
-    fn from(name: SmolStr) -> Self {
-        Self((!name.is_empty()).then(|| Arc::new(name)))
+    fn as_str(&self) -> &str {
+        self.0.as_ref().map_or("", |name| name.0.as_str())
     }
 }
 
@@ -546,6 +573,11 @@ pub enum Record {
     },
     /// The key that signs session ids. A backup does not have it.
     SessionKey(SessionKey),
+    /// An operator's drain of a host, which need not have an agent now.
+    HostDrain {
+        host: HostName,
+        value: Override,
+    },
 }
 
 /// Cluster-wide times, counters and settings. The times change with every command.
@@ -700,6 +732,7 @@ pub(crate) mod kind {
     pub const SESSION_KEY: u8 = 17;
     pub const APP_TOKEN: u8 = 18;
     pub const SHARD_SET_TOKEN: u8 = 19;
+    pub const HOST_DRAIN: u8 = 20;
 }
 
 fn hash_of<K: Serialize, V: Serialize>(kind: u8, key: &K, value: &V) -> u64 {
@@ -741,6 +774,11 @@ fn hash_of_session(id: SessionId, value: &Session) -> u64 {
         bytes.extend_from_slice(value.name().as_bytes());
         if let Some(token) = token {
             write_text(bytes, token.as_str());
+        }
+        if let Some(Host { name, address, version, zone }) = value.host() {
+            [name.as_str(), address, version, zone]
+                .into_iter()
+                .for_each(|it| write_text(bytes, it));
         }
     })
 }
@@ -802,6 +840,7 @@ impl StateHash {
             Record::EvictionOverride { scope, value } => {
                 self.add(kind::EVICTION_OVERRIDE, scope, value);
             }
+            Record::HostDrain { host, value } => self.add(kind::HOST_DRAIN, host, value),
             Record::Kept { key, part, value } => {
                 self.add(kind::CACHED_RESPONSE, &(key, part), value);
             }

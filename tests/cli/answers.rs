@@ -104,6 +104,7 @@ pub fn instance(fields: Value) -> Value {
 
 pub fn session(fields: Value) -> Value {
     let defaults = SessionView {
+        host: None,
         session: Text(SessionId(4)),
         name: String::new(),
         ttl: Millis(600_000),

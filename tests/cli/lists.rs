@@ -117,7 +117,7 @@ async fn states_are_coloured_only_on_request() {
 async fn omitted_self_preservation_scopes_are_counted() {
     let status = json!({
         "settings": {"threshold_percent": 25, "app_threshold_percent": 50, "window": "1m",
-                     "min_instances": 10, "min_instances_of_all": 30, "evict_within": "15m",
+                     "min_sessions": 10, "min_sessions_of_all": 30, "evict_within": "15m",
                      "eviction_rate": 10_000},
         "scopes": [{"scope": "all", "since": "2026-11-21T20:36:19.350Z", "missing": 9, "of": 10,
                     "evictions_per_minute": 1.0, "revision": 7}],

@@ -477,7 +477,7 @@ async fn an_acquisition_fails_over_from_a_node_that_hangs_during_the_wait() {
 #[apply(simulated)]
 async fn a_holder_is_notified_of_its_own_loss_only() {
     let node = free_lock(&[OTHER_HOLDER_EVENT, BROKEN]).await;
-    let session = SessionSettings { name: "me".into(), ttl: None };
+    let session = SessionSettings { name: "me".into(), ttl: None, ..Default::default() };
     let settings = LockSettings { session, mode: LockMode::Exclusive, wait: Duration::ZERO };
     let client = roster_client::Client::new(&endpoints(&[&node])).expect("a client");
     let mut held = client.lock("db", &settings).await.expect("held");

@@ -132,7 +132,7 @@ function showSelfPreservation({ scopes, overrides, settings, suspect }, onChange
       : el('p', null, `Not active. ${plural(suspect, 'instance is', 'instances are')} suspect.`),
     overrides.length > 0 ? el('ul', { class: 'lines' }, overrides.map(overrideItem)) : null,
     el('p', { class: 'quiet' },
-      `Self-preservation starts if, within ${settings.window}, more than ${settings.app_threshold_percent} % of an app's instances (more than ${number(settings.min_instances)}) or ${settings.threshold_percent} % of all instances (more than ${number(settings.min_instances_of_all)}) expire. They are then evicted over ${settings.evict_within}, otherwise at up to ${number(settings.eviction_rate)} per second.`),
+      `Self-preservation starts if, within ${settings.window}, more than ${settings.app_threshold_percent} % of an app's instances (on more than ${number(settings.min_sessions)} sessions) or ${settings.threshold_percent} % of all instances (on more than ${number(settings.min_sessions_of_all)}) expire. They are then evicted over ${settings.evict_within}, otherwise at up to ${number(settings.eviction_rate)} per second.`),
     overrides.some((override) => override.scope === 'all') ? null : changeButton(['operate'], 'Override for all apps', open(() => overrideEvictions(null))),
   ];
 }

@@ -1,5 +1,7 @@
 //! Apps and their policies.
 
+use std::collections::BTreeMap;
+
 use roster_registry::catalog::{App, Catalog, Counts, State};
 use roster_registry::command::AppPolicy;
 use roster_registry::names::{AppName, Revision};
@@ -166,6 +168,19 @@ pub fn dns_label(app: &str) -> Option<String> {
         && app.ends_with(is_edge)
         && app.chars().all(|c| is_edge(c) || matches!(c, '-' | '_'));
     is_label.then(|| app.to_ascii_lowercase())
+}
+
+/// The apps that some names stand for, if the case of letters does not count.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct SpellingList {
+    /// For each name, the apps that the caller may read, with the revisions at which their instances last
+    /// changed. A name is left out if the caller may not know whether it has any.
+    #[cfg_attr(feature = "openapi", schema(value_type = BTreeMap<String, BTreeMap<String, u64>>))]
+    pub names: BTreeMap<String, BTreeMap<String, Revision>>,
+    /// The revision after which the cluster was created or restored.
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
+    pub began_after: Revision,
 }
 
 /// An app in a list.

@@ -102,6 +102,8 @@ codes! {
     UnknownInstance UNKNOWN_INSTANCE = "unknown-instance", NOT_FOUND;
     /// The session does not exist, or was created automatically for a single instance.
     UnknownSession UNKNOWN_SESSION = "unknown-session", NOT_FOUND;
+    /// No agent runs on a host of this name, and it is not drained.
+    UnknownHost UNKNOWN_HOST = "unknown-host", NOT_FOUND;
     /// The instance has no override that sets it to `draining` or `maintenance`.
     UnknownOverride UNKNOWN_OVERRIDE = "unknown-override", NOT_FOUND;
     /// The app has no such document.
@@ -193,6 +195,7 @@ impl Code {
             Self::UnknownApp
                 | Self::UnknownInstance
                 | Self::UnknownSession
+                | Self::UnknownHost
                 | Self::UnknownOverride
                 | Self::UnknownDocument
                 | Self::UnknownShardSet

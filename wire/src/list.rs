@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::app::AppLine;
 use crate::assignment::{SetShardView, WorkerLine};
 use crate::document::DocumentView;
+use crate::host::HostLine;
 use crate::instance::{InstanceView, OverrideView};
 use crate::lock::{ElectionView, LockView};
 use crate::session::SessionView;
@@ -82,6 +83,8 @@ lists! {
     LockList { locks: LockView }
     /// A page of sessions.
     SessionList { sessions: SessionView }
+    /// A page of hosts.
+    HostList { hosts: HostLine }
     /// A page of elections.
     ElectionList { elections: ElectionView }
 }

@@ -160,6 +160,17 @@ pub struct ListAppsParams {
     pub state: Option<String>,
 }
 
+/// Names that stand for apps.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
+#[serde(default)]
+#[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
+pub struct SpellingParams {
+    /// The names of apps, in any case; at most 1,000.
+    #[cfg_attr(feature = "openapi", param(value_type = Vec<Name>, max_items = 1000))]
+    pub app: Vec<AppName>,
+}
+
 /// The options of an app's deletion.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]

@@ -122,12 +122,12 @@ pub struct SettingsView {
     /// starts for that app.
     pub app_threshold_percent: u64,
     pub window: Millis,
-    /// Number of one app's instances that may expire within `window` without starting
+    /// Number of sessions with instances of one app that may expire within `window` without starting
     /// self-preservation, even if they exceed `app_threshold_percent`.
-    pub min_instances: u64,
-    /// Number of instances of all apps together that may expire within `window` without starting
+    pub min_sessions: u64,
+    /// Number of sessions of all apps together that may expire within `window` without starting
     /// self-preservation, even if they exceed `threshold_percent`.
-    pub min_instances_of_all: u64,
+    pub min_sessions_of_all: u64,
     pub evict_within: Millis,
     /// Maximum number of evictions per second outside self-preservation.
     pub eviction_rate: u64,

@@ -4,10 +4,11 @@ use std::sync::Arc;
 
 use roster_registry::catalog::{Catalog, Session};
 use roster_registry::lock::LockRequest;
-use roster_registry::names::{Incarnation, InstanceKey, LockKey, LockKind, Revision, SessionId};
+use roster_registry::names::{Incarnation, LockKey, LockKind, Revision, SessionId};
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
+use crate::host::HostBody;
 use crate::instance::heartbeat_interval;
 use crate::lock::{CandidacyView, HeldLockView};
 use crate::scalar::{Millis, Text};
@@ -26,6 +27,15 @@ pub struct SessionBody {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<ShortText>))]
     pub name: Option<SmolStr>,
+    /// Makes the session that of an agent on this host.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub host: Option<HostBody>,
+    /// With `host`: the session of the agent's earlier process. If that still exists, with the same name,
+    /// token, host and address, it gets these settings and no other is opened. So does its copy in a
+    /// restored cluster.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<SessionText>))]
+    pub resumes: Option<SmolStr>,
 }
 
 /// The answer to opening a session.
@@ -60,6 +70,9 @@ pub struct SessionView {
     #[cfg_attr(feature = "openapi", schema(value_type = SessionText))]
     pub session: Text<SessionId>,
     pub name: String,
+    /// The name of its host, if it is the session of an agent.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub host: Option<String>,
     pub ttl: Millis,
     pub instances: Vec<Held>,
     pub locks: Vec<HeldLockView>,
@@ -78,13 +91,16 @@ pub struct Held {
     pub id: String,
     #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>, required))]
     pub incarnation: Option<Incarnation>,
+    /// The revision of its last change.
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>, required))]
+    pub revision: Option<Revision>,
 }
 
 impl SessionView {
     pub fn new<'a>(
         id: SessionId,
         session: &Session,
-        held: impl Iterator<Item = (InstanceKey, Option<Incarnation>)>,
+        instances: impl Iterator<Item = Held>,
         lock_requests: impl Iterator<Item = (&'a LockKey, &'a Arc<LockRequest>)>,
     ) -> Self {
         let (mut locks, mut elections) = (Vec::new(), Vec::new());
@@ -105,14 +121,10 @@ impl SessionView {
                 }
             }
         }
-        let instances = held.map(|(InstanceKey { app, id }, incarnation)| Held {
-            app: app.to_string(),
-            id: id.to_string(),
-            incarnation,
-        });
         Self {
             session: Text(id),
             name: session.name().into(),
+            host: session.host().map(|host| host.name.to_string()),
             ttl: Millis(session.ttl_ms()),
             instances: instances.collect(),
             locks,
@@ -139,13 +151,15 @@ impl SessionView {
 }
 
 /// Returns the instances of a session with their incarnations.
-pub fn instances(
-    catalog: &Catalog,
-    session: SessionId,
-) -> impl Iterator<Item = (InstanceKey, Option<Incarnation>)> {
+pub fn instances(catalog: &Catalog, session: SessionId) -> impl Iterator<Item = Held> {
     catalog.instances_of_session(session).map(|key| {
-        let incarnation = catalog.instance(&key).map(|instance| instance.incarnation);
-        (key, incarnation)
+        let live = catalog.instance(&key);
+        Held {
+            app: key.app.to_string(),
+            id: key.id.to_string(),
+            incarnation: live.map(|live| live.incarnation),
+            revision: live.map(|live| live.revision),
+        }
     })
 }
 

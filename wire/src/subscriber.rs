@@ -1,5 +1,6 @@
 //! Subscribers: the clients that follow the instances of an app.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use roster_registry::names::Revision;
@@ -46,6 +47,11 @@ pub struct SubscriberView {
     /// an `id` is asked only during a drain, so it may have more.
     #[cfg_attr(feature = "openapi", schema(required, value_type = Option<u64>))]
     pub revision: Option<Revision>,
+    /// The number of revisions by which it is behind the last change of the app's instances; 0 if it is
+    /// current. What it was sent counts, unless it owes a drain an acknowledgement. Null if it has
+    /// nothing yet.
+    #[cfg_attr(feature = "openapi", schema(required))]
+    pub behind: Option<u64>,
 }
 
 /// The subscribers of an app on all nodes.
@@ -58,6 +64,9 @@ pub struct SubscriberList {
     pub left_off: usize,
     /// Nodes whose subscribers are unknown: they did not answer, or have just started.
     pub unanswered_nodes: Vec<String>,
+    /// The end of the wait for the subscribers, if the request had `wait`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub drain: Option<DrainView>,
 }
 
 /// The end of a wait for the subscribers of an app.
@@ -127,6 +136,10 @@ pub struct AckBody {
     /// The subscriber has stopped using the instances that were out of service at this revision.
     #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub revision: Integer<u64>,
+    /// The apps whose changes it passes on to clients that cannot acknowledge, each with the time that
+    /// these need to act. An app's `settle` takes the place of that time.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub settling: BTreeMap<String, Millis>,
 }
 
 /// The answer to a subscriber that acknowledges a revision, or leaves.

@@ -19,15 +19,8 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// Fields of a service and of a check that are accepted and have no effect.
 const IGNORED_OF_SERVICE: [&str; 6] =
     ["TaggedAddresses", "EnableTagOverride", "Locality", "Namespace", "Partition", "Token"];
-const IGNORED_OF_CHECK: [&str; 7] = [
-    "Name",
-    "Notes",
-    "DisableRedirects",
-    "FailuresBeforeWarning",
-    "Namespace",
-    "Partition",
-    "Token",
-];
+const IGNORED_OF_CHECK: [&str; 6] =
+    ["Notes", "DisableRedirects", "FailuresBeforeWarning", "Namespace", "Partition", "Token"];
 
 /// The fields of an object that are not taken yet, by their names in lower case.
 pub(super) struct Fields(BTreeMap<String, (String, Value)>);
@@ -121,9 +114,8 @@ pub(super) fn check_of_service(mut fields: Fields) -> Result<(String, Check), St
     let service = fields
         .take("ServiceID")?
         .ok_or("ServiceID is missing: Roster has no checks of a whole host")?;
-    let name = fields.take("Name")?;
     let check = check(fields)?;
-    let id = check.id.clone().or(name).ok_or("Name is missing")?;
+    let id = check.id.clone().or_else(|| check.name.clone()).ok_or("Name is missing")?;
     Ok((service, Check { id: Some(id), ..check }))
 }
 
@@ -137,6 +129,7 @@ fn check(mut fields: Fields) -> Result<Check, String> {
     let headers: BTreeMap<String, Vec<String>> = fields.take("Header")?.unwrap_or_default();
     let check = Check {
         id: fields.take("CheckID")?.or(fields.take("ID")?),
+        name: fields.take("Name")?,
         http: fields.take("HTTP")?,
         method: fields.take("Method")?,
         headers: headers.into_iter().map(|(name, values)| (name, values.join(", "))).collect(),
@@ -191,10 +184,11 @@ pub(super) fn service_view(service: &Service) -> Value {
 pub(super) fn check_views(entry: &Entry, node: &str) -> Vec<(String, Value)> {
     let service = &entry.service;
     let view = |(id, health): (String, Health)| {
+        let name = entry.monitors.get(&id).and_then(|it| it.check.name.as_ref()).unwrap_or(&id);
         let view = json!({
             "Node": node,
             "CheckID": id,
-            "Name": id,
+            "Name": name,
             "Status": if health.status == HealthStatus::Healthy { "passing" } else { "critical" },
             "Notes": "",
             "Output": health.detail,

@@ -1,167 +1,130 @@
-//! Reads of the catalogue and of health, which the nodes answer. While none does, a client gets the
-//! last answer to the same question.
+//! Reads of one service, which the cache answers.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use axum::extract::{RawPathParams, State};
+use axum::extract::Path;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use bytes::Bytes;
-use http::header::{CONTENT_TYPE, HeaderName};
+use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderValue, StatusCode, Uri};
-use parking_lot::Mutex;
-use roster_client::{Call, Client, Error};
-use roster_registry::duration;
-use tokio::time::{Instant, sleep};
+use roster_registry::names::AppName;
+use roster_wire::consul::{
+    Form, INDEX, Indexes, KNOWN_LEADER, LAST_CONTACT, Query, Selection, Service,
+};
+use roster_wire::discovery::{Endpoint, Member};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::Instant;
 
-use super::{Refusal, bad_request, parameter};
+use super::{Refusal, bad_request};
 use crate::Agent;
+use crate::cache::{Listing, Need, Unknown, View};
+use crate::connections::Turns;
 
-/// The paths that the nodes answer.
-const PATHS: [&str; 9] = [
-    "/v1/catalog/services",
-    "/v1/catalog/service/{name}",
-    "/v1/catalog/nodes",
-    "/v1/catalog/datacenters",
-    "/v1/health/service/{name}",
-    "/v1/health/checks/{name}",
-    "/v1/health/state/{name}",
-    "/v1/status/leader",
-    "/v1/status/peers",
-];
-
-const INDEX: HeaderName = HeaderName::from_static("x-consul-index");
-const KNOWN_LEADER: HeaderName = HeaderName::from_static("x-consul-knownleader");
-const LAST_CONTACT: HeaderName = HeaderName::from_static("x-consul-lastcontact");
-
-/// Time for which the nodes are tried before an old answer is given.
-const RETRY_TIMEOUT: Duration = Duration::from_millis(500);
-
-/// Longest wait of a blocking query, so that a dead connection is noticed. Consul's may end early,
-/// too, and its clients then ask again.
-const WAIT_MAX: Duration = Duration::from_secs(30);
-
-/// The wait of a blocking query while no node answers.
-const WAIT_WITHOUT_NODES: Duration = Duration::from_secs(2);
-
-/// Maximum size of the kept answers. Beyond it, the oldest are dropped.
-const KEPT_BYTES_MAX: usize = 32 << 20;
-
-/// Approximate size of a kept answer without its question and body.
-const ANSWER_BYTES: usize = 512;
+/// Maximum number of instances in the answers that are on their way, at about 1 KiB each. Further
+/// answers wait, unless they have at most [`SMALL_ANSWER`].
+const INSTANCES_ON_THEIR_WAY: usize = 200_000;
+const SMALL_ANSWER: usize = 100;
 
 struct Reads {
-    client: Client,
-    kept: Mutex<Kept>,
+    agent: Agent,
+    turns: Arc<Turns>,
+    room: Arc<Semaphore>,
 }
 
-/// The last answer to each question.
-#[derive(Default)]
-struct Kept {
-    answers: HashMap<String, KeptAnswer>,
-    bytes: usize,
+pub(super) fn router(agent: &Agent, turns: Arc<Turns>) -> Router {
+    let room = Arc::new(Semaphore::new(INSTANCES_ON_THEIR_WAY));
+    let reads = Arc::new(Reads { agent: agent.clone(), turns, room });
+    let of_service = |form| {
+        let reads = reads.clone();
+        get(
+            move |Path(name): Path<String>, uri: Uri| async move { reads.read(&name, form, &uri).await },
+        )
+    };
+    Router::new()
+        .route("/v1/health/service/{name}", of_service(Form::Health))
+        .route("/v1/health/checks/{name}", of_service(Form::Checks))
+        .route("/v1/catalog/service/{name}", of_service(Form::Catalog))
 }
 
-#[derive(Clone)]
-struct KeptAnswer {
-    headers: HeaderMap,
-    body: Bytes,
-    at: Instant,
-}
-
-pub(super) fn router(agent: &Agent) -> Router {
-    let reads =
-        Reads { client: agent.0.client.retrying_for(RETRY_TIMEOUT), kept: Mutex::default() };
-    let router = PATHS.iter().fold(Router::new(), |router, path| router.route(path, get(read)));
-    router.with_state(Arc::new(reads))
-}
-
-async fn read(
-    State(reads): State<Arc<Reads>>,
-    names: RawPathParams,
-    uri: Uri,
-) -> Result<Response, Refusal> {
-    // A proxy before the nodes could make another path of these.
-    if names.iter().any(|(_, name)| name.split(['/', '\\']).any(|part| [".", ".."].contains(&part)))
-    {
-        return Err(bad_request("the name cannot be a segment of a path"));
-    }
-    // A token of Consul means nothing to the nodes, and should not reach their logs. With `stale`, a
-    // query would stay at a node that is cut off; without a leader, it gets old data anyway.
+pub(super) fn query(uri: &Uri) -> Result<Query, Refusal> {
     let pairs = form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes());
-    let pairs = pairs.filter(|(name, _)| !["index", "wait", "token", "stale"].contains(&&**name));
-    let query = form_urlencoded::Serializer::new(String::new()).extend_pairs(pairs).finish();
-    let question = format!("{}?{query}", uri.path());
-    let (mut call, mut wait) = (Call::get(question.clone()), Duration::ZERO);
-    let index = parameter(&uri, "index").filter(|index| !["", "0"].contains(&index.as_str()));
-    if let Some(index) = &index {
-        let asked = parameter(&uri, "wait").filter(|wait| !wait.is_empty());
-        let asked = asked.map(|wait| duration::parse(&wait)).transpose();
-        let asked = asked.map_err(|why| bad_request(format!("wait: {why}")))?;
-        wait = asked.filter(|wait| !wait.is_zero()).unwrap_or(WAIT_MAX).min(WAIT_MAX);
-        call = call.query("index", index).query("wait", format!("{}ms", wait.as_millis().max(1)));
-    }
-    let why = match reads.client.poll(call, wait).await {
-        Ok(answer) => {
-            let passed = [CONTENT_TYPE, INDEX, KNOWN_LEADER, LAST_CONTACT].into_iter();
-            // A copy, since a header of the answer would keep the connection's whole buffer.
-            let copy = |name| HeaderValue::from_bytes(answer.headers.get(name)?.as_bytes()).ok();
-            let headers: HeaderMap =
-                passed.filter_map(|name| Some((name.clone(), copy(name)?))).collect();
-            let kept = KeptAnswer {
-                headers: headers.clone(),
-                body: answer.body.clone(),
-                at: Instant::now(),
-            };
-            reads.kept.lock().keep(question, kept);
-            return Ok((headers, answer.body).into_response());
-        }
-        Err(Error::Refused(problem)) if problem.status < 500 && !problem.retryable => {
-            // Consul's clients know 403 for every problem with a token.
-            let status =
-                StatusCode::from_u16(if problem.status == 401 { 403 } else { problem.status });
-            return Err((
-                status.unwrap_or(StatusCode::BAD_REQUEST),
-                format!("{}\n", problem.detail),
-            ));
-        }
-        Err(why) => why,
-    };
-    let kept = reads.kept.lock().answers.get(&question).cloned();
-    let Some(mut kept) = kept.filter(|_| parameter(&uri, "consistent").is_none()) else {
-        return Err((
-            StatusCode::INTERNAL_SERVER_ERROR,
-            format!("no node of Roster answers: {why}\n"),
-        ));
-    };
-    if index.is_some_and(|index| kept.headers.get(INDEX).is_some_and(|known| *known == *index)) {
-        sleep(wait.min(WAIT_WITHOUT_NODES)).await;
-    }
-    let age_ms = u64::try_from(kept.at.elapsed().as_millis()).unwrap_or(u64::MAX);
-    kept.headers.insert(KNOWN_LEADER, HeaderValue::from_static("false"));
-    kept.headers.insert(LAST_CONTACT, age_ms.into());
-    Ok((kept.headers, kept.body).into_response())
+    Query::parse(pairs.into_owned()).map_err(|(name, why)| bad_request(format!("{name} {why}")))
 }
 
-impl Kept {
-    fn keep(&mut self, question: String, answer: KeptAnswer) {
-        let size =
-            |question: &str, answer: &KeptAnswer| ANSWER_BYTES + question.len() + answer.body.len();
-        self.bytes += size(&question, &answer);
-        if let Some(old) = self.answers.insert(question.clone(), answer) {
-            self.bytes -= size(&question, &old);
+/// Returns the headers of a list. `old_for` is set while no node confirms it.
+pub(super) fn headers(index: Option<u64>, old_for: Option<Duration>) -> HeaderMap {
+    let known_leader = if old_for.is_none() { "true" } else { "false" };
+    let age_ms = old_for.map_or(0, |age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX).max(1));
+    let mut headers = HeaderMap::from_iter([
+        (CONTENT_TYPE, HeaderValue::from_static("application/json")),
+        (KNOWN_LEADER, HeaderValue::from_static(known_leader)),
+        (LAST_CONTACT, age_ms.into()),
+    ]);
+    headers.extend(index.map(|index| (INDEX, index.into())));
+    headers
+}
+
+impl Reads {
+    async fn read(&self, name: &str, form: Form, uri: &Uri) -> Result<Response, Refusal> {
+        AppName::check(name).map_err(|why| bad_request(format!("the name {why}")))?;
+        let (query, cache) = (query(uri)?, &self.agent.0.cache);
+        let need = if query.is_consistent { Need::Consistent } else { Need::Ordered };
+        let until = Instant::now() + query.wait;
+        let view = match query.index {
+            0 => cache.get(name, need).await,
+            known => cache.wait(name, need, |listing| index(listing) == known, until).await,
+        };
+        let View { listing, old_for } = view.map_err(|why| {
+            let is_refused = matches!(why, Unknown::Refused(_));
+            let status =
+                if is_refused { StatusCode::FORBIDDEN } else { StatusCode::INTERNAL_SERVER_ERROR };
+            (status, format!("service {name:?}: {why}\n"))
+        })?;
+        let count: usize = listing.apps.values().map(|instances| instances.len()).sum();
+        let mut room = None;
+        if count > SMALL_ANSWER {
+            let needed = count.min(INSTANCES_ON_THEIR_WAY) as u32;
+            room = self.room.clone().acquire_many_owned(needed).await.ok();
+            self.turns.take().await;
         }
-        while self.bytes > KEPT_BYTES_MAX {
-            let oldest =
-                self.answers.iter().min_by_key(|(_, answer)| answer.at).map(|(it, _)| it.clone());
-            let Some((question, answer)) = oldest.and_then(|it| self.answers.remove_entry(&it))
-            else {
-                return;
-            };
-            self.bytes -= size(&question, &answer);
+        let selection = query.selection.of(form);
+        let body = listing
+            .derived(&format!("{form:?} {selection:?}"), || encode(&listing, form, &selection));
+        let body = Bytes::from_owner(OnItsWay { body, _room: room });
+        Ok((headers(Some(index(&listing)), old_for), body).into_response())
+    }
+}
+
+struct OnItsWay {
+    body: Arc<Vec<u8>>,
+    _room: Option<OwnedSemaphorePermit>,
+}
+
+impl AsRef<[u8]> for OnItsWay {
+    fn as_ref(&self) -> &[u8] {
+        &self.body
+    }
+}
+
+fn index(listing: &Listing) -> u64 {
+    Indexes::new(listing.began_after).index(listing.revision)
+}
+
+fn encode(listing: &Listing, form: Form, selection: &Selection) -> Vec<u8> {
+    let is_whole = listing.apps.values().filter(|instances| !instances.is_empty()).count() == 1;
+    let mut list = Vec::new();
+    for (app, instances) in &listing.apps {
+        for (id, listed) in instances {
+            let Some(endpoint) = Endpoint::of(&listed.instance) else { continue };
+            let member =
+                Member { app, id, instance: &listed.instance, state: listed.state, endpoint };
+            if selection.matches(&member, is_whole) {
+                form.push(&mut list, Service::new(member, Indexes::new(listing.began_after)));
+            }
         }
     }
+    [b"[", &list[..], b"]"].concat()
 }

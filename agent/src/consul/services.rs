@@ -8,21 +8,18 @@ use bytes::Bytes;
 use http::{StatusCode, Uri};
 use roster_client::{Error, Health, HealthStatus};
 use serde_json::{Map, Value, json};
+use tokio::sync::oneshot;
 
 use super::messages::{self, Fields, check_views, passes, service_view};
 use super::{Refusal, bad_request, parameter};
 use crate::host::{Host, Origin};
+use crate::store::STATE;
 use crate::{Agent, Check, Service};
 
 /// Maximum number of services of one agent.
 const SERVICES_MAX: usize = 10_000;
 
 pub(super) fn router(agent: &Agent) -> Router {
-    let report = |passes| {
-        put(move |State(agent), Path(id): Path<String>, uri: Uri| async move {
-            report(&agent, &id, passes, &parameter(&uri, "note").unwrap_or_default()).await
-        })
-    };
     Router::new()
         .route("/v1/agent/self", get(describe))
         .route("/v1/agent/services", get(services))
@@ -33,6 +30,17 @@ pub(super) fn router(agent: &Agent) -> Router {
         .route("/v1/agent/checks", get(checks))
         .route("/v1/agent/check/register", put(register_check))
         .route("/v1/agent/check/deregister/{*id}", put(deregister_check))
+        .with_state(agent.clone())
+}
+
+/// Returns the routes by which services report for their TTL checks.
+pub(super) fn reports(agent: &Agent) -> Router {
+    let report = |passes| {
+        put(move |State(agent), Path(id): Path<String>, uri: Uri| async move {
+            report(&agent, &id, passes, &parameter(&uri, "note").unwrap_or_default()).await
+        })
+    };
+    Router::new()
         .route("/v1/agent/check/update/{*id}", put(update))
         .route("/v1/agent/check/pass/{*id}", report(true))
         .route("/v1/agent/check/warn/{*id}", report(true))
@@ -146,12 +154,20 @@ async fn register(State(agent): State<Agent>, uri: Uri, body: Bytes) -> Result<(
         service.checks.extend(kept);
         put_service(host, service).map(|()| before)
     })?;
-    let Some(Error::Refused(problem)) = settle(&agent, &id).await? else { return Ok(()) };
+    // In a task of its own, since a client that hangs up cancels its request.
+    let (answer, answered) = oneshot::channel();
+    agent.clone().spawn(async move { drop(answer.send(keep_or_undo(&agent, &id, before).await)) });
+    answered.await.map_err(|_| (StatusCode::SERVICE_UNAVAILABLE, "the agent stops\n".into()))?
+}
+
+/// Stores a registration, or goes back to what was `before` it if the cluster refuses it.
+async fn keep_or_undo(agent: &Agent, id: &str, before: Option<Service>) -> Result<(), Refusal> {
+    let Some(Error::Refused(problem)) = settle(agent, id).await? else { return Ok(()) };
     agent.change(|host| match before {
         Some(before) => host.put(Origin::Port, before),
-        None => drop(host.services.remove(&id)),
+        None => drop(host.services.remove(id)),
     });
-    settle(&agent, &id).await?;
+    settle(agent, id).await?;
     Err((StatusCode::FORBIDDEN, format!("the cluster refuses the service: {}\n", problem.detail)))
 }
 
@@ -232,7 +248,8 @@ async fn report(agent: &Agent, check: &str, passes: bool, text: &str) -> Result<
         changed.inspect(|_| agent.pass_on(&mut host))
     };
     if let Some(id) = changed {
-        agent.flush(&id).await;
+        // The agent's own task tells of a data folder that cannot be written.
+        drop(tokio::join!(agent.0.store.note(STATE, || agent.state()), agent.flush(&id)));
     }
     Ok(())
 }

@@ -1,26 +1,22 @@
 //! Turns queries into answers. It knows no sockets.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
-use std::mem::take;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
-use std::time::Duration;
 
 use hickory_proto::op::{Edns, Message, OpCode, Query, ResponseCode};
 use hickory_proto::rr::rdata::{NS, SOA, SRV};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
-use parking_lot::Mutex;
-use roster_client::{Client, Error, Event, Item, WatchRequest, new_subscriber_id};
+use prometheus_client::metrics::counter::Counter;
 use roster_registry::names::AppName;
-use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
-use tokio_util::sync::CancellationToken;
+use roster_wire::app::dns_label;
 
 use super::Settings;
-use super::directory::{Directory, Host, Replica, Target};
+use super::target::{Host, Target};
+use crate::cache::{Cache, Listing, Need, View};
 use crate::service::is_host_name;
-use crate::{Agent, AgentError, FLUSH_TIMEOUT};
+use crate::{Agent, AgentError};
 
 /// The largest answers: by UDP without EDNS, with it (what no network fragments), and by TCP.
 const PLAIN_BYTES: u16 = 512;
@@ -47,8 +43,13 @@ const ADDRESS_TTL: u32 = 24 * 60 * 60;
 /// Maximum length of a zone, so that every name in it fits.
 const ZONE_BYTES_MAX: usize = 128;
 
-/// Pause before a watch that has failed is begun again.
-const RETRY_AFTER: Duration = Duration::from_secs(1);
+/// The codes by which answers are counted. The last stands for all others.
+const CODES: [(ResponseCode, &str); 4] = [
+    (ResponseCode::NoError, "NOERROR"),
+    (ResponseCode::NXDomain, "NXDOMAIN"),
+    (ResponseCode::ServFail, "SERVFAIL"),
+    (ResponseCode::Refused, "other"),
+];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Transport {
@@ -62,15 +63,16 @@ pub struct Zone {
     origin: Name,
     /// Tells the askers of this agent from those of others, which are all `127.0.0.1`.
     salt: u64,
-    known: Mutex<Known>,
-    is_loaded: CancellationToken,
+    cache: Arc<Cache>,
+    answers: [Counter; CODES.len()],
 }
 
-#[derive(Default)]
-struct Known {
-    directory: Directory,
-    /// The records of the labels that were asked for since their last change.
-    records: HashMap<String, Arc<Records>>,
+/// An answer that is not sent yet.
+pub(super) struct Reply {
+    bytes: Vec<u8>,
+    code: ResponseCode,
+    /// The label of the app for lack of which the answer is SERVFAIL.
+    pub lacks: Option<String>,
 }
 
 /// The records of an app, without duplicates.
@@ -103,11 +105,11 @@ enum Node {
 }
 
 impl Zone {
-    /// Creates the zone, and keeps it up to date until the agent stops.
+    /// Creates the zone. The apps that it names without `*` are followed from now on.
     ///
     /// # Errors
     /// The settings are not valid.
-    pub fn follow(agent: &Agent, settings: Settings) -> Result<Arc<Self>, AgentError> {
+    pub fn new(agent: &Agent, settings: Settings) -> Result<Arc<Self>, AgentError> {
         let zone = settings.zone.trim_matches('.');
         let origin = Name::from_ascii(format!("{zone}.")).ok();
         let origin = origin.filter(|_| is_host_name(zone) && zone.len() <= ZONE_BYTES_MAX);
@@ -121,119 +123,61 @@ impl Zone {
             AppName::check(app)
                 .map_err(|why| AgentError::Invalid(format!("the app {app:?} for DNS {why}")))?;
         }
-        let (salt, known, is_loaded) =
-            (hash(&agent.0.settings.name), Mutex::default(), CancellationToken::new());
-        let zone = Arc::new(Self { settings, origin, salt, known, is_loaded });
-        let (of_cluster, client) = (zone.clone(), agent.0.client.clone());
-        let (subscriber, stop) = (new_subscriber_id(), agent.0.stop.clone());
-        let leaving = (client.clone(), subscriber.clone());
-        agent.0.tasks.spawn(async move {
-            stop.cancelled().await;
-            // Otherwise drains wait a lease for its return.
-            drop(timeout(FLUSH_TIMEOUT, leaving.0.unsubscribe(&leaving.1)).await);
-        });
-        agent.spawn(async move {
-            let mut last = None;
-            loop {
-                let Err(why) = of_cluster.follow_cluster(&client, Some(&subscriber)).await;
-                if last.as_ref() != why.code() {
-                    tracing::warn!("DNS gets no changes, and keeps trying: {why}");
-                    last = why.code().cloned();
-                }
-                if !of_cluster.is_loaded.is_cancelled() {
-                    // Without a leader, what a node has in its memory is better than nothing.
-                    let stale = client.stale();
-                    let loading = of_cluster.follow_cluster(&stale, None);
-                    drop(of_cluster.is_loaded.run_until_cancelled(loading).await);
-                }
-                sleep(RETRY_AFTER).await;
-            }
-        });
-        let (of_host, mut wanted) = (zone.clone(), agent.0.wanted.subscribe());
-        wanted.mark_changed();
-        agent.spawn(async move {
-            while wanted.changed().await.is_ok() {
-                let (wanted, mut known) =
-                    (wanted.borrow_and_update().clone(), of_host.known.lock());
-                known.directory.set_own(&wanted, |app| of_host.shows(app));
-                known.records.clear();
-            }
-        });
-        Ok(zone)
+        let (salt, cache) = (hash(&agent.0.settings.name), agent.0.cache.clone());
+        settings.apps.iter().filter(|app| !app.ends_with('*')).for_each(|app| cache.pin(app));
+        let counter =
+            |(_, code)| agent.0.counters.dns_answers.get_or_create(&[("code", code)]).clone();
+        Ok(Arc::new(Self { settings, origin, salt, cache, answers: CODES.map(counter) }))
     }
 
-    /// Waits until the zone has its first copy of the cluster's instances.
-    pub async fn loaded(&self) {
-        self.is_loaded.cancelled().await;
+    /// Returns whether a name is among the apps that are shown, if texts are compared by `equals`.
+    fn shows(&self, name: &str, equals: fn(&str, &str) -> bool) -> bool {
+        self.settings.apps.iter().any(|pattern| match pattern.strip_suffix('*') {
+            Some(beginning) => name.get(..beginning.len()).is_some_and(|it| equals(it, beginning)),
+            None => equals(name, pattern),
+        })
     }
 
-    fn shows(&self, app: &str) -> bool {
-        let matches = |pattern: &String| match pattern.strip_suffix('*') {
-            Some(beginning) => app.starts_with(beginning),
-            None => app == pattern,
-        };
-        self.settings.apps.iter().any(matches)
-    }
-
-    async fn follow_cluster(
+    /// Returns the answer to a packet; `None` if it is no query. Waits for the nodes if the cache lacks
+    /// the app, for up to 2 s.
+    pub async fn answer(
         &self,
-        client: &Client,
-        subscriber: Option<&str>,
-    ) -> Result<std::convert::Infallible, Error> {
-        let are_names = !self.settings.apps.iter().any(|app| app.ends_with('*'));
-        let request = WatchRequest {
-            apps: if are_names { self.settings.apps.clone() } else { Vec::new() },
-            kinds: vec!["app".into(), "instance".into()],
-            restart: true,
-            subscriber: subscriber.map(Into::into),
-            ..WatchRequest::default()
-        };
-        let (mut watch, mut acks) = (client.watch(request.clone()), JoinSet::new());
-        let is_shown = |event: &Event| event.app.as_deref().is_some_and(|app| self.shows(app));
-        let (mut next, mut revision) = (Replica::default(), Vec::new());
-        loop {
-            match watch.next().await? {
-                Item::InitialStateBegin { .. } => (next, revision) = Default::default(),
-                Item::Listed(event) if is_shown(&event) => drop(next.apply(&event)),
-                Item::InitialStateEnd { .. } => {
-                    let mut known = self.known.lock();
-                    known.directory.replica = take(&mut next);
-                    known.directory.forget_removed(None);
-                    known.records.clear();
-                    self.is_loaded.cancel();
-                }
-                // An instance that restarts is deleted and put in one revision. No query may come
-                // between the two.
-                Item::Changed(event) => {
-                    let is_last = !event.more;
-                    revision.extend(Some(event).filter(is_shown));
-                    if is_last {
-                        self.apply(take(&mut revision));
-                    }
-                }
-                Item::AccessChanged => watch = client.watch(request.clone()),
-                // The node asks again if this fails. Changes must not wait for it.
-                Item::AckRequested { subscriber, revision } => {
-                    while acks.try_join_next().is_some() {}
-                    let client = client.clone();
-                    acks.spawn(async move { client.acknowledge(&subscriber, revision).await });
-                }
-                _ => {}
-            }
+        packet: &[u8],
+        asker: IpAddr,
+        transport: Transport,
+    ) -> Option<Vec<u8>> {
+        let mut reply = self.answer_at_once(packet, asker, transport)?;
+        if let Some(label) = &reply.lacks {
+            let view = self.cache.get(label, Need::Followed).await;
+            reply = self.reply(packet, asker, transport, |_| view.ok())?;
         }
+        Some(self.counted(reply))
     }
 
-    fn apply(&self, events: Vec<Event>) {
-        let mut known = self.known.lock();
-        for event in events {
-            let Some(label) = known.directory.replica.apply(&event) else { continue };
-            known.directory.forget_removed(Some(&label));
-            known.records.remove(&label);
-        }
+    pub(super) fn answer_at_once(
+        &self,
+        packet: &[u8],
+        asker: IpAddr,
+        transport: Transport,
+    ) -> Option<Reply> {
+        self.reply(packet, asker, transport, |label| self.cache.at_once(label))
     }
 
-    /// Returns the answer to a packet; `None` if it is no query.
-    pub fn answer(&self, packet: &[u8], asker: IpAddr, transport: Transport) -> Option<Vec<u8>> {
+    /// Returns the bytes of an answer that is sent now.
+    pub(super) fn counted(&self, reply: Reply) -> Vec<u8> {
+        let place = CODES.iter().position(|(code, _)| *code == reply.code);
+        self.answers[place.unwrap_or(CODES.len() - 1)].inc();
+        reply.bytes
+    }
+
+    /// `find` returns the apps of a label, if they can be known.
+    fn reply(
+        &self,
+        packet: &[u8],
+        asker: IpAddr,
+        transport: Transport,
+        find: impl FnOnce(&str) -> Option<View>,
+    ) -> Option<Reply> {
         let header: &[u8; HEADER_BYTES] = packet.first_chunk()?;
         let is_answer = header[2] & 0x80 != 0;
         if is_answer {
@@ -241,7 +185,13 @@ impl Zone {
         }
         let (id, op_code) =
             (u16::from_be_bytes([header[0], header[1]]), OpCode::from_u8(header[2] >> 3 & 0xf));
-        let refusal = |code| Message::error_msg(id, op_code, code).to_vec().ok();
+        let refusal = |code| {
+            Some(Reply {
+                bytes: Message::error_msg(id, op_code, code).to_vec().ok()?,
+                code,
+                lacks: None,
+            })
+        };
         if op_code != OpCode::Query {
             return refusal(ResponseCode::NotImp);
         }
@@ -265,21 +215,42 @@ impl Zone {
         let is_ours = query.query_class == DNSClass::IN
             && !matches!(query.query_type, RecordType::AXFR | RecordType::IXFR)
             && self.origin.zone_of(&query.name);
+        let mut lacks = None;
         if request.version() > 0 {
             answer.metadata.response_code = ResponseCode::BADVERS;
         } else if is_ours {
-            self.fill(&mut answer, &query, room, hash(&(self.salt, asker)));
+            let records = |label: &str| {
+                if dns_label(label).is_none() || !self.shows(label, str::eq_ignore_ascii_case) {
+                    return Some(Arc::default());
+                }
+                let Some(View { listing, old_for }) = find(label) else {
+                    lacks = Some(label.to_owned());
+                    return None;
+                };
+                let records = listing.derived("dns", || self.records(label, &listing));
+                // The app may have got instances since.
+                Some(records).filter(|it| it.exists || old_for.is_none())
+            };
+            self.fill(&mut answer, &query, room, hash(&(self.salt, asker)), records);
             answer.metadata.truncation &= self.settings.truncates && transport == Transport::Udp;
         } else {
             answer.metadata.response_code = ResponseCode::Refused;
         }
         answer.queries.push(query);
         // The encoder gets no limit, with which it would drop a last record that fits.
-        answer.to_vec().ok()
+        Some(Reply { bytes: answer.to_vec().ok()?, code: answer.metadata.response_code, lacks })
     }
 
-    /// Adds the records for a name in the zone, in at most `room` bytes.
-    fn fill(&self, answer: &mut Message, query: &Query, room: usize, asker: u64) {
+    /// Adds the records for a name in the zone, in at most `room` bytes. `records` returns those of
+    /// a label, if they can be known.
+    fn fill(
+        &self,
+        answer: &mut Message,
+        query: &Query,
+        room: usize,
+        asker: u64,
+        records: impl FnOnce(&str) -> Option<Arc<Records>>,
+    ) {
         let record = |ttl, data| Record::from_rdata(query.name.clone(), ttl, data);
         let wanted =
             if query.query_type == RecordType::ANY { RecordType::A } else { query.query_type };
@@ -293,7 +264,10 @@ impl Zone {
                 answer.answers.push(record(ADDRESS_TTL, ip.into()));
             }
             Some(Node::App(label, types)) => {
-                let records = self.records(&label);
+                let Some(records) = records(&label) else {
+                    answer.metadata.response_code = ResponseCode::ServFail;
+                    return;
+                };
                 exists = records.exists;
                 let all = match wanted {
                     _ if !types.contains(&wanted) => &[][..],
@@ -347,20 +321,16 @@ impl Zone {
         })
     }
 
-    fn records(&self, label: &str) -> Arc<Records> {
-        let mut known = self.known.lock();
-        if let Some(records) = known.records.get(label) {
-            return records.clone();
-        }
-        let Some(targets) = known.directory.targets(label) else { return Arc::default() };
-        let records = Arc::new(self.records_of(&targets));
-        known.records.insert(label.into(), records.clone());
-        records
-    }
-
-    fn records_of(&self, targets: &[Target]) -> Records {
+    /// Apps are never merged: the one in lower case is taken, or else the first.
+    fn records(&self, label: &str, listing: &Listing) -> Records {
+        let shown =
+            listing.apps.iter().filter(|(app, _)| self.shows(app.as_str(), <str as PartialEq>::eq));
+        let instances =
+            shown.min_by_key(|(app, _)| app.as_str() != label).map(|(_, it)| it.values());
+        let serving = instances.into_iter().flatten().filter(|it| it.state.is_in_service());
+        let targets = Vec::from_iter(serving.filter_map(|it| Target::of(&it.instance.profile)));
         let mut weights = BTreeMap::<_, u64>::new();
-        for target in targets {
+        for target in &targets {
             *weights.entry((&target.host, target.port)).or_default() += u64::from(target.weight);
         }
         let largest = weights.values().copied().max().unwrap_or_default().max(1);

@@ -125,11 +125,85 @@ async fn the_port_is_for_programs_on_this_host() {
 #[apply(simulated)]
 async fn registrations_and_their_maintenance_outlast_a_restart() {
     let settings = Settings { data_dir: Some(simulator::folder().join("agent")), ..settings() };
-    let local = Local::with(settings.clone());
+    let local = Local::with(settings.clone(), Vec::new());
     local.put("service/register", r#"{"Name":"pay","Tags":["blue"],"Check":{"TTL":"1m"}}"#).await;
     local.put("service/maintenance/pay?enable=true&reason=disk", "").await;
     let before = (local.get("services").await, local.get("checks").await);
     local.agent.stop().await;
-    let local = Local::with(settings);
+    let local = Local::with(settings, Vec::new());
     assert_eq!((local.get("services").await, local.get("checks").await), before);
+}
+
+fn with_data_dir() -> Settings {
+    Settings { data_dir: Some(simulator::folder().join("agent")), ..settings() }
+}
+
+#[apply(simulated)]
+async fn ttl_checks_keep_their_results_over_a_restart_but_a_pass_not_for_long() {
+    let filed = || vec![service(json!({"name": "filed", "check": [{"ttl": "10s"}]}))];
+    let local = Local::with(with_data_dir(), filed());
+    local
+        .put("service/register", r#"{"Name":"pay","Check":{"TTL":"1m","Status":"passing"}}"#)
+        .await;
+    local.put("check/fail/service:pay?note=broken", "").await;
+    local.put("service/maintenance/filed?enable=true&reason=disk", "").await;
+    local.put("check/pass/service:filed?note=fine", "").await;
+    local.agent.stop_for_restart().await;
+
+    let local = Local::with(with_data_dir(), filed());
+    assert_eq!(local.check("service:pay").await, "critical broken");
+    assert_eq!(local.check("service:filed").await, "passing fine");
+    assert_eq!(local.check("_service_maintenance:filed").await, "critical disk");
+    local.agent.stop_for_restart().await;
+
+    sleep(Duration::from_secs(60)).await;
+    let local = Local::with(with_data_dir(), filed());
+    assert!(local.check("service:filed").await.starts_with("critical"));
+}
+
+#[apply(simulated)]
+async fn a_service_that_registers_again_gets_the_whole_time_before_its_removal() {
+    let local = Local::start();
+    let check = json!({"TTL": "10s", "DeregisterCriticalServiceAfter": "1m"});
+    let body = json!({"Name": "pay", "Check": check}).to_string();
+    for _ in 0..2 {
+        local.put("service/register", &body).await;
+        sleep(Duration::from_secs(55)).await;
+        assert!(local.get("services").await["pay"].is_object());
+    }
+}
+
+#[apply(simulated)]
+async fn the_data_folder_serves_one_agent_and_gives_it_no_commands() {
+    let folder = with_data_dir().data_dir.expect("a folder");
+    std::fs::create_dir_all(&folder).expect("created");
+    let stored = json!([
+        {"service": {"name": "planted", "check": [{"command": ["true"]}]}},
+        {"service": {"name": "pay"}},
+    ]);
+    std::fs::write(folder.join("services.json"), stored.to_string()).expect("written");
+    std::fs::write(folder.join("cache.msgpack"), "damaged").expect("written");
+    let local = Local::with(with_data_dir(), Vec::new());
+    let services = local.get("services").await;
+    assert_eq!(Vec::from_iter(services.as_object().expect("a map").keys()), ["pay"]);
+    let client = roster_client::Client::new("127.0.0.1:1").expect("a client");
+    let second = roster_agent::Agent::start(client, with_data_dir(), Vec::new());
+    assert!(matches!(second, Err(AgentError::InUse { .. })));
+}
+
+#[apply(simulated)]
+async fn an_agent_without_nodes_is_not_ready_and_says_why() {
+    let local = Local::start();
+    local.put("service/register", r#"{"Name":"pay"}"#).await;
+    sleep(Duration::from_secs(10)).await;
+    let (status, why) = local.call("GET /readyz", "").await;
+    assert!(status == 503 && why.starts_with("cannot register: "), "{why}");
+    let metrics = local.call("GET /metrics", "").await.1;
+    for line in ["roster_agent_ready 0", r#"roster_agent_services{health="healthy"} 1"#] {
+        assert!(metrics.lines().any(|it| it == line), "{metrics}");
+    }
+    let manual = include_str!("../../../docs/agent.md");
+    for name in metrics.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next()) {
+        assert!(manual.contains(&format!("`{name}")), "docs/agent.md lacks {name}");
+    }
 }

@@ -1,9 +1,8 @@
-//! An agent whose cluster never answers, which changes nothing about its checks, its port and the DNS
-//! of its own services. `cluster-tests/tests/scenarios/agents.rs` has the agent with a cluster.
+//! An agent whose cluster never answers, which changes nothing about its checks and its port.
+//! `cluster-tests/tests/scenarios/agents.rs` has the agent with a cluster.
 
 mod checks;
 mod consul;
-mod dns;
 mod file;
 
 use std::net::SocketAddr;
@@ -26,7 +25,7 @@ fn any_port() -> SocketAddr {
 }
 
 fn settings() -> Settings {
-    Settings { name: "host".into(), ip: "10.0.0.1".into(), ttl: None, data_dir: None }
+    Settings::new("host", "10.0.0.1")
 }
 
 fn service(definition: Value) -> Service {
@@ -43,12 +42,13 @@ struct Local {
 
 impl Local {
     fn start() -> Self {
-        Self::with(settings())
+        Self::with(settings(), Vec::new())
     }
 
-    fn with(settings: Settings) -> Self {
+    fn with(settings: Settings, services: Vec<Service>) -> Self {
         let nowhere = Client::new(&SocketAddr::new(any_port().ip(), 1).to_string());
-        let agent = Agent::start(nowhere.expect("a client"), settings).expect("it starts");
+        let agent =
+            Agent::start(nowhere.expect("a client"), settings, services).expect("it starts");
         Self { port: roster_agent::consul::serve(&agent, any_port()).expect("it listens"), agent }
     }
 

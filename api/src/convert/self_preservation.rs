@@ -107,8 +107,8 @@ impl From<SelfPreservationSettings> for SettingsView {
             threshold_percent: settings.threshold_percent,
             app_threshold_percent: settings.app_threshold_percent,
             window: Millis(settings.window_ms),
-            min_instances: settings.min_instances,
-            min_instances_of_all: settings.min_instances_of_all(),
+            min_sessions: settings.min_sessions,
+            min_sessions_of_all: settings.min_sessions_of_all(),
             evict_within: Millis(settings.evict_within_ms),
             eviction_rate: settings.rate,
         }

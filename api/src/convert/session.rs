@@ -1,18 +1,34 @@
 //! Requests to open a session.
 
+use roster_registry::catalog::Host;
 use roster_registry::command::OpenSession;
+use roster_registry::names::{HostName, SessionId};
+use roster_wire::host::HostBody;
 use roster_wire::session::SessionBody;
 
 use super::scalar::{short_text, ttl};
 use crate::error::Invalid;
 
+/// `resumes` is the session that the body names, if the caller may use it.
 pub(crate) fn open_session(
     body: SessionBody,
+    resumes: Option<SessionId>,
     request: Option<roster_registry::command::Request>,
 ) -> Result<OpenSession, Invalid> {
     Ok(OpenSession {
         ttl_ms: ttl("ttl", body.ttl)?,
         name: short_text("name", body.name.unwrap_or_default())?,
         request,
+        host: body.host.map(host).transpose()?.map(Box::new),
+        resumes,
+    })
+}
+
+fn host(HostBody { name, address, version, zone }: HostBody) -> Result<Host, Invalid> {
+    Ok(Host {
+        name: HostName::new(name).map_err(Invalid::name("host"))?,
+        address: short_text("address", address)?,
+        version: short_text("version", version)?,
+        zone: short_text("zone", zone)?,
     })
 }

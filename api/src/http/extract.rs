@@ -18,8 +18,8 @@ use http_body::Body as _;
 use http_body_util::BodyExt;
 use roster_registry::command::{Condition, Request as Once};
 use roster_registry::names::{
-    AppName, DocumentName, IdempotencyKey, InstanceId, InstanceKey, LockName, NodeId, ShardSetName,
-    TokenName,
+    AppName, DocumentName, HostName, IdempotencyKey, InstanceId, InstanceKey, LockName, NodeId,
+    ShardSetName, TokenName,
 };
 use roster_wire::query::ReadParams;
 use serde::Deserialize;
@@ -51,6 +51,9 @@ pub(crate) struct DocumentKey {
 
 /// `{session}` of the path, not parsed yet; `SessionIds` parses and checks it.
 pub(crate) struct Session(pub SmolStr);
+
+/// `{host}` of the path.
+pub(crate) struct Host(pub HostName);
 
 /// `{set}` of the path.
 pub(crate) struct Set(pub ShardSetName);
@@ -96,6 +99,7 @@ from_path! {
         name: DocumentName::new(name).map_err(Invalid::name("name"))?,
     };
     Session(session) = Self(session);
+    Host(host) = Self(HostName::new(host).map_err(Invalid::name("host"))?);
     Set(set) = Self(ShardSetName::new(set).map_err(Invalid::name("set"))?);
     Lock(name) = Self(LockName::new(name).map_err(Invalid::name("name"))?);
     Token(name) = Self(TokenName::new(name).map_err(Invalid::name("name"))?);

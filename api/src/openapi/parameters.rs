@@ -11,7 +11,7 @@ use utoipa::openapi::schema::{ArrayBuilder, ObjectBuilder, Type};
 use utoipa::openapi::{Ref, RefOr, Required, Schema};
 
 use crate::http::extract::{
-    App, DocumentKey, Id, Key, Lock, NodeNumber, Session, Set, SetWorker, Token, When,
+    App, DocumentKey, Host, Id, Key, Lock, NodeNumber, Session, Set, SetWorker, Token, When,
 };
 
 /// Defines marker types, each with the parameters that it stands for.
@@ -43,6 +43,7 @@ params_of! {
     Id [path::<Name>("id", "The instance, or the subscriber.")]
     DocumentKey [path::<Name>("app", "The app."), path::<Name>("name", "The document.")]
     Session [path::<SessionText>("session", "The session.")]
+    Host [path::<Name>("host", "The host.")]
     Set [path::<Name>("set", "The shard set.")]
     SetWorker [path::<Name>("set", "The shard set."), path::<Name>("id", "The worker: an instance of the workers' app.")]
     Lock [path::<Name>("name", "The lock or the election.")]

@@ -43,33 +43,44 @@ impl Drain {
         Ok(Some(Self { deadline, _watch: api.registry.budget.claim(Resource::Watches, 1)? }))
     }
 
-    /// Waits until all subscribers of `app` have its changes up to the revision `written`, and those
-    /// that cannot acknowledge have had their settling time.
+    /// Returns the way to read the state after a write, which needs no leader.
+    pub fn reading(written: Revision) -> ReadParams {
+        ReadParams { consistency: Consistency::Stale, min_revision: Some(written) }
+    }
+
+    /// Like [`Self::wait_for_all`], for one app.
+    pub async fn wait(self, api: &Api, app: &AppName, written: Revision) -> DrainView {
+        self.wait_for_all(api, [app.clone()].into(), written).await
+    }
+
+    /// Waits until all subscribers of some apps have their changes up to the revision `written`, and
+    /// those that cannot acknowledge have had their settling time.
     ///
     /// All nodes are asked together, again and again, until none knows of a subscriber that lacks
     /// them. A node's earlier answer would not do, because subscribers move between the nodes.
-    pub async fn wait(self, api: &Api, app: &AppName, written: Revision) -> DrainView {
-        let (revision, settle) = change_and_policy(api, app, written).await;
+    pub async fn wait_for_all(
+        self,
+        api: &Api,
+        names: BTreeSet<AppName>,
+        written: Revision,
+    ) -> DrainView {
+        let (revision, apps) = change_and_policies(api, names, written).await;
         let ask = |last: &Round| {
             let elsewhere = last.named.keys().cloned().collect();
             let moved = last.acknowledged.iter().cloned().collect();
-            api.ask_in_turn(Question::Lacking { app: app.clone(), revision, elsewhere, moved })
+            api.ask_in_turn(Question::Lacking { apps: apps.clone(), revision, elsewhere, moved })
         };
         let unknown = Round { has_unknown: true, ..Round::default() };
         let first = timeout_at(self.deadline.max(Instant::now() + FIRST_ROUND_MIN), ask(&unknown));
         let (mut round, mut pause) = (first.await.map_or(unknown, Round::from), PAUSE_MIN);
-        let (mut has_waited_for_named, mut delivered_at, mut settles_in) = (false, None, None);
+        let (mut has_waited_for_named, mut direct, mut relayed) = Default::default();
         let (complete, settling) = loop {
             let now = Instant::now();
-            delivered_at = round.has_reached_unnamed().then(|| delivered_at.unwrap_or(now));
-            // A subscriber that is busy with the change may not poll again before it is forgotten.
-            settles_in = round.settles_in.max(settles_in);
-            let settling = delivered_at
-                .zip(settles_in)
-                .map(|(at, usual)| (at + settle.unwrap_or(usual)).saturating_duration_since(now))
-                .filter(|left| !left.is_zero());
             let is_acknowledged = round.named.values().all(|it| it.stalled);
-            let complete = is_acknowledged && delivered_at.is_some() && settling.is_none();
+            let is_delivered = round.has_reached_unnamed();
+            let settling = Settling::left(&mut direct, round.settles_in, is_delivered, now)
+                .max(Settling::left(&mut relayed, round.relays_in, is_acknowledged, now));
+            let complete = is_acknowledged && is_delivered && settling.is_none();
             if complete || now >= self.deadline {
                 break (complete, settling);
             }
@@ -103,21 +114,40 @@ impl Drain {
     }
 }
 
-/// Returns the revision to wait for, and the app's own settling time. If the write has changed no
-/// instance, subscribers get no event for it, but they may lack an earlier one.
-async fn change_and_policy(
+/// The time that clients which cannot acknowledge get to act on a change.
+#[derive(Default)]
+struct Settling {
+    since: Option<Instant>,
+    needs: Option<Duration>,
+}
+
+impl Settling {
+    /// Takes the news of a round, and returns the rest of the time if there is any.
+    fn left(&mut self, needs: Option<Duration>, has_begun: bool, now: Instant) -> Option<Duration> {
+        self.since = has_begun.then(|| self.since.unwrap_or(now));
+        // A subscriber that is busy with the change may not poll again before it is forgotten.
+        self.needs = self.needs.max(needs);
+        Some((self.since? + self.needs?).saturating_duration_since(now)).filter(|it| !it.is_zero())
+    }
+}
+
+/// Returns the revision to wait for, and the apps with their own settling times. If the write has
+/// changed no instance, subscribers get no event for it, but they may lack an earlier one.
+async fn change_and_policies(
     api: &Api,
-    app: &AppName,
+    names: BTreeSet<AppName>,
     written: Revision,
-) -> (Revision, Option<Duration>) {
-    let reading = ReadParams { consistency: Consistency::Stale, min_revision: Some(written) };
-    let Ok(version) = api.registry.read(app, reading).await else {
+) -> (Revision, Vec<(AppName, Option<Duration>)>) {
+    let version = api.registry.read(Subject::Node, Drain::reading(written)).await;
+    let of_app = |name: &AppName| match version.as_ref().map(|it| it.catalog.app(name)) {
+        Ok(Some(app)) => (written.min(app.record.members_changed), app.record.policy.settle_ms),
+        Ok(None) => (written, None),
         // This node lags, so the app may have any policy.
-        return (written, Some(Duration::from_millis(SETTLE_MS_MAX)));
+        Err(_) => (written, Some(SETTLE_MS_MAX)),
     };
-    let Some(app) = version.catalog.app(app) else { return (written, None) };
-    let settle = app.record.policy.settle_ms.map(Duration::from_millis);
-    (written.min(app.record.members_changed), settle)
+    let changed = names.iter().map(|name| of_app(name).0).max().unwrap_or(written);
+    let policy = |name: &AppName| (name.clone(), of_app(name).1.map(Duration::from_millis));
+    (changed, names.iter().map(policy).collect())
 }
 
 /// The subscribers that all nodes have reported at one time, each of them once.
@@ -127,6 +157,7 @@ pub(crate) struct Round {
     unnamed: Vec<SubscriberView>,
     acknowledged: BTreeSet<Name>,
     settles_in: Option<Duration>,
+    relays_in: Option<Duration>,
     unanswered_nodes: Vec<String>,
     /// The number of subscribers that the nodes have not named.
     left_off: usize,
@@ -146,6 +177,7 @@ impl From<Vec<(NodeId, Asked)>> for Round {
             round.has_unknown |= report.is_new || report.has_more_to_wait_for;
             round.left_off += report.left_off;
             round.settles_in = round.settles_in.max(report.settles_in);
+            round.relays_in = round.relays_in.max(report.relays_in);
             round.acknowledged.extend(report.acknowledged);
             for (name, view) in report.subscribers {
                 let Some(name) = name else {

@@ -1,16 +1,21 @@
 //! `/v1/apps`
 
+use std::collections::BTreeMap;
+
 use roster_registry::catalog::{Catalog, State};
 use roster_registry::command::{DeleteApp, Put, PutApp, Refusal, Removed};
 use roster_registry::events::Kind;
 use roster_registry::names::AppName;
 use roster_registry::version::Version;
-use roster_wire::app::{AppDeleted, AppLine, AppView, PolicyBody};
+use roster_wire::app::{AppDeleted, AppLine, AppView, PolicyBody, SpellingList};
 use roster_wire::list::AppList;
-use roster_wire::query::{DeleteAppParams, ListAppsParams, PageParams, PollParams, ReadParams};
+use roster_wire::query::{
+    DeleteAppParams, ListAppsParams, PageParams, PollParams, ReadParams, SpellingParams,
+};
 
 use crate::convert::app::policy;
 use crate::error::Invalid;
+use crate::http::access::Subject;
 use crate::http::answer::{Answer, HandlerResult};
 use crate::http::extract::{App, Content, When};
 use crate::http::query::Query;
@@ -36,7 +41,41 @@ pub(super) fn routes() -> Routes {
         GET "/v1/apps/{app}" => read [is_frequent];
         PUT "/v1/apps/{app}" => put [is_frequent];
         DELETE "/v1/apps/{app}" => delete [is_frequent];
+        GET "/v1/spellings" => spellings;
     }
+}
+
+/// Finds the apps that have some names in any case, as DNS needs it.
+#[cfg_attr(feature = "openapi", utoipa::path(
+    get,
+    path = "/v1/spellings",
+    operation_id = "listSpellings",
+    tag = "apps",
+    params(ReadParams, SpellingParams),
+    responses(
+        (status = 200, description = "The apps.", body = SpellingList),
+        Refused::<{ READ }>,
+    ),
+))]
+async fn spellings(
+    api: Api,
+    Query((reading, params)): Query<(ReadParams, SpellingParams)>,
+) -> HandlerResult {
+    let readable = api.registry.readable()?;
+    let version = api.read(Subject::Readable(&readable), reading).await?;
+    let (catalog, mut names) = (&version.catalog, BTreeMap::new());
+    for name in params.app {
+        api.registry.budget.take_turn().await;
+        let mut apps = catalog.spellings(&name);
+        apps.retain(|app| readable.covers(app.as_str()));
+        let changed =
+            |app| Some((ToString::to_string(app), catalog.app(app)?.record.members_changed));
+        if !apps.is_empty() {
+            names.insert(name.to_string(), apps.iter().filter_map(changed).collect());
+        }
+    }
+    let list = SpellingList { names, began_after: catalog.clock().began_after };
+    Ok(Answer::json(&list).at(version.revision()))
 }
 
 /// Lists apps in the order of their names.

@@ -9,6 +9,7 @@ mod cluster;
 mod documents;
 mod events;
 mod heartbeats;
+mod hosts;
 mod instances;
 mod lock_queue;
 mod locks;
@@ -38,6 +39,7 @@ pub fn routes() -> Routes {
         rings::routes(),
         batch::routes(),
         sessions::routes(),
+        hosts::routes(),
         shard_sets::routes(),
         assignments::routes(),
         locks::routes(),

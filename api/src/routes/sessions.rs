@@ -57,7 +57,10 @@ pub(super) fn routes() -> Routes {
 ))]
 async fn open(api: Api, _: Query<()>, content: Content) -> HandlerResult {
     let request = content.idempotency_key(api.registry.caller_name())?;
-    let command = open_session(content.json_or_default::<SessionBody>()?, request)?;
+    let body = content.json_or_default::<SessionBody>()?;
+    // An id of an earlier cluster is as good as none.
+    let resumes = body.resumes.as_ref().and_then(|id| api.registry.session_ids().read(id).ok());
+    let command = open_session(body, resumes, request)?;
     let (revision, opened) = api.propose(command).await?;
     let view = SessionOpened::new(
         api.registry.session_ids().full(opened.session).into(),

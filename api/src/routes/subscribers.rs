@@ -3,21 +3,24 @@
 use std::collections::BTreeMap;
 
 use roster_probes::sometimes;
+use roster_registry::limits::SETTLE_MS_MAX;
 use roster_registry::names::{AppName, Revision};
-use roster_wire::query::LIMIT_MAX;
+use roster_wire::query::{DrainWaitParams, LIMIT_MAX, VALUES_MAX};
+use roster_wire::scalar::Millis;
 use roster_wire::subscriber::{
     AckBody, Dependency, DependencyList, SubscriberChanged, SubscriberList,
 };
 
+use crate::error::Invalid;
 use crate::http::access::Subject;
 use crate::http::answer::{Answer, HandlerResult};
-use crate::http::extract::{App, Content, Id, Unconditional};
+use crate::http::extract::{App, Content, Id, LINEARIZABLE_READ, Unconditional};
 use crate::http::query::Query;
-use crate::reads::drain::{Round, unanswered};
+use crate::reads::drain::{Drain, Round, unanswered};
 use crate::registry::Unavailable;
 use crate::route::{Routes, routes};
 use crate::state::Api;
-use crate::subscribers::{Asked, DEPENDENCIES_MAX, LEFT, Name, Question};
+use crate::subscribers::{Asked, DEPENDENCIES_MAX, LEFT, Name, Question, Relayed};
 
 #[cfg(feature = "openapi")]
 use crate::openapi::refusals::{BODY, READ, Refused};
@@ -33,24 +36,31 @@ pub(super) fn routes() -> Routes {
 
 /// Lists the clients that follow the instances of an app, on all nodes. Works without a leader.
 ///
-/// The app need not exist.
+/// The app need not exist. With `wait`, which needs a leader, the answer comes when they have all
+/// changes so far: a drain that changes nothing.
 #[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/apps/{app}/subscribers",
     operation_id = "listSubscribers",
     tag = "apps",
-    params(App),
+    params(App, DrainWaitParams),
     responses(
         (status = 200, description = "The subscribers.", body = SubscriberList),
         Refused::<{ READ }>,
     ),
 ))]
-async fn list(api: Api, App(app): App, _: Query<()>) -> HandlerResult {
+async fn list(api: Api, App(app): App, Query(params): Query<DrainWaitParams>) -> HandlerResult {
     api.registry.authorize(Subject::from(&app))?;
-    let reports = api.ask_in_turn(Question::Subscribers(app)).await;
+    let mut drain = None;
+    if let Some(asked) = Drain::asked(&api, params)? {
+        let revision = api.read(&app, LINEARIZABLE_READ).await?.revision();
+        drain = Some(asked.wait(&api, &app, revision).await);
+    }
+    let changed = api.registry.newest().catalog.app(&app).map(|it| it.record.members_changed);
+    let reports = api.ask_in_turn(Question::Subscribers(app, changed.unwrap_or_default())).await;
     let render = async move {
         let (subscribers, left_off, unanswered_nodes) = Round::from(reports).first(LIMIT_MAX);
-        Answer::json(&SubscriberList { subscribers, left_off, unanswered_nodes })
+        Answer::json(&SubscriberList { subscribers, left_off, unanswered_nodes, drain })
     };
     api.run_in_background(render).await
 }
@@ -110,7 +120,13 @@ async fn acknowledge(
     _: Query<()>,
     content: Content,
 ) -> HandlerResult {
-    record(&api, id, Revision(content.json::<AckBody>()?.revision.0)).await
+    let AckBody { revision, settling } = content.json()?;
+    if settling.len() > VALUES_MAX {
+        return Err(Invalid::new("settling", format!("must have at most {VALUES_MAX} apps")).into());
+    }
+    let relayed = settling.into_iter().filter(|(app, _)| AppName::check(app).is_ok());
+    let relayed = relayed.map(|(app, time)| (app, Millis(time.0.min(SETTLE_MS_MAX)).duration()));
+    record(&api, id, Revision(revision.0), relayed.collect()).await
 }
 
 /// Says that a subscriber has ended for good, so that no drain waits for its return.
@@ -126,18 +142,18 @@ async fn acknowledge(
     ),
 ))]
 async fn leave(api: Api, id: Id, _: Unconditional, _: Query<()>) -> HandlerResult {
-    record(&api, id, LEFT).await
+    record(&api, id, LEFT, Relayed::new()).await
 }
 
-async fn record(api: &Api, Id(id): Id, revision: Revision) -> HandlerResult {
+async fn record(api: &Api, Id(id): Id, revision: Revision, relayed: Relayed) -> HandlerResult {
     // Only who may read something can have subscribed.
     api.registry.readable()?;
     let view = SubscriberChanged { id: id.to_string() };
     let name = Name { token: api.registry.caller_name(), id };
-    if !api.options.subscribers.acknowledge(&name, revision) {
+    if !api.options.subscribers.acknowledge(&name, revision, &relayed) {
         sometimes!("an acknowledgement came to another node than its watch");
         api.registry.budget.take_turn().await;
-        let nodes = api.registry.ask_all(Question::Acknowledged(name, revision)).await;
+        let nodes = api.registry.ask_all(Question::Acknowledged(name, revision, relayed)).await;
         let has_missed_one = nodes.iter().any(|(_, asked)| matches!(asked, Asked::Silent));
         if has_missed_one && revision != LEFT && !api.options.subscribers.is_in_touch() {
             let why = "this node is out of touch with the others, so it cannot tell them";

@@ -5,13 +5,15 @@ use std::io::{self, IsTerminal};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 use std::path::{Path, PathBuf};
 
-use roster_agent::{Agent, AgentError, Settings, consul, dns, file};
+use roster_agent::{Agent, AgentError, Service, Settings, consul, dns, file, status};
 use roster_registry::duration::Span;
-use rustix::process::Signal;
+use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
 
 use crate::connect::connection::{Connection, ConnectionOptions};
 use crate::show::output::{CommandError, print};
 use crate::supervise::shutdown::Signals;
+
+const FILES_WANTED: u64 = 65_536;
 
 #[derive(Debug, clap::Args)]
 pub struct AgentCommand {
@@ -23,8 +25,9 @@ pub struct AgentCommand {
     validate: bool,
     #[command(flatten)]
     host: HostOptions,
-    /// Directory in which the registrations of Consul's clients outlast a restart [default: none,
-    /// they are forgotten]
+    /// Directory in which registrations, the results of checks and the cache outlast a restart. With it,
+    /// SIGTERM leaves the services registered for the next agent, and SIGINT deregisters them [default:
+    /// none]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
     /// Loopback address for Consul's agent API
@@ -33,6 +36,9 @@ pub struct AgentCommand {
     /// Do not serve Consul's agent API
     #[arg(long, conflicts_with = "listen")]
     no_listen: bool,
+    /// Also serve /metrics and /readyz at this address, which may be one that other hosts reach
+    #[arg(long, value_name = "ADDRESS")]
+    metrics_listen: Option<SocketAddr>,
     /// Answer DNS at this address, by UDP and TCP, such as 127.0.0.1:8600 [default: off]
     #[arg(long, value_name = "ADDRESS", requires = "dns_app")]
     dns: Option<SocketAddr>,
@@ -62,6 +68,9 @@ pub(crate) struct HostOptions {
     /// Address at which others reach this host [default: the one with which it reaches the nodes]
     #[arg(long, value_name = "ADDRESS")]
     ip: Option<String>,
+    /// Zone or data centre of this host and its services
+    #[arg(long, default_value = "", value_name = "NAME", hide_default_value = true)]
+    zone: String,
     /// Time after which the services of this host are evicted if it dies. Three heartbeats are sent
     /// in it [default: 15s]
     #[arg(long, value_name = "DURATION")]
@@ -71,8 +80,13 @@ pub(crate) struct HostOptions {
 }
 
 impl HostOptions {
-    /// Starts an agent that logs to standard error.
-    pub fn start(&self, data_dir: Option<PathBuf>) -> Result<Agent, CommandError> {
+    /// Starts an agent that logs to standard error. [`Settings`] explains `role` and `data_dir`.
+    pub fn start(
+        &self,
+        role: String,
+        data_dir: Option<PathBuf>,
+        services: Vec<Service>,
+    ) -> Result<Agent, CommandError> {
         let connection = self.connection.connection()?;
         let name = match &self.hostname {
             Some(name) => name.clone(),
@@ -90,14 +104,20 @@ impl HostOptions {
         let log =
             tracing_subscriber::fmt().with_writer(io::stderr).with_ansi(io::stderr().is_terminal());
         drop(log.with_target(false).log_internal_errors(false).try_init());
-        let settings = Settings {
-            name: name.clone(),
-            ip: ip.clone(),
-            ttl: self.ttl.map(|Span(ttl)| ttl),
-            data_dir,
-        };
-        let agent = Agent::start(connection.client()?, settings).map_err(CommandError::usage)?;
-        tracing::info!("this host is {name} at {ip}");
+        let (zone, ttl) = (self.zone.clone(), self.ttl.map(|Span(ttl)| ttl));
+        let settings = Settings { name: name.clone(), ip: ip.clone(), zone, role, ttl, data_dir };
+        let agent =
+            Agent::start(connection.client()?, settings, services).map_err(|why| match why {
+                AgentError::InUse { .. } => CommandError::failed(why),
+                why => CommandError::usage(why),
+            })?;
+        tracing::info!("this host is {name} at {ip}; the nodes are {}", connection.endpoints);
+        if self.ip.is_none() && ip.parse().is_ok_and(|ip: IpAddr| ip.is_loopback()) {
+            tracing::warn!(
+                "the services are announced at {ip}, which no other host can call; give --ip, or an \
+                 --endpoint that is not a loopback address"
+            );
+        }
         Ok(agent)
     }
 }
@@ -131,15 +151,22 @@ impl AgentCommand {
             return print(&format!("the file is valid; services: {}", services.len()));
         }
         let mut signals = Signals::to_stop_or_reload()?;
-        let agent = self.host.start(self.data_dir.clone())?;
+        allow_many_files();
+        let agent = self.host.start("agent".into(), self.data_dir.clone(), services)?;
         let listening = self.listen(&agent).await;
-        if listening.is_ok() {
-            agent.set_services(services);
-            while signals.next().await == Signal::HUP {
-                self.file.iter().for_each(|file| reload(&agent, file));
-            }
+        let mut signal = Signal::HUP;
+        while listening.is_ok() && signal == Signal::HUP {
+            signal = signals.next().await;
+            self.file
+                .iter()
+                .filter(|_| signal == Signal::HUP)
+                .for_each(|file| reload(&agent, file));
         }
-        agent.stop().await;
+        if signal == Signal::INT {
+            agent.stop().await;
+        } else {
+            agent.stop_for_restart().await;
+        }
         listening.map_err(CommandError::failed)
     }
 
@@ -155,10 +182,21 @@ impl AgentCommand {
                 ttl: self.dns_ttl.0,
                 truncates: !self.dns_no_truncate,
             };
-            dns::serve(agent, address, settings).await?;
+            let address = dns::serve(agent, address, settings).await?;
+            tracing::info!("answering DNS on {address}");
+        }
+        if let Some(address) = self.metrics_listen {
+            tracing::info!("serving metrics on {}", status::serve(agent, address)?);
         }
         Ok(())
     }
+}
+
+/// Each connection is an open file. The ports take fewer if the limit cannot be raised.
+fn allow_many_files() {
+    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    let current = current.map(|now| now.max(FILES_WANTED.min(maximum.unwrap_or(u64::MAX))));
+    let _ = setrlimit(Resource::Nofile, Rlimit { current, maximum });
 }
 
 fn reload(agent: &Agent, path: &Path) {

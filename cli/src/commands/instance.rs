@@ -32,7 +32,7 @@ use crate::show::output::{
     CommandError, Output, note, output_closed, print, print_answer, print_json, print_name,
     qualified,
 };
-use crate::show::table::{Table, address, or_dash};
+use crate::show::table::{Table, address, dash_if_empty, or_dash};
 use crate::supervise::shutdown;
 
 #[derive(Debug, clap::Args)]
@@ -340,11 +340,6 @@ fn row(table: &mut Table, instance: &InstanceView) {
     ]);
 }
 
-/// Returns "-" for an empty text, so that scripts can split rows at spaces.
-fn dash_if_empty(text: &str) -> &str {
-    if text.is_empty() { "-" } else { text }
-}
-
 pub(super) fn name(instance: &InstanceView) -> String {
     qualified(&instance.app, &instance.id)
 }
@@ -618,21 +613,34 @@ impl Override {
         };
         let OverrideChanged { revision, drain, .. } = answer.json()?;
         print_answer(self.target.output, &answer, &name, || {
-            let known = match drain.as_ref().filter(|it| it.complete).map(DrainView::describe) {
-                None => String::new(),
-                Some(others) if others.is_empty() => ", and all subscribers know".into(),
-                Some(others) => format!("; not waited for: {}", escaped(&others)),
-            };
+            let known = who_knows(drain.as_ref());
             Ok(format!("instance {} is {state} as of revision {revision}{known}", escaped(&name)))
         })?;
-        match drain.filter(|drain| !drain.complete) {
-            None => Ok(()),
-            Some(drain) => Err(CommandError::TimedOut(format!(
-                "the wait is over, and these may still call the instance: {}. Wait again, or see \
-                 `roster app subscribers`",
-                drain.describe()
-            ))),
-        }
+        require_complete(drain, "the instance")
+    }
+}
+
+/// Returns the end of a sentence about a drain that is complete; nothing for another.
+pub(super) fn who_knows(drain: Option<&DrainView>) -> String {
+    match drain.filter(|it| it.complete).map(DrainView::describe) {
+        None => String::new(),
+        Some(others) if others.is_empty() => ", and all subscribers know".into(),
+        Some(others) => format!("; not waited for: {}", escaped(&others)),
+    }
+}
+
+/// Fails if the wait for the subscribers of what is `drained` was over first.
+pub(super) fn require_complete(
+    drain: Option<DrainView>,
+    drained: &str,
+) -> Result<(), CommandError> {
+    match drain.filter(|drain| !drain.complete) {
+        None => Ok(()),
+        Some(drain) => Err(CommandError::TimedOut(format!(
+            "the wait is over, and these may still call {drained}: {}. Wait again, or see \
+             `roster app subscribers`",
+            drain.describe()
+        ))),
     }
 }
 

@@ -273,7 +273,11 @@ impl Acquire {
 
 /// Settings of a session that this process opens for a command.
 pub(super) fn session_settings(name: &str, Span(ttl): Span) -> SessionSettings {
-    SessionSettings { name: format!("{name}, pid {}", std::process::id()), ttl: Some(ttl) }
+    SessionSettings {
+        name: format!("{name}, pid {}", std::process::id()),
+        ttl: Some(ttl),
+        ..Default::default()
+    }
 }
 
 /// Releases a lock or ends a candidacy by posting `body` to the API path `path`. On success, prints

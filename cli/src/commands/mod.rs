@@ -9,6 +9,7 @@ pub(crate) mod diagnose;
 pub(crate) mod election;
 pub(crate) mod events;
 pub(crate) mod health;
+pub(crate) mod host;
 pub(crate) mod instance;
 mod lists;
 pub(crate) mod lock;

@@ -30,9 +30,6 @@ pub struct RunService {
     /// Version of the service's software
     #[arg(long, default_value = "", value_name = "TEXT", hide_default_value = true)]
     version: String,
-    /// Zone or data centre of the service
-    #[arg(long, default_value = "", value_name = "NAME", hide_default_value = true)]
-    zone: String,
     /// Relative share of calls, hash ring keys and shards, 1 to 1,024 [default: 1]
     #[arg(long, value_name = "NUMBER")]
     weight: Option<u16>,
@@ -129,7 +126,6 @@ impl RunService {
             id: Some(id.clone()),
             port: self.port,
             version: self.version.clone(),
-            zone: self.zone.clone(),
             weight: self.weight,
             metadata: self.metadata.iter().cloned().collect(),
             checks: self.checks.checks(),
@@ -138,7 +134,7 @@ impl RunService {
         service.validate().map_err(CommandError::Usage)?;
         check_command(&self.command)?;
         let mut signals = Signals::to_pass_on()?;
-        let agent = self.host.start(None)?;
+        let agent = self.host.start(format!("run {id}"), None, Vec::new())?;
         let ended = self.supervise(&agent, service, &mut signals).await;
         agent.stop().await;
         ended

@@ -69,7 +69,7 @@ struct SessionOptions {
 impl SessionOptions {
     fn settings(&self) -> SessionSettings {
         let Span(ttl) = self.ttl;
-        SessionSettings { name: self.name.clone(), ttl: Some(ttl) }
+        SessionSettings { name: self.name.clone(), ttl: Some(ttl), ..Default::default() }
     }
 }
 

@@ -46,7 +46,7 @@ fn table(list: SubscriberList) -> String {
     if list.left_off > 0 {
         note(&format!("{} more subscribers are not shown", list.left_off));
     }
-    let columns = ["APP", "ID", "ADDRESS", "PROTOCOL", "TOKEN", "NODE", "STATE", ">REVISION"];
+    let columns = ["APP", "ID", "ADDRESS", "PROTOCOL", "TOKEN", "NODE", "STATE", "CHANGES"];
     let mut table = Table::new(&columns);
     for it in list.subscribers {
         let state = match (it.stalled, it.connected) {
@@ -62,7 +62,11 @@ fn table(list: SubscriberList) -> String {
             &or_dash(it.token),
             &it.node,
             &state,
-            &or_dash(it.revision),
+            &or_dash(it.behind.map(|behind| match behind {
+                0 => "current".into(),
+                1 => "1 revision behind".into(),
+                _ => format!("{behind} revisions behind"),
+            })),
         ]);
     }
     table.text()

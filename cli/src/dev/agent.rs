@@ -23,13 +23,8 @@ impl DevAgent {
         is_secured: bool,
         has_usual_ports: bool,
     ) -> Result<Self, AgentError> {
-        let settings = Settings {
-            name: "dev".into(),
-            ip: Ipv4Addr::LOCALHOST.to_string(),
-            ttl: None,
-            data_dir: None,
-        };
-        let agent = Agent::start(client, settings)?;
+        let settings = Settings::new("dev", Ipv4Addr::LOCALHOST.to_string());
+        let agent = Agent::start(client, settings, Vec::new())?;
         let at =
             |port| SocketAddr::from((Ipv4Addr::LOCALHOST, if has_usual_ports { port } else { 0 }));
         let all = dns::Settings::of(vec!["*".into()]);

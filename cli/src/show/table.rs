@@ -127,6 +127,11 @@ impl Table {
     }
 }
 
+/// Returns "-" for an empty text, so that scripts can split rows at spaces.
+pub(crate) fn dash_if_empty(text: &str) -> &str {
+    if text.is_empty() { "-" } else { text }
+}
+
 /// Returns the text of a value, or "-" if there is none.
 pub(crate) fn or_dash(value: Option<impl Display>) -> String {
     value.map_or_else(|| "-".into(), |value| value.to_string())

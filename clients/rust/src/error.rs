@@ -142,7 +142,7 @@ impl Error {
 
     /// Returns whether the token is not valid or lacks a grant. A later attempt may succeed: the
     /// token's file may get another token, or an administrator may add the grant.
-    pub(super) fn is_about_access(&self) -> bool {
+    pub fn is_about_access(&self) -> bool {
         matches!(self, Self::Refused(problem) if [401, 403].contains(&problem.status))
     }
 

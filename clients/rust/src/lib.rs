@@ -109,7 +109,7 @@ pub use session::{HeartbeatStatus, new_idempotency_key, session_number};
 pub use session::{KeptSession, SessionSettings};
 pub use shard_worker::{ShardWork, ShardWorker, ShardWorkerSettings};
 pub use shards::ShardToken;
-pub use subscriber::new_subscriber_id;
+pub use subscriber::{new_subscriber_id, new_subscriber_id_on};
 pub use watch::{Item, Watch, WatchRequest};
 
 use crate::connections::Connections;

@@ -377,9 +377,18 @@ impl Client {
     /// # Errors
     /// See [`Client::send`].
     pub async fn poll(&self, call: Call, wait: Duration) -> Result<Answer, Error> {
+        self.poll_patiently(Call { checks_node: true, ..call }, wait).await
+    }
+
+    /// Like [`Client::poll`], but stays with a node that hangs until the time is over. That spares the
+    /// node a connection every 2 s.
+    ///
+    /// # Errors
+    /// See [`Client::send`].
+    pub async fn poll_patiently(&self, call: Call, wait: Duration) -> Result<Answer, Error> {
         let Timeouts { failover, attempt, total } = self.timeouts();
         let timeouts = Timeouts { failover: failover + wait, attempt: attempt + wait, total };
-        self.send(Call { checks_node: true, ..call.within(timeouts) }).await
+        self.send(call.within(timeouts)).await
     }
 
     /// Sends a long poll: a call that a node may leave unanswered for up to `wait`.

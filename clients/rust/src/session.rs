@@ -8,6 +8,7 @@ use std::time::Duration;
 use roster_registry::names::Incarnation;
 use roster_wire::error::Code;
 use roster_wire::heartbeat::RenewedView;
+use roster_wire::host::HostBody;
 use roster_wire::scalar::Millis;
 use roster_wire::session::SessionBody;
 use tokio::sync::watch;
@@ -33,6 +34,10 @@ pub struct SessionSettings {
     /// Time without a heartbeat after which the session expires, 1 s to 24 h in whole milliseconds;
     /// default 15 s.
     pub ttl: Option<Duration>,
+    /// Makes it the session of an agent on this host.
+    pub host: Option<HostBody>,
+    /// With `host`: the whole id of the agent's earlier session, which goes on if it still exists.
+    pub resumes: Option<String>,
 }
 
 /// Returns the number of a session, as lists and events show it. The whole id of a session also has
@@ -53,7 +58,8 @@ impl Client {
     /// See [`Client::send`].
     pub async fn open_session(&self, settings: &SessionSettings) -> Result<OpenedSession, Error> {
         let name = Some(settings.name.as_str().into());
-        let body = SessionBody { name, ttl: settings.ttl.map(Millis::from) };
+        let (host, resumes) = (settings.host.clone(), settings.resumes.as_deref().map(Into::into));
+        let body = SessionBody { name, ttl: settings.ttl.map(Millis::from), host, resumes };
         let call = Call::post(path(&["v1", "sessions"])?)
             .json(&body)?
             .idempotency_key(&new_idempotency_key())?;

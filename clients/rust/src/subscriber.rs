@@ -1,13 +1,14 @@
 //! Drains, and the acknowledgements that they wait for.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use roster_registry::health::{Health, HealthStatus};
 use roster_registry::names::{Incarnation, Revision};
 use roster_wire::instance::{ChangedView, HealthBody};
 use roster_wire::query::{DrainWaitParams, IncarnationParams};
-use roster_wire::scalar::Integer;
-use roster_wire::subscriber::{AckBody, DrainView};
+use roster_wire::scalar::{Integer, Millis};
+use roster_wire::subscriber::{AckBody, DrainView, SubscriberList};
 use tokio::time::timeout;
 
 use crate::request::no_response_within;
@@ -24,8 +25,12 @@ pub(super) fn draining() -> Health {
 /// Returns a name for [`WatchRequest::subscriber`](crate::WatchRequest::subscriber) that no other
 /// watch has. It begins with the name of this host, by which operators find a stalled subscriber.
 pub fn new_subscriber_id() -> String {
-    let host = hostname::get().unwrap_or_default();
-    let host = host.to_string_lossy().replace(char::is_control, "");
+    new_subscriber_id_on(&hostname::get().unwrap_or_default().to_string_lossy())
+}
+
+/// Like [`new_subscriber_id`], for a host that has another name than the system's.
+pub fn new_subscriber_id_on(host: &str) -> String {
+    let host = host.replace(char::is_control, "");
     format!("{host:.100}-{:012x}", fastrand::u64(..1 << 48))
 }
 
@@ -54,6 +59,22 @@ impl Client {
         drain.ok_or_else(|| answer.invalid_response("the field `drain` is missing".into()))
     }
 
+    /// Waits until every subscriber of an app has all changes so far, but at most for `wait`: the drain
+    /// of an instance that is no longer registered.
+    ///
+    /// # Errors
+    /// See [`Client::send_drain`].
+    pub async fn wait_for_subscribers(
+        &self,
+        app: &str,
+        wait: Duration,
+    ) -> Result<DrainView, Error> {
+        let call = Call::get(path(&["v1", "apps", app, "subscribers"])?);
+        let answer = self.send_drain(call, wait).await?;
+        let drain = answer.json::<SubscriberList>()?.drain;
+        drain.ok_or_else(|| answer.invalid_response("the field `drain` is missing".into()))
+    }
+
     /// Sends a change of an instance's health or override, and has the node wait for the subscribers.
     /// Each attempt asks for what is left of `wait`. A node that hangs meanwhile is left.
     ///
@@ -71,8 +92,22 @@ impl Client {
     /// # Errors
     /// See [`Client::send`]. The node asks again while a drain waits.
     pub async fn acknowledge(&self, subscriber: &str, revision: Revision) -> Result<(), Error> {
+        self.acknowledge_for_others(subscriber, revision, BTreeMap::new()).await
+    }
+
+    /// Like [`Client::acknowledge`], for a subscriber that passes changes on to clients which cannot
+    /// acknowledge. Drains of the apps in `settling` then wait for that time.
+    ///
+    /// # Errors
+    /// See [`Client::send`].
+    pub async fn acknowledge_for_others(
+        &self,
+        subscriber: &str,
+        revision: Revision,
+        settling: BTreeMap<String, Millis>,
+    ) -> Result<(), Error> {
         let call = Call::put(path(&["v1", "subscribers", subscriber])?);
-        self.send(call.json(&AckBody { revision: Integer(revision.0) })?).await.map(drop)
+        self.send(call.json(&AckBody { revision: Integer(revision.0), settling })?).await.map(drop)
     }
 
     /// Says that a subscriber has ended for good, so that no drain waits for its return.

@@ -4,6 +4,7 @@
 
 mod callers;
 mod calm;
+mod departures;
 mod nodes;
 mod translate;
 mod watches;
@@ -29,6 +30,7 @@ use super::model::{
 use super::setup::DRIFT_PPM_MAX;
 use crate::simulation::Disk;
 pub use callers::{ANSWERS_WITHIN, ASKED_EVERY};
+pub use departures::Departure;
 
 /// Shared by all processes of a run. Cheap to clone.
 #[derive(Clone)]
@@ -72,6 +74,8 @@ struct Seen {
     events: BTreeMap<u64, Vec<Value>>,
     drains: Vec<watches::Drain>,
     callers: callers::Callers,
+    /// The same for each host with an agent.
+    hosts: BTreeMap<Host, callers::Callers>,
     /// By [`Write::name`].
     sent: BTreeMap<String, writes::Sent>,
     /// The time at which paused nodes were last resumed.

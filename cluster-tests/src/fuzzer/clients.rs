@@ -590,7 +590,8 @@ impl Program {
     }
 
     async fn hold(&self, job: Job) -> Result<(), Error> {
-        let session = SessionSettings { name: self.who.clone(), ttl: Some(TTL) };
+        let session =
+            SessionSettings { name: self.who.clone(), ttl: Some(TTL), ..Default::default() };
         let mut held = if job == Job::Lock {
             let settings = LockSettings { session, wait: 5 * TTL, ..LockSettings::default() };
             self.cluster.lock("db", &settings).await?
@@ -612,8 +613,11 @@ impl Program {
 
     /// The session outlasts the run, so a hold must end only with its release.
     async fn lock_impatiently(&self, job: Job) -> Result<(), Error> {
-        let settings =
-            SessionSettings { name: self.who.clone(), ttl: Some(Duration::from_secs(3_600)) };
+        let settings = SessionSettings {
+            name: self.who.clone(),
+            ttl: Some(Duration::from_secs(3_600)),
+            ..Default::default()
+        };
         let opened = self.cluster.open_session(&settings).await?;
         let (who, generation) = (self.name(job), self.checker.generation(opened.revision.0));
         // A restored cluster does not wait for so long a lease.

@@ -1,4 +1,4 @@
-//! What has to work once the faults have ended: the invariants L1 to L5.
+//! What has to work once the faults have ended: the invariants L1 to L5, and L8.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -82,6 +82,7 @@ impl Fuzzer {
     pub(super) async fn check_liveness(&mut self) {
         log("the liveness phase begins");
         let began = now();
+        self.agents.end_faults();
         if self.broken.is_empty() {
             self.check_full_disk().await;
         }
@@ -98,6 +99,7 @@ impl Fuzzer {
         })
         .await;
         self.check_shards().await;
+        self.check_agents().await;
         self.clients.kill_all();
         self.until("L1: what nobody renews has to end", async |it: &Self| {
             it.checker.model().any_ending_within(SHORT_TTL_MS).map_or(Ok(()), Err)

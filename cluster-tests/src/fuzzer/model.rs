@@ -4,6 +4,7 @@
 //! It follows docs/http-api.md, and shares no code with `registry/`. It has no indexes, and looks at
 //! all records whenever that is simpler. Rings and shards are left to the checker's rules.
 
+mod hosts;
 mod locks;
 mod records;
 mod writes;
@@ -13,6 +14,7 @@ use std::collections::BTreeMap;
 use imbl::OrdMap;
 use roster_wire::error::Code;
 
+pub use hosts::OnHost;
 use locks::Request;
 pub use locks::{Lock, Owner};
 pub use records::{Record, Records, difference, document_text, instance_text, is_serving};
@@ -43,6 +45,7 @@ pub struct Model {
     pub locks: OrdMap<Lock, Vec<Request>>,
     pub tokens: OrdMap<String, Token>,
     shard_sets: OrdMap<String, ShardSet>,
+    host_drains: OrdMap<String, Payer>,
     /// The first answers to requests with an idempotency key. No run outlasts them.
     answers: OrdMap<String, (Repeatable, u64, Answer)>,
     limits: Limits,
@@ -77,7 +80,7 @@ pub struct Instance {
     pub incarnation: u64,
     pub revision: u64,
     pub health: &'static str,
-    metadata: BTreeMap<String, String>,
+    pub metadata: BTreeMap<String, String>,
 }
 
 #[derive(Clone, Debug)]
@@ -88,6 +91,7 @@ pub struct Session {
     pub touched: u64,
     is_suspect: bool,
     payer: Payer,
+    host: Option<OnHost>,
 }
 
 #[derive(Clone, Debug)]
@@ -150,7 +154,8 @@ impl Model {
         }
         let (time_ms, overrides) = (self.time_ms, self.overrides.clone());
         let grace_until_ms = Some(time_ms + grace_ms.unwrap_or(self.default_grace_ms()));
-        Self { time_ms, overrides, shard_sets: self.shard_sets.clone(), grace_until_ms, ..new }
+        let (shard_sets, host_drains) = (self.shard_sets.clone(), self.host_drains.clone());
+        Self { time_ms, overrides, shard_sets, host_drains, grace_until_ms, ..new }
     }
 
     /// Returns the time for which somebody may go on to rely on a lock or a shard of this state.
@@ -267,9 +272,16 @@ impl Model {
                 condition.check(Some(known.revision), Code::DocumentExists)?;
                 self.documents.remove(key);
             }
-            Write::OpenSession { name, ttl_ms } => {
-                return Ok(Reply::Opened(self.open_session(Some(name.clone()), *ttl_ms, author)));
+            Write::OpenSession { name, ttl_ms, host } => {
+                let resumed = self.resumed(name, host.as_ref(), author);
+                let number =
+                    resumed.unwrap_or_else(|| self.open_session(Some(name.clone()), author));
+                let session = self.touch(number);
+                (session.ttl_ms, session.host) = (ttl_ms.unwrap_or(TTL_MS_DEFAULT), host.clone());
+                return Ok(Reply::Opened(number));
             }
+            Write::DrainHost(host) => self.set_host_drain(host, Some(payer))?,
+            Write::ResumeHost(host) => self.set_host_drain(host, None)?,
             Write::CloseSession(session) => {
                 self.session(*session)?;
                 self.end_session(*session);
@@ -382,7 +394,7 @@ impl Model {
 
     // Instances.
 
-    fn is_restored(&self, instance: &Instance) -> bool {
+    pub fn is_restored(&self, instance: &Instance) -> bool {
         instance.incarnation == self.began_after
     }
 
@@ -428,7 +440,7 @@ impl Model {
                     self.may_attach(session, is_there, author)?;
                 }
                 self.end_instance(key);
-                (session.unwrap_or_else(|| self.open_session(None, None, author)), self.revision)
+                (session.unwrap_or_else(|| self.open_session(None, author)), self.revision)
             }
         };
         self.ensure_app(&key.app, author);
@@ -440,6 +452,9 @@ impl Model {
         let (revision, metadata) = (self.revision, metadata.clone());
         self.instances
             .insert(key.clone(), Instance { session, incarnation, revision, health, metadata });
+        if staying.is_none() {
+            self.inherit_drain(key);
+        }
         Ok(Reply::Registered { created: staying.is_none(), incarnation })
     }
 
@@ -480,10 +495,11 @@ impl Model {
         self.sessions.get(&number).ok_or(Code::UnknownSession)
     }
 
-    fn open_session(&mut self, name: Option<String>, ttl_ms: Option<u64>, author: &Payer) -> u64 {
-        let (ttl_ms, payer) = (ttl_ms.unwrap_or(TTL_MS_DEFAULT), author.clone());
+    fn open_session(&mut self, name: Option<String>, author: &Payer) -> u64 {
+        let (ttl_ms, payer) = (TTL_MS_DEFAULT, author.clone());
         self.last_session += 1;
-        let session = Session { name, ttl_ms, touched: self.revision, is_suspect: false, payer };
+        let session =
+            Session { name, ttl_ms, touched: self.revision, is_suspect: false, payer, host: None };
         self.sessions.insert(self.last_session, session);
         self.last_session
     }
@@ -543,6 +559,7 @@ impl Model {
             .chain(self.documents.values().map(|it| &it.payer))
             .chain(self.overrides.values().map(|it| &it.payer))
             .chain(self.shard_sets.values().map(|it| &it.payer))
+            .chain(self.host_drains.values())
             .chain(self.attachments().map(|session| &self.sessions[&session].payer))
             .chain(shared);
         payers.filter(|it| *it == payer).count() as u64
@@ -568,7 +585,9 @@ impl Model {
                 Some(author.clone())
             }
             Write::PutApp { app, .. } => (!self.apps.contains_key(app)).then(|| author.clone()),
-            Write::OpenSession { .. } => Some(author.clone()),
+            Write::OpenSession { name, host, .. } => {
+                self.resumed(name, host.as_ref(), author).is_none().then(|| author.clone())
+            }
             Write::PutDocument { key, .. } => is_new(self.documents.get(key).map(|it| &it.payer)),
             Write::PutOverride { key, .. } => is_new(self.overrides.get(key).map(|it| &it.payer)),
             Write::Acquire { lock, by, .. } => {

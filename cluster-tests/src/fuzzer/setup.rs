@@ -66,6 +66,7 @@ pub struct Setup {
     pub shrunk_percent: u64,
     pub begins_calm: bool,
     pub has_callers: bool,
+    pub has_agents: bool,
     settings: Vec<(&'static str, &'static str)>,
 }
 
@@ -100,11 +101,12 @@ impl Setup {
                 ("--watch-cache-mib", any(["1", "64"])),
                 ("--history-mib", any(["0", "512", "512"])),
                 ("--history-retention", any(["5s", "7d", "7d"])),
-                ("--self-preservation-min-instances", any(["1", "10"])),
+                ("--self-preservation-min-sessions", any(["1", "10"])),
                 ("--self-preservation-window", any(["3s", "1m"])),
                 ("--sentinel-ttl", "2s"),
                 ("--eureka", "true"),
             ],
+            has_agents: fastrand::bool(),
         }
     }
 

@@ -1,5 +1,10 @@
 //! Agents with a cluster: what they write, and what they put right after outages.
 
+mod cache;
+mod dns;
+mod hosts;
+mod twins;
+
 use std::fs;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -7,15 +12,17 @@ use std::time::Duration;
 
 use cluster_tests::client::{Client, instance};
 use cluster_tests::cluster::Cluster;
+use cluster_tests::simulation::certificates;
 use cluster_tests::wait::{holds_throughout, until};
 use cluster_tests::{apply, simulated};
-use hickory_proto::op::{Message, Query};
-use hickory_proto::rr::{Name, RecordType};
+use hickory_proto::rr::RecordType;
 use reqwest::Method;
-use roster_agent::dns::{self, Transport, Zone};
-use roster_agent::{Agent, Settings, consul};
+use roster_agent::dns::Zone;
+use roster_agent::{Agent, Service, Settings, consul};
+use roster_client::{Options, Token};
 use roster_wire::subscriber::LEASE;
 use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
 use tokio::time::{Instant, sleep};
 
 use crate::three_nodes;
@@ -33,16 +40,20 @@ struct Host {
 
 impl Host {
     async fn start(cluster: &Cluster, number: usize) -> Self {
-        let client = roster_client::Client::new(&cluster.endpoints(number)).expect("a client");
-        let settings = Settings {
-            name: format!("host-{number}"),
-            ip: format!("10.0.0.{number}"),
-            ttl: None,
-            data_dir: None,
-        };
-        let agent = Agent::start(client, settings).expect("it starts");
-        let zone = Zone::follow(&agent, dns::Settings::of(vec!["*".into()])).expect("a zone");
-        zone.loaded().await;
+        Self::with(&cluster.endpoints(number), None, settings(number), Vec::new())
+    }
+
+    fn with(
+        endpoints: &str,
+        token: Option<String>,
+        settings: Settings,
+        file: Vec<Service>,
+    ) -> Self {
+        let options = Options { token: token.map(Token::Text), ..Options::default() };
+        let client = roster_client::Client::with(endpoints, options).expect("a client");
+        let agent = Agent::start(client, settings, file).expect("it starts");
+        let all = roster_agent::dns::Settings::of(vec!["*".into()]);
+        let zone = Zone::new(&agent, all).expect("a zone");
         let any: SocketAddr = simulator::network::address(simulator::MAIN_HOST, 0);
         let port = Client::new([(0, consul::serve(&agent, any).expect("it listens"))].into());
         Self { agent, zone, port }
@@ -69,29 +80,61 @@ impl Host {
     }
 
     /// Checks the addresses of `pay` in DNS, given by their last numbers.
-    fn resolves_to(&self, numbers: &[u8]) -> Result<(), String> {
-        let mut query = Message::query();
-        query.add_query(Query::query(
-            Name::from_ascii("pay.service.roster.").expect("a name"),
-            RecordType::A,
-        ));
-        let answer = self.zone.answer(
-            &query.to_vec().expect("a query"),
-            [127, 0, 0, 1].into(),
-            Transport::Udp,
-        );
-        let answer = Message::from_vec(&answer.expect("an answer")).expect("DNS");
-        let mut found: Vec<_> =
-            answer.answers.iter().map(|record| record.data.to_string()).collect();
-        found.sort();
-        let is_expected =
-            found.iter().cloned().eq(numbers.iter().map(|last| format!("10.0.0.{last}")));
-        if is_expected { Ok(()) } else { Err(format!("DNS has {found:?}")) }
+    async fn resolves_to(&self, numbers: &[u8]) -> Result<(), String> {
+        let found = self.resolve("pay").await;
+        let expected = Vec::from_iter(numbers.iter().map(|last| format!("10.0.0.{last}")));
+        let expected = if numbers.is_empty() { "NXDOMAIN".into() } else { expected.join(", ") };
+        if found == expected { Ok(()) } else { Err(format!("DNS has {found}")) }
+    }
+
+    async fn resolve(&self, app: &str) -> String {
+        dns::ask(&self.zone, &format!("{app}.service.roster"), RecordType::A).await
+    }
+
+    /// Returns the value of one of its metrics, named without `roster_agent_`.
+    async fn metric(&self, name: &str) -> u64 {
+        let text = self.port.at(0).get("/metrics").await.expect("metrics").text;
+        let value =
+            text.lines().find_map(|line| line.strip_prefix(&format!("roster_agent_{name} ")));
+        value.and_then(|it| it.parse().ok()).unwrap_or_else(|| panic!("no {name} in {text}"))
     }
 
     async fn until_resolves_to(&self, numbers: &[u8]) {
-        until("DNS has the change", RECOVERS_WITHIN, async || self.resolves_to(numbers)).await;
+        until("DNS has the change", RECOVERS_WITHIN, async || self.resolves_to(numbers).await)
+            .await;
     }
+}
+
+fn settings(number: usize) -> Settings {
+    Settings::new(format!("host-{number}"), format!("10.0.0.{number}"))
+}
+
+/// Returns the settings of a host with a data folder.
+fn lasting(number: usize) -> Settings {
+    Settings {
+        data_dir: Some(simulator::folder().join(format!("host-{number}"))),
+        ..settings(number)
+    }
+}
+
+fn service(definition: Value) -> Service {
+    serde_json::from_value(definition).expect("a service")
+}
+
+/// Starts a node that takes tokens, and also requests without one.
+async fn node_with_tokens() -> Cluster {
+    let plan = three_nodes().nodes(1).set("--certs", certificates());
+    plan.set("--allow-unauthenticated", true).start().await
+}
+
+/// Creates or changes the token `hosts`, and returns it.
+async fn put_token(cluster: &Cluster, mut body: Value) -> Option<String> {
+    let (token, client) = (format!("rst_hosts_{}", "A".repeat(43)), cluster.client());
+    if client.at(1).get("/v1/tokens/hosts").await.is_err() {
+        body["sha256"] = format!("{:x}", Sha256::digest(&token)).into();
+    }
+    client.at(1).put("/v1/tokens/hosts", &body).await.expect("it is set");
+    Some(token)
 }
 
 async fn until_listed(cluster: &Cluster, limit: Duration, expected: &[&str]) {
@@ -137,10 +180,12 @@ async fn dns_leaves_a_node_that_is_cut_off_and_starts_without_a_leader() {
     let record = json!({"ip": "10.0.0.9", "persistent": true});
     let register = async || cluster.client().at(1).put(&instance("pay", "b"), &record).await;
     until("the others go on", RECOVERS_WITHIN, register).await;
-    until("DNS has the change", LEASE, async || one.resolves_to(&[1, 9])).await;
+    until("DNS has the change", LEASE, async || one.resolves_to(&[1, 9]).await).await;
 
     cluster.network().cut([(1, 2), (1, 3), (2, 3)]);
-    Host::start(&cluster, 3).await.resolves_to(&[1, 9]).expect("node 1 has both in its memory");
+    let late = Host::start(&cluster, 3).await;
+    until("a node's memory answers", 2 * RECOVERS_WITHIN, async || late.resolves_to(&[1, 9]).await)
+        .await;
 }
 
 /// Lets the node of an agent fail while it holds blocking queries, and then changes their answer.
@@ -150,9 +195,12 @@ async fn blocking_queries_move_when(fail: impl FnOnce(&mut Cluster, u64)) {
     let host = Host::with_pay(&cluster, followers[0] as usize - 1).await;
     until_listed(&cluster, RECOVERS_WITHIN, &[&format!("pay@host-{} up", followers[0] - 1)]).await;
     let port = host.port.with_timeout(Duration::from_secs(60));
-    let (at, path) = (port.at(0), "/v1/health/service/pay");
-    let index = at.get(path).await.expect("a list").consul_index.expect("an index");
-    let (query, stale) = (format!("{path}?index={index}"), format!("{path}?stale&index={index}"));
+    let at = port.at(0);
+    let index = async |path| at.get(path).await.expect("a list").consul_index.expect("an index");
+    // The cache answers the first, and the nodes the second.
+    let (one, all) = ("/v1/health/service/pay", "/v1/health/state/any");
+    let query = format!("{one}?index={}", index(one).await);
+    let stale = format!("{all}?stale&index={}", index(all).await);
     let change = async {
         sleep(Duration::from_millis(2_100)).await;
         fail(&mut cluster, followers[0]);
@@ -192,6 +240,8 @@ async fn blocking_queries_at_an_agent_notice_that_their_node_has_lost_its_power_
 async fn an_agent_that_stops_is_no_subscriber_and_its_drain_ends_in_time_without_any_node() {
     let cluster = three_nodes().start().await;
     let (one, two) = (Host::with_pay(&cluster, 1).await, Host::with_pay(&cluster, 2).await);
+    one.until_resolves_to(&[1, 2]).await;
+    two.until_resolves_to(&[1, 2]).await;
     two.agent.stop().await;
     let listed = cluster.client().at(1).get("/v1/apps/pay/subscribers").await.expect("a list");
     assert_eq!(listed.json()["subscribers"].as_array().map(Vec::len), Some(1));
@@ -207,10 +257,13 @@ async fn without_any_node_an_agent_goes_on_and_later_tells_what_has_changed() {
     let mut cluster = three_nodes().start().await;
     let (one, two) = (Host::with_pay(&cluster, 1).await, Host::with_pay(&cluster, 2).await);
     one.until_resolves_to(&[1, 2]).await;
+    two.until_resolves_to(&[1, 2]).await;
     let known = one.passing().await;
     cluster.kill_all();
-    holds_throughout("DNS answers", Duration::from_secs(90), async || one.resolves_to(&[1, 2]))
-        .await;
+    holds_throughout("DNS answers", Duration::from_secs(90), async || {
+        one.resolves_to(&[1, 2]).await
+    })
+    .await;
     assert_eq!(one.passing().await, known);
 
     one.put("check/fail/service:pay", Value::Null).await;

@@ -202,7 +202,7 @@ async fn clients_go_on_with_a_restored_cluster() {
         app_client.keep_alive("pay", "a", registration("192.0.2.1")).await.expect("alive");
     let mut replaced =
         app_client.keep_alive("pay", "b", registration("192.0.2.2")).await.expect("alive");
-    let lock = SessionSettings { name: "holder".into(), ttl: Some(TTL) };
+    let lock = SessionSettings { name: "holder".into(), ttl: Some(TTL), ..Default::default() };
     let lock = LockSettings { session: lock, wait: RECOVERS_WITHIN, ..LockSettings::default() };
     let mut held = app_client.lock("db", &lock).await.expect("it is free");
     let backup = download_backup(&cluster, folder.path()).await;

@@ -153,7 +153,7 @@ async fn clients_of_an_earlier_cluster_go_on_with_the_new_one() {
         ..WatchRequest::default()
     });
     wait_for_incarnation(&mut watch, registered.incarnation).await;
-    let session = SessionSettings { name: "holder".into(), ttl: Some(TTL) };
+    let session = SessionSettings { name: "holder".into(), ttl: Some(TTL), ..Default::default() };
     let exclusive = LockSettings { session, ..LockSettings::default() };
     let mut held = app_client.lock("db", &exclusive).await.expect("it is free");
 

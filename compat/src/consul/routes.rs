@@ -31,19 +31,17 @@ use roster_registry::catalog::{App as AppEntry, Catalog};
 use roster_registry::events::{Event, EventFilter, Kind};
 use roster_registry::names::{AppName, Revision};
 use roster_registry::version::Version;
-use roster_wire::scalar::{Millis, parse_millis};
+use roster_wire::consul::{
+    AgentSelf, CheckEntry, DATACENTER, Form, INDEX, Indexes, KNOWN_LEADER, LAST_CONTACT, NodeEntry,
+    Query, SETTLES_IN, Selection, Service, ServiceEntry, status, tag,
+};
 use roster_world::wall_ms;
 use serde::Serialize;
 use tokio::time::{Instant, sleep_until};
 
-use crate::consul::messages::{
-    AgentSelf, CatalogEntry, CheckEntry, DATACENTER, Indexes, NodeEntry, Service, ServiceEntry,
-    status, tag,
-};
 use crate::discovery::{
     Apps, Endpoint, Member, array, cached_lists, instance_count, object, push_item,
 };
-use crate::sentinel::messages::is_machine;
 
 #[cfg(feature = "openapi")]
 use {
@@ -51,11 +49,8 @@ use {
     roster_api::openapi::refusals::{
         FORBIDDEN, INVALID, NOT_READY, OVERLOADED, READ, Refused, UNAUTHENTICATED,
     },
+    roster_wire::consul::CatalogEntry,
 };
-
-const INDEX: HeaderName = HeaderName::from_static("x-consul-index");
-const KNOWN_LEADER: HeaderName = HeaderName::from_static("x-consul-knownleader");
-const LAST_CONTACT: HeaderName = HeaderName::from_static("x-consul-lastcontact");
 
 /// The header in which Consul's clients send a token.
 const TOKEN: HeaderName = HeaderName::from_static("x-consul-token");
@@ -82,25 +77,11 @@ const CONSUL_ONLY: [&str; 17] = [
     "txn",
 ];
 
-/// Traefik passes a change on 2 s after the one before, and consul-template reloads a proxy.
-const PROTOCOL: Protocol = Protocol::waiting("consul", Duration::from_secs(4));
-
-/// Default and maximum wait of a blocking query.
-const WAIT: Millis = Millis(5 * 60 * 1000);
-const WAIT_MAX: Millis = Millis(10 * 60 * 1000);
+const PROTOCOL: Protocol = Protocol::waiting("consul", SETTLES_IN);
 
 /// Minimum duration of a blocking query over all apps. Its answer can be tens of megabytes, so a
 /// client must not get a new one after every change.
 const PAUSE: Duration = Duration::from_secs(1);
-
-/// Maximum number of apps that are found by one name in different cases.
-const SPELLINGS_MAX: usize = 8;
-
-/// Maximum length in bytes of a name that is found in any case. The search takes its square.
-const SPELLED_BYTES_MAX: usize = 128;
-
-/// Maximum number of tags in a query. Each is compared with all metadata of each instance.
-const TAGS_MAX: usize = 16;
 
 pub(crate) fn routes() -> Routes {
     let routes = routes! {
@@ -173,41 +154,10 @@ fn encode_tags(catalog: &Catalog, name: &AppName, app: &AppEntry) -> Bytes {
     list.into()
 }
 
-/// The parameters of a query, read by Consul's rules: most unknown and empty ones are ignored, and
-/// the last of several values counts.
+/// A request's [`Query`], and the compression that it accepts.
 pub(crate) struct ConsulQuery {
-    /// The index of the answer that the client has, or 0 if the query does not block.
-    index: u64,
-    wait: Duration,
-    selection: Selection,
-    is_stale: bool,
-    is_consistent: bool,
+    params: Query,
     compression: Compression,
-}
-
-/// The instances of a service that a client wants.
-#[derive(Debug, Default, PartialEq)]
-struct Selection {
-    /// An instance must have all of these tags, which are in lower case.
-    tags: Vec<String>,
-    passing: bool,
-}
-
-impl Selection {
-    fn matches(&self, member: &Member<'_>) -> bool {
-        let tags = || member.instance.profile.metadata().map(|own| tag(own).to_lowercase());
-        (!self.passing || status(member) == "passing")
-            && self.tags.iter().all(|wanted| tags().any(|own| own == *wanted))
-    }
-}
-
-/// Parses a flag as Go does. A flag without a value, such as `?passing`, counts as true.
-fn flag(name: &'static str, value: &str) -> Result<bool, Invalid> {
-    match value {
-        "" | "1" | "t" | "T" | "true" | "True" | "TRUE" => Ok(true),
-        "0" | "f" | "F" | "false" | "False" | "FALSE" => Ok(false),
-        _ => Err(Invalid::new(name, "must be true or false")),
-    }
 }
 
 impl<S: Send + Sync> FromRequestParts<S> for ConsulQuery {
@@ -215,55 +165,14 @@ impl<S: Send + Sync> FromRequestParts<S> for ConsulQuery {
 
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ApiError> {
         let Ok(compression) = Compression::from_request_parts(parts, state).await;
-        Ok(Self::of(counted_query(parts)?, compression)?)
+        let params = Query::parse(form_pairs(counted_query(parts)?.as_bytes()));
+        Ok(Self { params: params.map_err(|(name, why)| Invalid::new(name, why))?, compression })
     }
 }
 
 impl ConsulQuery {
-    fn of(query: &str, compression: Compression) -> Result<Self, Invalid> {
-        let (mut index, mut wait, mut selection) = (0, WAIT, Selection::default());
-        let (mut is_stale, mut is_consistent) = (false, false);
-        for (name, value) in form_pairs(query.as_bytes()) {
-            match (name.as_str(), value.as_str()) {
-                ("passing", value) => selection.passing = flag("passing", value)?,
-                ("stale", value) => is_stale = flag("stale", value)?,
-                ("consistent", value) => is_consistent = flag("consistent", value)?,
-                (_, "") | ("dc" | "datacenter", DATACENTER) | ("ns" | "partition", "default") => {}
-                // Only a linearizable read is sure to be new enough.
-                ("max_stale", _) => is_consistent = true,
-                ("index", value) => {
-                    index = value.parse().map_err(|_| Invalid::new("index", "is not a number"))?;
-                }
-                ("wait", value) => {
-                    wait = parse_millis(value).map_err(|why| Invalid::new("wait", why))?;
-                }
-                ("tag", _) if selection.tags.len() == TAGS_MAX => {
-                    let why = format!("must not be given more than {TAGS_MAX} times");
-                    return Err(Invalid::new("tag", why));
-                }
-                ("tag", value) => selection.tags.push(value.to_lowercase()),
-                ("dc" | "datacenter", _) => {
-                    let why = format!("must be {DATACENTER}: Roster has no other datacentre");
-                    return Err(Invalid::new("dc", why));
-                }
-                ("filter", _) => {
-                    let why =
-                        "is not supported here; GET /v1/instances?filter= takes a label selector";
-                    return Err(Invalid::new("filter", why));
-                }
-                ("node-meta" | "ns" | "partition" | "peer" | "sameness-group", _) => {
-                    let why = format!("has `{name}`, which Roster does not know; select by tag=");
-                    return Err(Invalid::new("query", why));
-                }
-                _ => {}
-            }
-        }
-        let wait = Duration::from_millis(wait.0.min(WAIT_MAX.0));
-        Ok(Self { index, wait, selection, is_stale, is_consistent, compression })
-    }
-
     async fn read(&self, api: &Api, subject: Subject<'_>) -> Result<Arc<Version>, ApiError> {
-        match (self.is_consistent, self.is_stale) {
+        match (self.params.is_consistent, self.params.is_stale) {
             (true, _) => api.read(subject, LINEARIZABLE_READ).await,
             (false, true) => api.read(subject, STALE_READ).await,
             (false, false) => api.read_even_without_leader(subject).await,
@@ -273,11 +182,11 @@ impl ConsulQuery {
     /// Returns what a blocking query waits for. Returns `None` if the query does not block, or if
     /// its index is one of another cluster: the client then needs this cluster's list at once.
     async fn poll(&self, api: &Api, subject: Subject<'_>) -> Result<Option<Poll>, ApiError> {
-        if self.index == 0 {
+        if self.params.index == 0 {
             return Ok(None);
         }
         let reached = |version: &Version| {
-            let revision = Indexes::of(&version.catalog).revision(self.index);
+            let revision = Indexes::of(&version.catalog).revision(self.params.index);
             revision.filter(|revision| *revision <= version.revision())
         };
         let revision = match reached(&api.registry.newest()) {
@@ -285,8 +194,8 @@ impl ConsulQuery {
             // The index may come from a node that is ahead of this one.
             None => reached(&*api.read_even_without_leader(subject).await?),
         };
-        let reading = if self.is_stale { STALE_READ } else { LINEARIZABLE_READ };
-        Ok(revision.map(|revision| Poll::new(revision, self.wait, reading.consistency)))
+        let reading = if self.params.is_stale { STALE_READ } else { LINEARIZABLE_READ };
+        Ok(revision.map(|revision| Poll::new(revision, self.params.wait, reading.consistency)))
     }
 }
 
@@ -305,36 +214,10 @@ fn dated(api: &Api, answer: Answer) -> Answer {
     answer.header(KNOWN_LEADER, known_leader).header(LAST_CONTACT, last_contact_ms.into())
 }
 
-/// Returns the names of the apps that equal `name` but for the case of their letters. It follows
-/// only the spellings with which the name of some app begins.
-fn spellings(catalog: &Catalog, name: &AppName) -> BTreeSet<AppName> {
-    if name.as_str().len() > SPELLED_BYTES_MAX {
-        return BTreeSet::new();
-    }
-    let begins_a_name = |begin: &String| {
-        let Ok(name) = AppName::new(begin.clone()) else { return true };
-        let next = catalog.apps_after(Some(&name)).next();
-        catalog.app(&name).is_some()
-            || next.is_some_and(|(next, _)| next.as_str().starts_with(begin.as_str()))
-    };
-    let mut found = vec![String::new()];
-    for letter in name.as_str().chars() {
-        let cases = BTreeSet::from([letter.to_ascii_lowercase(), letter.to_ascii_uppercase()]);
-        let longer =
-            found.iter().flat_map(|begin| cases.iter().map(move |c| format!("{begin}{c}")));
-        found = longer.filter(begins_a_name).take(SPELLINGS_MAX).collect();
-    }
-    found.into_iter().filter_map(|name| AppName::new(name).ok()).collect()
-}
-
 /// Returns the apps that make up the service `name` for this caller: those with this name in any
 /// case that it may read. The usual spellings are included even if no such app exists yet.
 fn apps_of_service(api: &Api, name: &AppName) -> BTreeSet<AppName> {
-    let version = api.registry.newest();
-    let catalog = &version.catalog;
-    let mut names = spellings(catalog, name);
-    let usual = [name.as_str().to_uppercase(), name.as_str().to_lowercase(), name.to_string()];
-    names.extend(usual.iter().filter_map(|name| AppName::new(name.as_str()).ok()));
+    let mut names = api.registry.newest().catalog.spellings(name);
     names.retain(|name| api.registry.authorize(Subject::from(name)).is_ok());
     names
 }
@@ -356,14 +239,6 @@ fn changes_instances(event: &Event) -> bool {
     }
 }
 
-/// The forms in which the instances of a service are listed.
-#[derive(Clone, Copy, Debug, PartialEq)]
-enum Form {
-    Health,
-    Catalog,
-    Checks,
-}
-
 /// Answers with a list of a service's instances. The `X-Consul-Index` is that of the last change to
 /// these instances, so changes to other apps do not wake a blocking query.
 async fn of_service(api: Api, name: AppName, query: ConsulQuery, form: Form) -> HandlerResult {
@@ -382,7 +257,7 @@ async fn of_service(api: Api, name: AppName, query: ConsulQuery, form: Form) -> 
         api.await_change(poll, interest, changes_instances, known).await?;
     }
     let version = query.read(&api, Subject::from(&readable)).await?;
-    let (names, selection) = (apps_of_service(&api, &name), query.selection);
+    let (names, selection) = (apps_of_service(&api, &name), query.params.selection.of(form));
     let count = names.iter().map(|name| instance_count(&version.catalog, name)).sum();
     let text = format!("consul {form:?} {names:?} {selection:?}");
     let answer = move |api: Api, version: Arc<Version>| async move {
@@ -408,7 +283,6 @@ async fn encode_service(
 ) -> Vec<Bytes> {
     let found = names.iter().filter_map(|name| catalog.app_entry(name));
     let found: Vec<_> = found.filter(|(_, app)| !app.instances.is_empty()).collect();
-    // A service may be `pay` for Sentinel and `PAY` for Eureka. Only the latter takes its calls.
     let is_whole = found.len() == 1;
     let (mut timer, mut lists) = (YieldTimer::within(Duration::MAX), Vec::new());
     for (name, app) in found {
@@ -420,13 +294,8 @@ async fn encode_service(
         for service in services_of(catalog, name, app) {
             // No cache has this list, so a client can ask for it again and again.
             let _ = timer.maybe_yield().await;
-            let member = &service.member;
-            if selection.matches(member) && (is_whole || !is_machine(member.instance)) {
-                match form {
-                    Form::Health => push_item(&mut list, &ServiceEntry::from(service)),
-                    Form::Catalog => push_item(&mut list, &CatalogEntry::from(service)),
-                    Form::Checks => push_item(&mut list, &CheckEntry::from(service)),
-                }
+            if selection.matches(&service.member, is_whole) {
+                form.push(&mut list, service);
             }
         }
         lists.push(list.into());
@@ -464,9 +333,7 @@ async fn health_service(api: Api, App(name): App, query: ConsulQuery) -> Handler
         Refused::<{ READ }>,
     ),
 ))]
-async fn catalog_service(api: Api, App(name): App, mut query: ConsulQuery) -> HandlerResult {
-    // Consul's catalogue knows nothing of health.
-    query.selection.passing = false;
+async fn catalog_service(api: Api, App(name): App, query: ConsulQuery) -> HandlerResult {
     of_service(api, name, query, Form::Catalog).await
 }
 
@@ -483,8 +350,7 @@ async fn catalog_service(api: Api, App(name): App, mut query: ConsulQuery) -> Ha
     ),
 ))]
 async fn checks_of_service(api: Api, App(name): App, query: ConsulQuery) -> HandlerResult {
-    of_service(api, name, ConsulQuery { selection: Selection::default(), ..query }, Form::Checks)
-        .await
+    of_service(api, name, query, Form::Checks).await
 }
 
 /// The lists that cover all apps.
@@ -636,7 +502,7 @@ async fn nodes(api: Api, query: ConsulQuery) -> HandlerResult {
     ),
 ))]
 async fn agent(_: Api) -> Answer {
-    Answer::json(&AgentSelf::new())
+    Answer::json(&AgentSelf::default())
 }
 
 /// Lists the datacentres. There is always one, `dc1`.

@@ -141,7 +141,12 @@ impl Catalog {
     ) -> ApplyResult<()> {
         self.known_app(&c.key.app)?;
         let before = self.state_of(&c.key);
+        // An operator may put one instance of a drained host back into service.
+        let ends_drain_of_host = self.has_drain_of_host(&c.key);
         if self.remove_override(&c.key).is_some() {
+            if !ends_drain_of_host {
+                self.fall_back_to_host(&c.key);
+            }
             self.override_changed(at, &c.key, before, &c.reason, events);
         }
         Ok(())
@@ -152,13 +157,21 @@ impl Catalog {
         let before = self.state_of(key);
         sometimes!("an override expired");
         self.remove_override(key);
+        self.fall_back_to_host(key);
         self.override_changed(at, key, before, "", events);
+    }
+
+    /// Gives an instance whose own override has ended the drain of its host, if that has one.
+    fn fall_back_to_host(&mut self, key: &InstanceKey) {
+        if let Some(session) = self.instance(key).map(|live| live.session) {
+            self.inherit_drain(key, session);
+        }
     }
 
     /// Updates the ring and the shard sets after an instance's override (`draining` or
     /// `maintenance`) was set or removed, and emits the event. `before` is the instance's previous
     /// state.
-    fn override_changed(
+    pub(super) fn override_changed(
         &mut self,
         at: At,
         key: &InstanceKey,

@@ -27,6 +27,8 @@ impl Catalog {
             Command::ClearEvictionOverride(c) => {
                 (apps(&c.scope), "ended the override of evictions".into())
             }
+            Command::DrainHost(c) => (c.host.to_smolstr(), "drained this host".into()),
+            Command::ResumeHost(c) => (c.host.to_smolstr(), "resumed this host".into()),
             Command::SetVoters(c) => {
                 ("cluster".into(), format_smolstr!("set the number of voters to {}", c.count))
             }

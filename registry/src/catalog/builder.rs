@@ -149,6 +149,9 @@ impl CatalogBuilder {
                 catalog.has_scope(&scope)
                     && catalog.insert_eviction_override(scope, value).is_none()
             }
+            Record::HostDrain { host, value } => {
+                catalog.set_host_drain(&host, Some(value)).is_none()
+            }
             Record::Kept { key, part, value } => {
                 catalog.insert_cached_response(key, part, value).is_none()
             }
@@ -237,6 +240,7 @@ impl CatalogBuilder {
             ..self.catalog
         };
         catalog.remove_persistent_workers();
+        catalog.agents = catalog.recomputed_agents();
         catalog.ledger = catalog.recomputed_ledger();
         catalog
     }

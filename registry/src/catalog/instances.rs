@@ -122,6 +122,7 @@ impl Catalog {
         self.store_renewed_session(at, session, value, events);
         if !is_private {
             self.attach_to_session(session, &c.key);
+            self.inherit_drain(&c.key, session);
         }
         let instance = Instance {
             profile: c.profile,

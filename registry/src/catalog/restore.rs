@@ -226,6 +226,9 @@ impl Restorer {
             Record::EvictionOverride { scope, value } => {
                 Record::EvictionOverride { scope, value: Override { revision, ..value } }
             }
+            Record::HostDrain { host, value } => {
+                Record::HostDrain { host, value: Override { revision, ..value } }
+            }
             Record::Token { .. } if !self.restore.keeps_tokens => return None,
             Record::Token { name, value } => {
                 let value = Token { revision, restricted_at: revision, ..Token::clone(&value) };

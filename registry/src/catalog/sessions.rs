@@ -3,7 +3,7 @@
 
 use roster_probes::sometimes;
 
-use super::{ApplyResult, At, Catalog, Session};
+use super::{ApplyResult, At, Catalog};
 use crate::command::{
     CloseSession, Evict, OpenSession, Refusal, Removed, SessionOpened, SessionsChanged,
 };
@@ -18,13 +18,20 @@ impl Catalog {
         c: &OpenSession,
         events: &mut Vec<Event>,
     ) -> SessionOpened {
-        let session = self.next_session();
+        let resumed = self.resumed_by(c, self.touched.author.as_ref());
+        sometimes!(resumed.is_some() && resumed == c.resumes, "an agent resumed its session");
+        sometimes!(
+            resumed.is_some() && resumed != c.resumes,
+            "an agent found its restored session"
+        );
+        let session = resumed.unwrap_or_else(|| self.next_session());
         let ttl_ms = c.ttl_ms.unwrap_or(TTL_MS_DEFAULT);
-        let mut value = Session::of_ttl(ttl_ms).named(c.name.clone());
+        let value = self.sessions.get(&session).cloned().unwrap_or_default();
+        let mut value = value.named(c.name.clone(), c.host.as_deref().cloned());
+        value.set_ttl_ms(ttl_ms);
         value.touched = at.revision;
         value.token.clone_from(&self.touched.author);
-        self.insert_session(session, value);
-        events.push(Event::SessionPut { session, ttl_ms, touched: at.revision });
+        self.renew_session(at, session, value, events);
         SessionOpened { session, ttl_ms }
     }
 

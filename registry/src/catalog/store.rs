@@ -16,8 +16,8 @@ use crate::eviction::{EvictionMode, Scope, SelfPreservation};
 use crate::instance_profile::Shapes;
 use crate::lock::{LockQueue, LockRequest};
 use crate::names::{
-    AppName, DocumentName, IdempotencyKey, InstanceKey, LockKey, Revision, SessionId, ShardId,
-    ShardSetName, TokenName,
+    AppName, DocumentName, HostName, IdempotencyKey, InstanceKey, LockKey, Revision, SessionId,
+    ShardId, ShardSetName, TokenName,
 };
 use crate::quota::Usage;
 use crate::records::kind;
@@ -301,11 +301,15 @@ impl Catalog {
     pub(super) fn insert_session(&mut self, id: SessionId, session: Session) {
         self.hash.add_session(id, &session);
         let (suspect, size) = (session.suspect, Usage::of_session(&session));
+        let host = session.host().map(|host| host.name.clone());
         let old = self.sessions.insert(id, session);
         match &old {
             Some(old) => self.hash.subtract_session(id, old),
-            None if size.objects > 0 => self.charge_session(id, Usage::default(), size),
-            None => {}
+            None => self.agents.extend(host.map(|host| (host, id))),
+        }
+        let old_size = old.as_ref().map(Usage::of_session).unwrap_or_default();
+        if old_size != size {
+            self.charge_session(id, old_size, size);
         }
         if suspect != old.is_some_and(|old| old.suspect) {
             self.count_suspect(id, suspect);
@@ -332,6 +336,9 @@ impl Catalog {
         let old = self.sessions.remove(&id)?;
         self.hash.subtract_session(id, &old);
         self.charge(old.token.as_ref(), Usage::of_session(&old), Usage::default());
+        if let Some(host) = old.host() {
+            self.agents.remove(&(host.name.clone(), id));
+        }
         if old.suspect {
             self.count_suspect(id, false);
         }
@@ -359,6 +366,24 @@ impl Catalog {
         self.charge(old.token.as_ref(), Usage::of_override(key, &old), Usage::default());
         self.move_timer(old.expires_at_ms, None, || Timer::Override(key.clone()));
         Some(old)
+    }
+
+    /// Replaces the drain of a host, or removes it. Returns the previous one.
+    pub(super) fn set_host_drain(
+        &mut self,
+        host: &HostName,
+        value: Option<Override>,
+    ) -> Option<Override> {
+        let old = self.host_drains.remove(host);
+        self.hash.change(kind::HOST_DRAIN, host, old.as_ref(), value.as_ref());
+        if let Some(old) = &old {
+            self.charge(old.token.as_ref(), Usage::of_host_drain(host, old), Usage::default());
+        }
+        if let Some(value) = value {
+            self.charge(value.token.as_ref(), Usage::default(), Usage::of_host_drain(host, &value));
+            self.host_drains.insert(host.clone(), value);
+        }
+        old
     }
 
     /// Stores an operator's decision to allow or suspend the evictions in `scope` (all apps or
@@ -557,6 +582,10 @@ impl Catalog {
         let eviction_overrides = self.eviction_overrides.iter().map(|(scope, value)| {
             Record::EvictionOverride { scope: scope.clone(), value: value.clone() }
         });
+        let host_drains = self
+            .host_drains
+            .iter()
+            .map(|(host, value)| Record::HostDrain { host: host.clone(), value: value.clone() });
         let tokens = self
             .access
             .tokens
@@ -572,6 +601,7 @@ impl Catalog {
             .chain(locks)
             .chain(preserved_scopes)
             .chain(eviction_overrides)
+            .chain(host_drains)
             .chain(cached)
             .chain(tokens)
             .chain(session_key)

@@ -19,7 +19,9 @@ use crate::limits::{
     QUOTA_SHARD_SETS_DEFAULT, TTL_MS_PERSISTENT,
 };
 use crate::lock::LockRequest;
-use crate::names::{AppName, DocumentName, InstanceId, InstanceKey, LockKey, SessionId, TokenName};
+use crate::names::{
+    AppName, DocumentName, HostName, InstanceId, InstanceKey, LockKey, SessionId, TokenName,
+};
 use crate::quota::{Quota, Usage};
 
 /// Memory of an object without its texts, in bytes.
@@ -82,8 +84,16 @@ impl Usage {
         if session.is_private() {
             Self::default()
         } else {
-            Self::of_object(OBJECT_BYTES + session.name().len())
+            let host = session.host().map_or(0, |host| {
+                let texts = host.address.len() + host.version.len() + host.zone.len();
+                OBJECT_BYTES + host.name.as_str().len() + texts
+            });
+            Self::of_object(OBJECT_BYTES + session.name().len() + host)
         }
+    }
+
+    pub(super) fn of_host_drain(host: &HostName, value: &Override) -> Self {
+        Self::of_object(OBJECT_BYTES + host.as_str().len() + value.reason.len())
     }
 
     pub(super) fn of_lock_request(lock: &LockKey, request: &LockRequest) -> Self {
@@ -295,7 +305,11 @@ impl Catalog {
                 let is_new = self.shard_set(&c.set).is_none();
                 Growth { adds_shard_set: is_new, ..Growth::of(is_new, true) }
             }
-            Command::OpenSession(_) => Growth::of(true, false),
+            Command::OpenSession(c) => Growth::of(self.resumed_by(c, author).is_none(), false),
+            Command::DrainHost(c) => {
+                let old = self.host_drain(&c.host).map(|old| (&old.token, old.reason.len()));
+                replacing(old, c.reason.len())
+            }
             _ => Growth::default(),
         }
     }
@@ -349,6 +363,9 @@ impl Catalog {
         }
         for (key, value) in &self.overrides {
             add(value.token.as_ref(), Usage::of_override(key, value));
+        }
+        for (host, value) in &self.host_drains {
+            add(value.token.as_ref(), Usage::of_host_drain(host, value));
         }
         for cached in self.cached_responses.values() {
             add(cached.token.as_ref(), Usage::of_response(cached));

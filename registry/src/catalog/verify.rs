@@ -19,6 +19,9 @@ impl Catalog {
     pub fn verify(&self) -> Result<(), Inconsistent> {
         self.verify_records()?;
         self.verify_instances()?;
+        check(self.agents == self.recomputed_agents(), || {
+            "the hosts do not match the sessions".into()
+        })?;
         check(self.ledger == self.recomputed_ledger(), || {
             format!("the usage of the tokens does not match the records: {:?}", self.ledger)
         })?;

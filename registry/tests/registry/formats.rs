@@ -463,8 +463,7 @@ fn the_bytes_of_lock_commands() {
 fn the_bytes_of_locks_and_their_hash() {
     let mut catalog = Catalog::default();
     let stamp = Stamp { cluster_ms: 1_000, wall_ms: 1_700_000_000_000 };
-    let open =
-        || Command::OpenSession(OpenSession { ttl_ms: None, name: "".into(), request: None });
+    let open = || Command::OpenSession(OpenSession::default());
     let commands = [
         open(),
         open(),

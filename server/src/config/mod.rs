@@ -260,7 +260,7 @@ impl Settings {
                 threshold_percent: self.self_preservation_threshold()?,
                 app_threshold_percent: self.self_preservation_app_threshold()?,
                 window_ms: millis(self.self_preservation_window()?),
-                min_instances: self.self_preservation_min_instances()?,
+                min_sessions: self.self_preservation_min_sessions()?,
                 evict_within_ms: millis(self.self_preservation_evict_within()?),
                 ..SelfPreservationSettings::default()
             },

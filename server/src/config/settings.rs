@@ -203,9 +203,9 @@ settings! {
     self_preservation_app_threshold: u64 as "PERCENT" = 50, between(1, 100);
     /// Period over which expired instances are counted for the self-preservation thresholds
     self_preservation_window: Span as "DURATION" = "1m", duration_in("1s", Some("24h"));
-    /// Number of an app's instances that may always expire without starting self-preservation. For
-    /// the whole cluster, the number is three times this
-    self_preservation_min_instances: u64 as "INSTANCES" = 10, at_least(0);
+    /// Number of sessions with instances of one app that may always expire without starting
+    /// self-preservation. For the whole cluster, the number is three times this
+    self_preservation_min_sessions: u64 as "SESSIONS" = 10, at_least(0);
     /// Period over which self-preservation spreads the removal of expired instances
     self_preservation_evict_within: Span as "DURATION" = "15m", duration_in("1s", Some("24h"));
 

@@ -186,7 +186,7 @@ mod tests {
                 // With these settings, every expired session is evicted immediately.
                 self_preservation: EvictionPolicy::new(
                     SelfPreservationSettings {
-                        min_instances: 1_000,
+                        min_sessions: 1_000,
                         ..SelfPreservationSettings::default()
                     },
                     0,
@@ -303,7 +303,7 @@ mod tests {
     fn a_session_that_only_others_kept_alive_may_belong_to_an_unreachable_node() {
         let mut catalog = Catalog::default();
         let at = At { revision: Revision(1), term: 1, stamp: Stamp::default() };
-        let open = OpenSession { ttl_ms: None, name: "".into(), request: None };
+        let open = OpenSession::default();
         catalog.apply(at, Command::OpenSession(open));
         let table = LeaseTable::start_filling(2, 500);
         assert!(table.fill(S, TTL, Revision(1)));
@@ -375,7 +375,8 @@ mod tests {
             catalog.apply(at, command).0.result.expect("not refused");
         };
         for _ in 0..20 {
-            let open = OpenSession { ttl_ms: Some(15_000), name: "one".into(), request: None };
+            let open =
+                OpenSession { ttl_ms: Some(15_000), name: "one".into(), ..OpenSession::default() };
             apply(Command::OpenSession(open));
         }
         let mut ttl_ms = 0;

@@ -846,7 +846,7 @@ mod tests {
         let folder = tempfile::tempdir().expect("a folder");
         let held = BlockingObserver { leases: Arc::new(Leases::new()), held: Arc::default() };
         let leader = Arc::new(single_node(&held, folder.path()).await);
-        let open = OpenSession { ttl_ms: None, name: "s".into(), request: None };
+        let open = OpenSession { name: "s".into(), ..OpenSession::default() };
         let open = EncodedCommand::new(&Command::OpenSession(open)).expect("it is small");
         let opened = leader.propose(vec![open.clone()]).await;
         let [Proposed::Decided(opened)] = opened.as_slice() else { panic!("{opened:?}") };
@@ -896,7 +896,11 @@ mod tests {
         let leader = single_node(&held, folder.path()).await;
         let encoded = |command| EncodedCommand::new(&command).expect("it is small");
         let open = |ttl_ms| {
-            encoded(Command::OpenSession(OpenSession { ttl_ms, name: "s".into(), request: None }))
+            encoded(Command::OpenSession(OpenSession {
+                ttl_ms,
+                name: "s".into(),
+                ..OpenSession::default()
+            }))
         };
         let raw = |bytes: Vec<u8>| EncodedCommand::from_bytes(bytes.into());
         let upgrade = Command::RaiseLevel(RaiseLevel { level: LEVEL + 1 });

@@ -239,7 +239,7 @@ mod tests {
     }
 
     fn open_named() -> Command {
-        Command::OpenSession(OpenSession { ttl_ms: None, name: "s".into(), request: None })
+        Command::OpenSession(OpenSession { name: "s".into(), ..OpenSession::default() })
     }
 
     fn deregister(id: &str) -> Command {

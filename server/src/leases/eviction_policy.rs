@@ -13,9 +13,9 @@
 //!
 //! - **By percentage.** More than a set percentage of one app's instances, or of all instances, is
 //!   lost: evicted within the configured time window, or expired now. Deregistered instances do not
-//!   count, nor those whose eviction an operator allowed. A loss of only a few instances never
-//!   counts, whatever its percentage: an app with three instances loses a third of them with one
-//!   machine.
+//!   count, nor those whose eviction an operator allowed. A loss of only a few sessions never
+//!   counts, whatever its percentage: one machine takes a third of an app with three instances
+//!   with it, and all the instances on the session of its agent.
 //! - **By node.** The leader cannot reach a member. Clients that send their heartbeats to this
 //!   member may be alive, so sessions whose last heartbeat came through it are kept until one TTL
 //!   after it is back, even if they are a small share of their app.
@@ -45,7 +45,7 @@
 //! heartbeat came through one node. The expired sessions of a scope in self-preservation are
 //! evicted at a steady rate, the last one after the configured time. All other sessions are evicted
 //! at the ordinary rate, the general limit on evictions per second. While the whole registry is in
-//! self-preservation, apps that lost only a few instances still have them evicted immediately, but
+//! self-preservation, apps that lost only a few sessions still have them evicted immediately, but
 //! only up to a limit for all apps together: one lost instance in each of many tiny apps is a mass
 //! loss too. Apps with a mass loss of their own are also limited to their own rate, or the rate for
 //! the large apps would empty the small ones within seconds.
@@ -191,7 +191,32 @@ struct ScopeInSelfPreservation {
     is_hidden: bool,
 }
 
-/// Counts of expired and recently evicted instances, for one app or for the whole registry.
+/// What one app, or the whole registry, has lost. The instances tell how much is at stake, and the
+/// sessions how many clients have fallen silent.
+#[derive(Clone, Debug)]
+struct Lost {
+    instances: Losses,
+    sessions: Losses,
+}
+
+impl Lost {
+    fn new(window_ms: u64) -> Self {
+        Self { instances: Losses::new(window_ms), sessions: Losses::new(window_ms) }
+    }
+
+    /// Counts a session with this number of instances.
+    fn count(&mut self, instances: u64, count: impl Fn(&mut Losses, u64)) {
+        count(&mut self.instances, instances);
+        count(&mut self.sessions, instances.min(1));
+    }
+
+    fn pass(&mut self, now: u64) {
+        self.instances.removed.pass(now);
+        self.sessions.removed.pass(now);
+    }
+}
+
+/// Counts of expired and recently evicted instances, or of their sessions.
 #[derive(Clone, Debug)]
 struct Losses {
     /// Number of instances of expired sessions, excluding sessions attributed to an unreachable
@@ -243,15 +268,15 @@ pub struct EvictionPolicy {
     waiting: EvictionQueue,
     /// Sessions chosen for eviction whose outcome is not known yet.
     under_way: BTreeMap<SessionId, ProposedEviction>,
-    of_all: Losses,
+    of_all: Lost,
     /// Losses by app. Sessions without instances are under `None` and count as 1 each.
-    of_apps: BTreeMap<Option<AppName>, Losses>,
+    of_apps: BTreeMap<Option<AppName>, Lost>,
     /// Apps that may have to enter self-preservation, usually because more of their instances
     /// expired since the last check.
     apps_to_check: BTreeSet<AppName>,
     preserved_scopes: BTreeMap<Scope, ScopeInSelfPreservation>,
     /// Recent evictions that bypassed the self-preservation of the whole registry because their
-    /// apps had lost only a few instances. Counted because their total is limited.
+    /// apps had lost only a few sessions. Counted because their total is limited.
     small_losses: Window,
     overrides: BTreeMap<Scope, EvictionMode>,
     faults: BTreeMap<NodeId, Fault>,
@@ -284,7 +309,7 @@ impl EvictionPolicy {
             pending: BTreeMap::new(),
             waiting: EvictionQueue::default(),
             under_way: BTreeMap::new(),
-            of_all: Losses::new(settings.window_ms),
+            of_all: Lost::new(settings.window_ms),
             of_apps: BTreeMap::new(),
             apps_to_check: BTreeSet::new(),
             preserved_scopes: BTreeMap::new(),
@@ -414,7 +439,7 @@ impl EvictionPolicy {
             }
         }
         if gate.single {
-            self.small_losses.take_back(weight);
+            self.small_losses.take_back(1);
         }
         self.update_losses(&expired, |losses, count| {
             losses.under_way -= count;
@@ -474,11 +499,11 @@ impl EvictionPolicy {
         if !expired.may_preserve {
             return;
         }
-        count(&mut self.of_all, expired.instances());
+        self.of_all.count(expired.instances(), &count);
         let window_ms = self.settings.window_ms;
         let mut update = |app: Option<&AppName>, instances| {
-            let losses = self.of_apps.entry(app.cloned()).or_insert_with(|| Losses::new(window_ms));
-            count(losses, instances);
+            let lost = self.of_apps.entry(app.cloned()).or_insert_with(|| Lost::new(window_ms));
+            lost.count(instances, &count);
         };
         if expired.instances_by_app.is_empty() {
             update(None, 1);
@@ -493,7 +518,7 @@ impl EvictionPolicy {
     /// Starts and ends self-preservation for apps, nodes and the whole registry. Returns these
     /// changes.
     pub fn update_scopes(&mut self, sizes: &impl InstanceCounts, now: u64) -> Vec<Transition> {
-        self.of_all.removed.pass(now);
+        self.of_all.pass(now);
         let mut transitions = self.enter(sizes, now);
         if now >= self.exit_checked_at + EXIT_CHECK_EVERY_MS {
             self.exit_checked_at = now;
@@ -507,9 +532,9 @@ impl EvictionPolicy {
     /// towards self-preservation.
     fn pass(&mut self, now: u64) {
         self.small_losses.pass(now);
-        self.of_apps.retain(|_, losses| {
-            losses.removed.pass(now);
-            !losses.is_empty()
+        self.of_apps.retain(|_, lost| {
+            lost.pass(now);
+            !lost.instances.is_empty()
         });
     }
 
@@ -540,13 +565,11 @@ impl EvictionPolicy {
         if self.is_eviction_allowed(scope) {
             return false;
         }
-        let (lost, min_instances) = (self.lost(scope), self.min_instances(scope));
-        match self.threshold_percent(scope) {
-            Some(percent) => {
-                lost > min_instances && lost * 100 > percent * self.total(scope, sizes)
-            }
-            None => lost > min_instances,
-        }
+        let is_many = self.lost(scope, |lost| &lost.sessions) > self.min_sessions(scope);
+        let is_exceeded = |percent: u64| {
+            self.lost(scope, |lost| &lost.instances) * 100 > percent * self.total(scope, sizes)
+        };
+        is_many && self.threshold_percent(scope).is_none_or(is_exceeded)
     }
 
     fn leave(&mut self, sizes: &impl InstanceCounts, now: u64) -> Vec<Transition> {
@@ -585,20 +608,25 @@ impl EvictionPolicy {
         if self.is_eviction_allowed(scope) {
             return Some(SelfPreservationEnd::Released);
         }
-        let (lost, weight) = (self.lost(scope), self.weight(scope));
-        let (total, half_exempt) = (self.total(scope, sizes), self.min_instances(scope) / 2);
+        let (lost, weight) = (self.lost(scope, |lost| &lost.instances), self.weight(scope));
+        let is_many = self.lost(scope, |lost| &lost.sessions) > self.min_sessions(scope) / 2;
+        let total = self.total(scope, sizes);
         let percent = self.threshold_percent(scope).unwrap_or(0);
         let back_and_empty = self.is_back_and_empty(scope);
         let preserved = self.preserved_scopes.get_mut(scope)?;
         preserved.peak = preserved.peak.max(preserved.removed + weight);
         preserved.total = preserved.total.max(total);
-        if lost > half_exempt && lost * 200 > percent * preserved.total {
+        if is_many && lost * 200 > percent * preserved.total {
             preserved.quiet_since = None;
             return None;
         }
         let quiet_since = *preserved.quiet_since.get_or_insert(now);
         let quiet = now >= quiet_since + self.settings.window_ms;
-        (quiet || back_and_empty).then_some(if preserved.recovered >= preserved.removed {
+        // Not all who are gone were counted: an earlier leader may have evicted them, or an operator.
+        let live = scope.app().map_or_else(|| sizes.instances(), |app| sizes.instances_of(app));
+        let not_back = preserved.peak.saturating_sub(preserved.recovered);
+        let gone = preserved.total.saturating_sub(live).min(not_back).max(preserved.removed);
+        (quiet || back_and_empty).then_some(if preserved.recovered >= gone {
             SelfPreservationEnd::Recovered
         } else {
             SelfPreservationEnd::Evicted
@@ -613,20 +641,20 @@ impl EvictionPolicy {
         }
     }
 
-    fn min_instances(&self, scope: &Scope) -> u64 {
+    fn min_sessions(&self, scope: &Scope) -> u64 {
         match scope {
-            Scope::All => self.settings.min_instances_of_all(),
-            Scope::App(_) | Scope::Node(_) => self.settings.min_instances,
+            Scope::All => self.settings.min_sessions_of_all(),
+            Scope::App(_) | Scope::Node(_) => self.settings.min_sessions,
         }
     }
 
     /// Returns the size of the loss that decides whether self-preservation starts. For an app or
-    /// the whole registry, it counts expired and recently evicted instances. For a node, it counts
-    /// the silent sessions that are blamed on the node's outage.
-    fn lost(&self, scope: &Scope) -> u64 {
+    /// the whole registry, it counts what is expired or was recently evicted, in a `unit`. For a node,
+    /// it counts the silent sessions that are blamed on the node's outage.
+    fn lost(&self, scope: &Scope, unit: fn(&Lost) -> &Losses) -> u64 {
         match scope {
-            Scope::All => self.of_all.lost().saturating_sub(self.expired_and_allowed()),
-            Scope::App(app) => self.losses(app).map_or(0, Losses::lost),
+            Scope::All => unit(&self.of_all).lost().saturating_sub(self.expired_and_allowed(unit)),
+            Scope::App(app) => self.losses(app).map_or(0, |lost| unit(lost).lost()),
             Scope::Node(node) => self.faults.get(node).map_or(0, |fault| match fault.back {
                 Some(_) => fault.sessions,
                 None if fault.sessions == 0 => 0,
@@ -640,10 +668,10 @@ impl EvictionPolicy {
     fn weight(&self, scope: &Scope) -> u64 {
         match scope {
             Scope::All => {
-                let without = self.of_apps.get(&None).map_or(0, |losses| losses.overdue);
-                self.of_all.overdue + without
+                let without = self.of_apps.get(&None).map_or(0, |lost| lost.instances.overdue);
+                self.of_all.instances.overdue + without
             }
-            Scope::App(app) => self.losses(app).map_or(0, |losses| losses.overdue),
+            Scope::App(app) => self.losses(app).map_or(0, |lost| lost.instances.overdue),
             Scope::Node(node) => {
                 self.faults.get(node).map_or(0, |fault| fault.instances.max(fault.sessions))
             }
@@ -652,15 +680,15 @@ impl EvictionPolicy {
 
     fn total(&self, scope: &Scope, sizes: &impl InstanceCounts) -> u64 {
         match scope {
-            Scope::All | Scope::Node(_) => self.of_all.out_of(sizes.instances()),
+            Scope::All | Scope::Node(_) => self.of_all.instances.out_of(sizes.instances()),
             Scope::App(app) => {
                 let live = sizes.instances_of(app);
-                self.losses(app).map_or(live, |losses| losses.out_of(live))
+                self.losses(app).map_or(live, |lost| lost.instances.out_of(live))
             }
         }
     }
 
-    fn losses(&self, app: &AppName) -> Option<&Losses> {
+    fn losses(&self, app: &AppName) -> Option<&Lost> {
         self.of_apps.get(&Some(app.clone()))
     }
 
@@ -724,9 +752,9 @@ impl EvictionPolicy {
         let own = group.app.clone().map(Scope::App);
         let by_node = group.fault_of.map(Scope::Node);
         let is_single = || {
-            let lost = self.of_apps.get(&group.app).map_or(0, Losses::lost);
-            lost <= self.settings.min_instances
-                && self.small_losses.sum() < self.settings.min_instances_of_all()
+            let lost = self.of_apps.get(&group.app).map_or(0, |lost| lost.sessions.lost());
+            lost <= self.settings.min_sessions
+                && self.small_losses.sum() < self.settings.min_sessions_of_all()
         };
         own.iter().chain(&by_node).all(holds_one)
             && (group.fault_of.is_some() || holds_one(&Scope::All) || is_single())
@@ -778,7 +806,7 @@ impl EvictionPolicy {
             }
         }
         if gate.single {
-            self.small_losses.add(now, weight);
+            self.small_losses.add(now, 1);
         }
         self.update_losses(&expired, |losses, count| {
             losses.under_way += count;
@@ -819,16 +847,15 @@ impl EvictionPolicy {
     }
 
     /// Returns whether a session may bypass the self-preservation of the whole registry. It may if
-    /// each of its apps has lost only a few instances, and not too many evictions have bypassed it
+    /// each of its apps has lost only a few sessions, and not too many evictions have bypassed it
     /// recently.
     fn is_single(&self, pending: &PendingEviction) -> bool {
         let is_small = |app: Option<&AppName>| {
-            let lost = self.of_apps.get(&app.cloned()).map_or(0, Losses::lost);
-            lost <= self.settings.min_instances
+            let lost = self.of_apps.get(&app.cloned()).map_or(0, |lost| lost.sessions.lost());
+            lost <= self.settings.min_sessions
         };
         pending.expired.apps().all(is_small)
-            && self.small_losses.sum() + pending.expired.weight()
-                <= self.settings.min_instances_of_all()
+            && self.small_losses.sum() < self.settings.min_sessions_of_all()
     }
 
     /// Returns up to `limit` changes to the sessions' `suspect` flags in the replicated state. The
@@ -899,7 +926,7 @@ struct Gate {
     /// limit.
     scopes: Vec<(Scope, u64)>,
     /// True if the session bypasses the self-preservation of the whole registry because its apps
-    /// have lost only a few instances.
+    /// have lost only a few sessions.
     single: bool,
     /// True if the eviction counts towards the thresholds for self-preservation. False if an
     /// operator allowed it, or if self-preservation is off for the session.

@@ -28,7 +28,7 @@ fn id(index: u64) -> LogId {
 /// Returns an entry whose command is padded with `text_bytes` non-zero bytes.
 fn entry(index: u64, text_bytes: usize) -> Entry {
     let name = "x".repeat(text_bytes).into();
-    let command = Command::OpenSession(OpenSession { ttl_ms: None, name, request: None });
+    let command = Command::OpenSession(OpenSession { name, ..OpenSession::default() });
     let command = EncodedCommand::new(&command).expect("it is small");
     let stamp = Stamp { cluster_ms: index, wall_ms: 2 * index };
     Entry { log_id: id(index), payload: EntryPayload::Normal(Proposal { stamp, command }) }

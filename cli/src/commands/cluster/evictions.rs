@@ -110,8 +110,8 @@ fn status_text(status: &SelfPreservationStatus, style: TableStyle) -> String {
         threshold_percent,
         app_threshold_percent,
         window,
-        min_instances,
-        min_instances_of_all,
+        min_sessions,
+        min_sessions_of_all,
         evict_within,
         eviction_rate,
     } = &status.settings;
@@ -146,8 +146,8 @@ fn status_text(status: &SelfPreservationStatus, style: TableStyle) -> String {
     }
     text + &format!(
         "\n\nself-preservation starts if, within {window}, more than {threshold_percent} % of all \
-         instances (more than {min_instances_of_all})\nor {app_threshold_percent} % of an app's instances (more \
-         than {min_instances}) expire; they are then evicted over {evict_within},\notherwise at up to {eviction_rate} per \
+         instances (on more than {min_sessions_of_all} sessions)\nor {app_threshold_percent} % of an app's instances (on more \
+         than {min_sessions}) expire; they are then evicted over {evict_within},\notherwise at up to {eviction_rate} per \
          second"
     )
 }
@@ -213,8 +213,8 @@ mod tests {
     #[test]
     fn active_scopes_and_overrides_are_shown() {
         let status = json!({
-            "settings": {"threshold_percent": 25, "app_threshold_percent": 50, "window": "1m", "min_instances": 10,
-                         "min_instances_of_all": 30, "evict_within": "15m", "eviction_rate": 10_000},
+            "settings": {"threshold_percent": 25, "app_threshold_percent": 50, "window": "1m", "min_sessions": 10,
+                         "min_sessions_of_all": 30, "evict_within": "15m", "eviction_rate": 10_000},
             "scopes": [{"scope": "app", "app": "pay", "since": "2026-11-21T20:36:19.350Z",
                         "missing": 900, "of": 1_000, "evictions_per_minute": 60.0, "revision": 7}],
             "overrides": [{"scope": "all", "mode": "suspend", "reason": "network work",

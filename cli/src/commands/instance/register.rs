@@ -268,7 +268,7 @@ impl Register {
         let stop = shutdown::on_signal().map_err(CommandError::Signals)?;
         let ttl = self.ttl.map_or(KEPT_TTL, |Span(ttl)| ttl);
         let name = format!("roster instance register, pid {}", std::process::id());
-        let settings = SessionSettings { name, ttl: Some(ttl) };
+        let settings = SessionSettings { name, ttl: Some(ttl), ..Default::default() };
         let session = self.target.client()?.keep_session(&settings).await?;
         let mut kept = tokio::select! {
             registered = self.register_all(file, Some(session.id())) => registered,

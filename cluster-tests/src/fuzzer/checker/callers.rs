@@ -27,6 +27,11 @@ pub(super) struct Callers {
 }
 
 impl Callers {
+    fn surveyed(&mut self, node: Host, sent: Duration, has_answered: bool) {
+        let times = self.works.entry(node).or_default();
+        *times = has_answered.then(|| (times.map_or(sent, |(since, _)| since), sent));
+    }
+
     /// Returns the nodes that have worked for [`BEHIND_MAX`], if they are most of all that there ever
     /// were. A lease is long enough to pass over two others.
     fn majority(&self) -> Option<BTreeSet<Host>> {
@@ -43,9 +48,16 @@ impl Callers {
 impl Checker {
     /// Records whether a node has answered the read that was `sent` then.
     pub fn surveyed(&self, node: Host, sent: Duration, has_answered: bool) {
-        let mut seen = self.0.lock();
-        let times = seen.callers.works.entry(node).or_default();
-        *times = has_answered.then(|| (times.map_or(sent, |(since, _)| since), sent));
+        self.0.lock().callers.surveyed(node, sent, has_answered);
+    }
+
+    /// The same for a read from the host of an agent.
+    pub fn surveyed_from(&self, host: Host, node: Host, sent: Duration, has_answered: bool) {
+        self.0.lock().hosts.entry(host).or_default().surveyed(node, sent, has_answered);
+    }
+
+    pub fn reaches_majority(&self, host: Host) -> bool {
+        self.0.lock().hosts.get(&host).is_some_and(|it| it.majority().is_some())
     }
 
     /// Records that a server stops, since its drain is complete.

@@ -15,8 +15,8 @@ use roster_storage::raft_types::LogId;
 use roster_wire::error::Code;
 
 use crate::fuzzer::model::{
-    Answer, Author, Condition, Entry, Key, Lock, Owner, Patch, Quotas, Record, Records, Register,
-    Repeatable, Reply, Write, document_text, instance_text,
+    Answer, Author, Condition, Entry, Key, Lock, OnHost, Owner, Patch, Quotas, Record, Records,
+    Register, Repeatable, Reply, Write, document_text, instance_text,
 };
 
 pub fn entry(id: LogId, proposal: &Proposal, command: &Command) -> Entry {
@@ -86,8 +86,15 @@ pub fn write(command: &Command) -> Write {
             condition: condition(c.condition),
         },
         Command::OpenSession(c) => {
-            Write::OpenSession { name: c.name.to_string(), ttl_ms: c.ttl_ms }
+            let host = c.host.as_ref().map(|host| OnHost {
+                name: host.name.to_string(),
+                address: host.address.to_string(),
+                resumes: c.resumes.map(|it| it.0),
+            });
+            Write::OpenSession { name: c.name.to_string(), ttl_ms: c.ttl_ms, host }
         }
+        Command::DrainHost(c) => Write::DrainHost(c.host.to_string()),
+        Command::ResumeHost(c) => Write::ResumeHost(c.host.to_string()),
         Command::CloseSession(c) => Write::CloseSession(c.session.0),
         Command::AcquireLock(c) => Write::Acquire {
             lock: lock(&c.lock),

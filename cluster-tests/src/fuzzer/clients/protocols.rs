@@ -119,9 +119,9 @@ impl Program {
     /// Runs an agent for a while, whose services change. It progresses when the cluster has them.
     pub(super) async fn run_agent(&self) -> Option<()> {
         let name = format!("host-{}", self.number);
-        let settings =
-            Settings { name: name.clone(), ip: "192.0.2.3".into(), ttl: Some(TTL), data_dir: None };
-        let agent = Agent::start(self.cluster.clone(), settings).expect("valid settings");
+        let settings = Settings { ttl: Some(TTL), ..Settings::new(&name, "192.0.2.3") };
+        let agent =
+            Agent::start(self.cluster.clone(), settings, Vec::new()).expect("valid settings");
         for _ in 0..fastrand::u8(1..=10) {
             let service = |id: u8| Service {
                 name: "hosted".into(),

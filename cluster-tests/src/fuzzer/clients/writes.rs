@@ -66,7 +66,11 @@ impl Draw {
     }
 
     fn open_session(&self) -> Write {
-        Write::OpenSession { name: SESSION_NAME.into(), ttl_ms: Some(any([1_000, 2_000, 4_000])) }
+        Write::OpenSession {
+            name: SESSION_NAME.into(),
+            ttl_ms: Some(any([1_000, 2_000, 4_000])),
+            host: None,
+        }
     }
 
     pub fn registration(&self, key: Key) -> Register {
@@ -324,7 +328,7 @@ impl Program {
             Write::DeleteDocument { key, condition } => {
                 on(Method::DELETE, document(key), *condition)
             }
-            Write::OpenSession { name, ttl_ms } => self
+            Write::OpenSession { name, ttl_ms, .. } => self
                 .request(Method::POST, "/v1/sessions")
                 .json(json!({"name": name, "ttl": millis(*ttl_ms)})),
             Write::CloseSession(session) => {

@@ -113,8 +113,11 @@ pub enum Write {
     OpenSession {
         name: String,
         ttl_ms: Option<u64>,
+        host: Option<super::OnHost>,
     },
     CloseSession(u64),
+    DrainHost(String),
+    ResumeHost(String),
     Acquire {
         lock: Lock,
         by: Owner,

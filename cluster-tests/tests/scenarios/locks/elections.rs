@@ -24,7 +24,11 @@ fn candidate(cluster: &Cluster, host: Host, value: &'static str) -> Process {
     simulator::spawn(host, value, move || {
         let client = Client::new(&endpoints).expect("a client");
         async move {
-            let session = SessionSettings { name: value.into(), ttl: Some(Duration::from_secs(2)) };
+            let session = SessionSettings {
+                name: value.into(),
+                ttl: Some(Duration::from_secs(2)),
+                ..Default::default()
+            };
             let elected = client.lead_unless("scheduler", &session, value, pending::<Error>());
             elected.await.expect("it is elected").lost().await;
             Exit::Code(1)
@@ -36,7 +40,8 @@ fn candidate(cluster: &Cluster, host: Host, value: &'static str) -> Process {
 async fn a_leader_learns_that_it_was_deposed_although_it_began_to_ask_during_an_outage() {
     let cluster = three_nodes().start().await;
     let client = Client::new(&cluster.endpoints(0)).expect("a client");
-    let session = SessionSettings { name: "a".into(), ttl: Some(10 * EVENT_TIMEOUT) };
+    let session =
+        SessionSettings { name: "a".into(), ttl: Some(10 * EVENT_TIMEOUT), ..Default::default() };
     let elected = client.lead_unless("scheduler", &session, "a", pending::<Error>());
     let mut elected = elected.await.expect("it is elected");
     cluster.network().cut([(1, 2), (1, 3), (2, 3)]);

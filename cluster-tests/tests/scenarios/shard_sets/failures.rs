@@ -84,7 +84,7 @@ struct Scenario {
 impl Scenario {
     async fn begin() -> Self {
         // Self-preservation would delay the evictions that the test waits for.
-        let cluster = three_nodes().set("--self-preservation-min-instances", "1000").start().await;
+        let cluster = three_nodes().set("--self-preservation-min-sessions", "1000").start().await;
         let client = cluster.client();
         let leader = client.at(cluster.leader().await);
         leader.put(&format!("/v1/apps/{WORKERS_APP}"), &serde_json::json!({})).await.expect("made");

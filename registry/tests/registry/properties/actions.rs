@@ -338,9 +338,11 @@ impl World {
                 Command::Release(self.release(set, worker, waiting, &shards))
             }
             Kind::Rebalance { sets } => Command::Rebalance(Rebalance { sets }),
-            Kind::Open { request } => {
-                Command::OpenSession(OpenSession { ttl_ms: None, name: "host".into(), request })
-            }
+            Kind::Open { request } => Command::OpenSession(OpenSession {
+                name: "host".into(),
+                request,
+                ..OpenSession::default()
+            }),
             Kind::Close { session } => {
                 let session = self.session(session).unwrap_or_default();
                 Command::CloseSession(CloseSession { session })

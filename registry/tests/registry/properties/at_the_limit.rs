@@ -20,7 +20,7 @@ fn at(revision: u64) -> At {
 
 fn full_session() -> (Catalog, u64) {
     let mut catalog = Catalog::default();
-    let open = OpenSession { ttl_ms: None, name: "host".into(), request: None };
+    let open = OpenSession { name: "host".into(), ..OpenSession::default() };
     catalog.apply(at(1), Command::OpenSession(open));
     for n in 0..SESSION_ATTACHMENTS_MAX as u64 {
         let (outcome, _) = catalog.apply(at(n + 2), Command::Register(on_session_1(n)));
@@ -70,7 +70,7 @@ fn answers_to_request_keys_are_kept_up_to_a_limit() {
     let open = |key: &str| {
         let request = Request { key: key.parse().expect("a key"), digest: (1, 1), part: 0 };
         let request = Some(request);
-        Command::OpenSession(OpenSession { ttl_ms: None, name: "host".into(), request })
+        Command::OpenSession(OpenSession { name: "host".into(), request, ..OpenSession::default() })
     };
     let mut catalog = Catalog::default();
     let first = catalog.apply(at(1), open("K")).0;
@@ -294,7 +294,7 @@ fn lock_request(name: &str, session: u64, owner: u64, mode: Mode) -> Command {
 fn sessions(count: u64) -> Catalog {
     let mut catalog = Catalog::default();
     for n in 1..=count {
-        let open = OpenSession { ttl_ms: None, name: "host".into(), request: None };
+        let open = OpenSession { name: "host".into(), ..OpenSession::default() };
         catalog.apply(at(n), Command::OpenSession(open));
     }
     catalog

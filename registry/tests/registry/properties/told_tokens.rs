@@ -71,7 +71,7 @@ fn release(fencing_token: Revision) -> Command {
 impl World {
     fn with_a_holder() -> Self {
         let mut world = Self::default();
-        let open = OpenSession { ttl_ms: None, name: "".into(), request: None };
+        let open = OpenSession::default();
         world.apply(Command::OpenSession(open.clone()));
         world.apply(Command::OpenSession(open));
         world.apply(acquire(of_session(1), 9, false));

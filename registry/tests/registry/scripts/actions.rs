@@ -18,7 +18,9 @@
 //! delete-shard-set SET [CONDITION]
 //! release SET worker=W|operator SHARD=TOKEN …
 //! rebalance SET …
-//! open [ttl=] [name=] [REQUEST]
+//! open [ttl=] [name=] [host=NAME [ip=] [version=] [resumes=1]] [REQUEST]
+//! drain-host NAME [reason=]
+//! resume-host NAME
 //! close SESSION
 //! acquire LOCK session=1 [owner=] [shared] [value=] [waits]
 //! leave-queue LOCK session=1 [owner=] [last-request=r3] [if-acquired] [REQUEST]
@@ -56,13 +58,14 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use roster_registry::access::{Digest, Grants};
+use roster_registry::catalog::Host;
 use roster_registry::command::{
     AcquireLock, AppPolicy, Batch, BatchItem, BreakLock, ClearEvictionOverride, ClearOverride,
     CloseSession, Command, CompactRing, Condition, CoveredApps, DeleteApp, DeleteDocument,
-    DeleteRing, DeleteShardSet, DeleteToken, Deregister, Displace, Evict, Eviction, LeaveQueue,
-    MetadataPatch, OpenSession, OverrideState, Patch, Profile, PutApp, PutDocument,
+    DeleteRing, DeleteShardSet, DeleteToken, Deregister, Displace, DrainHost, Evict, Eviction,
+    LeaveQueue, MetadataPatch, OpenSession, OverrideState, Patch, Profile, PutApp, PutDocument,
     PutEvictionOverride, PutOverride, PutRing, PutShardSet, PutToken, RaiseLevel, Rebalance,
-    Register, Release, ReleaseLock, ReleasedBy, Request, SelfPreservationChange,
+    Register, Release, ReleaseLock, ReleasedBy, Request, ResumeHost, SelfPreservationChange,
     SelfPreservationEnd, SetSelfPreservation, SetVoters, ShardSetConfig, StaticShards, Suspect,
     SuspectChange,
 };
@@ -204,7 +207,18 @@ impl<'a> Words<'a> {
                 ttl_ms: self.ms("ttl")?,
                 name: self.value("name").unwrap_or_default().into(),
                 request: self.request()?,
+                host: self.value("host").map(parsed).transpose()?.map(|name| {
+                    let [address, version, zone] = ["ip", "version", "zone"]
+                        .map(|it| self.value(it).unwrap_or_default().into());
+                    Box::new(Host { name, address, version, zone })
+                }),
+                resumes: self.value("resumes").map(parsed).transpose()?,
             }),
+            "drain-host" => Command::DrainHost(DrainHost {
+                host: parsed(self.first()?)?,
+                reason: self.value("reason").unwrap_or_default().into(),
+            }),
+            "resume-host" => Command::ResumeHost(ResumeHost { host: parsed(self.first()?)? }),
             "close" => Command::CloseSession(CloseSession { session: parsed(self.first()?)? }),
             "acquire" => Command::AcquireLock(self.lock_request()?),
             "leave-queue" => Command::LeaveQueue(LeaveQueue {

@@ -113,6 +113,8 @@ fn answer(result: &Result<Reply, Refusal>) -> String {
             format!("suspected changed={changed} dropped={dropped}")
         }
         Ok(Reply::SetSelfPreservation(Effect::Changed)) => "self-preservation set".into(),
+        Ok(Reply::DrainHost(())) => "host drained".into(),
+        Ok(Reply::ResumeHost(())) => "host resumed".into(),
         Ok(Reply::PutEvictionOverride(())) => "eviction override put".into(),
         Ok(Reply::ClearEvictionOverride(Effect::Changed)) => "eviction override cleared".into(),
         Ok(Reply::PutToken(Put { created: true })) => "token created".into(),

@@ -296,9 +296,9 @@ fn a_small_loss_in_each_of_many_apps_is_a_mass_loss_too() {
     names.iter().for_each(|name| world.stop(name, 1));
     world.pass(1_000);
     assert_eq!(world.preserved_scopes(), [Scope::All]);
-    let min_instances = world.self_preservation.settings.min_instances_of_all() as usize;
+    let min_sessions = world.self_preservation.settings.min_sessions_of_all() as usize;
     assert!(
-        (min_instances..min_instances + 3).contains(&world.evicted.len()),
+        (min_sessions..min_sessions + 3).contains(&world.evicted.len()),
         "{}",
         world.evicted.len()
     );
@@ -468,10 +468,32 @@ fn slow(rate: u64) -> SelfPreservationSettings {
 fn a_session_with_most_of_an_app_is_evicted_last() {
     let mut world = World::new(&[("pay", 1_000), ("other", 100_000)]);
     world.stop_session(vec![(app("pay"), 900)], Some(1));
+    world.stop("pay", 10);
+    let is_evicted = |world: &World| world.evicted.iter().any(|(_, it)| it.instances() == 900);
     world.pass(14 * MINUTE);
-    assert_eq!(world.evicted.len(), 0);
+    assert!(!is_evicted(&world));
     world.pass(2 * MINUTE);
-    assert_eq!(world.evicted.len(), 1);
+    assert!(is_evicted(&world));
+}
+
+#[test]
+fn one_host_is_evicted_at_once_however_many_instances_it_has_but_not_many_hosts() {
+    let mut world = World::new(&[("pay", 1_000), ("search", 1_000)]);
+    world.stop_session(vec![(app("pay"), 600), (app("search"), 600)], Some(1));
+    world.pass(100);
+    assert_eq!((world.evicted.len(), world.preserved_scopes()), (1, vec![]));
+    world.pass(2 * MINUTE);
+    (0..11).for_each(|_| world.stop_session(vec![(app("pay"), 30)], Some(1)));
+    world.pass(100);
+    assert_eq!((world.evicted.len(), world.preserved_scopes()), (1, vec![about(Some("pay"))]));
+}
+
+#[test]
+fn what_an_earlier_leader_has_evicted_has_not_recovered() {
+    let mut world = World::new(&[("pay", 100)]);
+    world.self_preservation.resume(Scope::All, Loss { expired: 0, peak: 200, total: 300 }, 0);
+    world.pass(3 * MINUTE);
+    assert_eq!(world.reasons(), [SelfPreservationEnd::Evicted]);
 }
 
 #[test]
@@ -515,7 +537,7 @@ fn evictions_that_were_not_proposed_are_no_loss() {
     let chosen = world.self_preservation.choose_evictions(&mut world.rng, 100);
     assert_eq!(chosen.len(), 10);
     chosen.into_iter().for_each(|session| world.self_preservation.on_not_proposed(session));
-    assert_eq!(world.self_preservation.of_all.lost(), 0);
+    assert_eq!(world.self_preservation.of_all.instances.lost(), 0);
     assert!(world.self_preservation.under_way.is_empty());
 }
 

@@ -5,17 +5,17 @@ use std::borrow::Cow;
 use roster_registry::catalog::{Catalog, State};
 use roster_registry::instance_profile::Metadata;
 use roster_registry::names::Revision;
-use roster_wire::instance::service_id;
 use serde::{Serialize, Serializer};
 use smol_str::{SmolStr, format_smolstr};
 
 use crate::discovery::Member;
+use crate::instance::service_id;
 
 #[cfg(feature = "openapi")]
-use roster_wire::schemas::MetadataText;
+use crate::schemas::MetadataText;
 
 /// The name of the only Consul datacentre that Roster reports.
-pub(crate) const DATACENTER: &str = "dc1";
+pub const DATACENTER: &str = "dc1";
 
 /// Converts between revisions and Consul's indexes.
 ///
@@ -23,13 +23,18 @@ pub(crate) const DATACENTER: &str = "dc1";
 /// because they begin at the cluster's creation in microseconds. Indexes begin at a hundredth of
 /// that, so that those of a restored cluster still exceed the earlier ones.
 #[derive(Clone, Copy)]
-pub(crate) struct Indexes {
+pub struct Indexes {
     began_after: u64,
 }
 
 impl Indexes {
     pub fn of(catalog: &Catalog) -> Self {
-        Self { began_after: catalog.clock().began_after.0 }
+        Self::new(catalog.clock().began_after)
+    }
+
+    /// Returns the indexes of the cluster that began after this revision.
+    pub fn new(began_after: Revision) -> Self {
+        Self { began_after: began_after.0 }
     }
 
     /// Returns the index of a revision; never 0, which clients take for a missing index.
@@ -45,7 +50,7 @@ impl Indexes {
 
 /// An instance as Consul lists it.
 #[derive(Clone, Copy)]
-pub(crate) struct Service<'a> {
+pub struct Service<'a> {
     pub member: Member<'a>,
     /// The name of the instance's agent, and its id there. Without an agent, both are its id.
     pub node: &'a str,
@@ -78,7 +83,7 @@ struct ProxySettings {
 }
 
 /// Returns a metadata entry as a Consul tag: `key=value`, or the key alone if the value is empty.
-pub(crate) fn tag<'a>((key, value): (&'a str, &'a str)) -> Cow<'a, str> {
+pub fn tag<'a>((key, value): (&'a str, &'a str)) -> Cow<'a, str> {
     if value.is_empty() { key.into() } else { format!("{key}={value}").into() }
 }
 
@@ -97,7 +102,7 @@ impl Serialize for Tags<'_> {
 /// `warning`. Instances stay suspect when many miss their heartbeats together, which often means
 /// that the network failed and they are still alive. Most Consul clients skip instances with
 /// `warning`, and would overload the few that remain.
-pub(crate) fn status(member: &Member<'_>) -> &'static str {
+pub fn status(member: &Member<'_>) -> &'static str {
     if member.state.is_in_service() { "passing" } else { "critical" }
 }
 
@@ -105,7 +110,7 @@ pub(crate) fn status(member: &Member<'_>) -> &'static str {
 #[derive(Serialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "PascalCase")]
-pub(crate) struct ServiceEntry<'a> {
+pub struct ServiceEntry<'a> {
     node: NodeEntry<'a>,
     service: ServiceDetail<'a>,
     /// Always one check, because some clients consider an instance without checks dead.
@@ -117,7 +122,7 @@ pub(crate) struct ServiceEntry<'a> {
 #[derive(Serialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "PascalCase")]
-pub(crate) struct NodeEntry<'a> {
+pub struct NodeEntry<'a> {
     #[serde(rename = "ID")]
     id: &'a str,
     node: &'a str,
@@ -162,7 +167,7 @@ struct Weights {
 #[derive(Serialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "PascalCase")]
-pub(crate) struct CheckEntry<'a> {
+pub struct CheckEntry<'a> {
     node: &'a str,
     #[serde(rename = "CheckID")]
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
@@ -188,7 +193,7 @@ pub(crate) struct CheckEntry<'a> {
 #[derive(Serialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "PascalCase")]
-pub(crate) struct CatalogEntry<'a> {
+pub struct CatalogEntry<'a> {
     #[serde(rename = "ID")]
     id: &'a str,
     node: &'a str,
@@ -310,7 +315,7 @@ impl<'a> From<Service<'a>> for CatalogEntry<'a> {
 #[derive(Serialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "PascalCase")]
-pub(crate) struct AgentSelf {
+pub struct AgentSelf {
     config: AgentConfig,
 }
 
@@ -321,8 +326,8 @@ struct AgentConfig {
     datacenter: &'static str,
 }
 
-impl AgentSelf {
-    pub fn new() -> Self {
+impl Default for AgentSelf {
+    fn default() -> Self {
         Self { config: AgentConfig { datacenter: DATACENTER } }
     }
 }

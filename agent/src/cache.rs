@@ -1,0 +1,407 @@
+//! The instances of the apps that this host asks about, from which DNS and Consul's reads are
+//! answered. The first question about a name has it looked up, and its apps fetched and followed. A
+//! name that nobody asks about any more is dropped.
+//!
+//! This file has what is known and who waits for what. The `follower` talks to the nodes, in numbered
+//! *rounds* of look-ups, and a `listing` is what a reader gets.
+
+mod follower;
+mod listing;
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+pub(crate) use follower::Follower;
+pub(crate) use listing::Listing;
+use listing::{Instances, Own};
+use parking_lot::Mutex;
+use roster_client::Revision;
+use roster_registry::limits::SPELLED_BYTES_MAX;
+use roster_registry::names::AppName;
+use roster_wire::query::VALUES_MAX;
+use roster_wire::subscriber::LEASE;
+use serde::{Deserialize, Serialize};
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, timeout_at};
+
+use crate::host::Wanted;
+use crate::publish::Progress;
+
+/// Time without a question after which a name is dropped, unless no node answers.
+const IDLE_MAX: Duration = Duration::from_secs(10 * 60);
+
+/// Time for which it is believed that a name has no app.
+const ABSENT_FOR: Duration = Duration::from_secs(1);
+
+/// Longest wait for the nodes if nothing is known of a name, and if something older is.
+const FIRST_WAIT: Duration = Duration::from_secs(2);
+const REFRESH_WAIT: Duration = Duration::from_millis(500);
+
+/// Maximum size of the apps' names in the query of the one watch, which has at most [`VALUES_MAX`] of
+/// them. As many names without an app are kept.
+const QUERY_BYTES_MAX: usize = 56 * 1024;
+
+pub(crate) struct Cache {
+    state: Mutex<State>,
+    /// Notified when a name is to be looked up, and when the set of apps has changed.
+    wants: Notify,
+    regrouped: Notify,
+    /// Notified when there is something new to keep.
+    pub changed: Arc<Notify>,
+    wanted: watch::Receiver<Arc<Wanted>>,
+    progress: watch::Receiver<Progress>,
+}
+
+#[derive(Default)]
+struct State {
+    /// By [`key_of`] their names.
+    entries: BTreeMap<String, Entry>,
+    /// The number of the last round that has begun.
+    round: u64,
+    /// The first round that knows all that this host has learned by other ways, see [`Cache::doubt`].
+    floor: u64,
+    is_loading: bool,
+    began_after: Revision,
+}
+
+/// A name, in any case.
+struct Entry {
+    apps: BTreeMap<AppName, App>,
+    /// False if not even old data says which apps it has.
+    is_known: bool,
+    is_pinned: bool,
+    asked_at: Instant,
+    /// The last time at which a client waited for its changes.
+    awaited_at: Option<Instant>,
+    /// Set from the wish for a look-up until one has succeeded.
+    wanted_at: Option<Instant>,
+    /// The last round that has succeeded for it; 0 for none.
+    verified: u64,
+    last_round: Option<Round>,
+    /// The revision of its last change.
+    changed: Revision,
+    listing: Option<Arc<Listing>>,
+    /// What `listing` was made with; `None` if the apps have changed since.
+    made_with: Option<Own>,
+    news: watch::Sender<()>,
+}
+
+struct Round {
+    number: u64,
+    ended_at: Instant,
+    failure: Option<Unknown>,
+}
+
+#[derive(Default)]
+struct App {
+    instances: Instances,
+    stage: Stage,
+    /// It has all changes up to this revision, and a look-up has shown one at `expected`.
+    as_of: Revision,
+    expected: Revision,
+    /// The last time at which a node said that it lacks no change.
+    confirmed: Option<Instant>,
+}
+
+#[derive(Clone, Copy, Default, PartialEq)]
+enum Stage {
+    /// It comes from the data folder.
+    #[default]
+    Kept,
+    Loaded,
+    /// The present watch has it.
+    Watched,
+}
+
+/// How new an answer must be.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Need {
+    /// As new as the watch has made it.
+    Followed,
+    /// Also at least as new as all that this host has written or read before.
+    Ordered,
+    /// As new as the cluster, or none.
+    Consistent,
+}
+
+pub(crate) struct View {
+    pub listing: Arc<Listing>,
+    /// Set if no node has confirmed it for a lease: how long that is, as far as it is known.
+    pub old_for: Option<Duration>,
+}
+
+/// The reason why nothing can be said about a name.
+#[derive(Clone, Debug, thiserror::Error)]
+pub(crate) enum Unknown {
+    #[error("the agent's token may not read it: {0}")]
+    Refused(String),
+    #[error("no node of Roster answers: {0}")]
+    Unreachable(String),
+}
+
+/// A reader's question: its time, and the round that it needs.
+#[derive(Clone, Copy)]
+struct Question(Instant, u64);
+
+/// What the data folder has of the cache.
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct KeptCache {
+    began_after: Revision,
+    names: BTreeMap<String, (Revision, BTreeMap<AppName, Instances>)>,
+}
+
+#[derive(Default)]
+pub(crate) struct Figures {
+    pub apps: usize,
+    pub old_apps: usize,
+    pub instances: usize,
+    pub rounds: u64,
+}
+
+/// Returns what all spellings of a name have in common.
+fn key_of(name: &str) -> String {
+    if name.len() <= SPELLED_BYTES_MAX { name.to_ascii_lowercase() } else { name.into() }
+}
+
+/// Returns the size of a name as a parameter of a query.
+fn query_bytes(name: &str) -> usize {
+    "&app=".len() + form_urlencoded::byte_serialize(name.as_bytes()).map(str::len).sum::<usize>()
+}
+
+impl Cache {
+    pub fn new(
+        kept: KeptCache,
+        wanted: watch::Receiver<Arc<Wanted>>,
+        progress: watch::Receiver<Progress>,
+    ) -> Self {
+        let entry = |(key, (changed, apps)): (String, (_, BTreeMap<_, _>))| {
+            let app = |(name, instances)| (name, App { instances, ..App::default() });
+            let wanted_at = (!apps.is_empty()).then(Instant::now);
+            let apps = apps.into_iter().map(app).collect();
+            (key, Entry { apps, is_known: true, wanted_at, changed, ..Entry::new() })
+        };
+        let valid = kept.names.into_iter().filter(|(key, _)| AppName::check(key).is_ok());
+        let (entries, began_after) = (valid.map(entry).collect(), kept.began_after);
+        let state = Mutex::new(State { entries, began_after, floor: 1, ..State::default() });
+        let (wants, regrouped, changed) = Default::default();
+        Self { state, wants, regrouped, changed, wanted, progress }
+    }
+
+    pub fn to_keep(&self) -> KeptCache {
+        let state = self.state.lock();
+        let known = state.entries.iter().filter(|(_, entry)| entry.is_known);
+        let names = known.map(|(key, entry)| (key.clone(), (entry.changed, entry.instances())));
+        KeptCache { began_after: state.began_after, names: names.collect() }
+    }
+
+    /// Follows a valid name from now on, whether anybody asks or not.
+    pub fn pin(&self, name: &str) {
+        let mut state = self.state.lock();
+        let entry = state.entries.entry(key_of(name)).or_insert_with(Entry::new);
+        entry.is_pinned = true;
+        entry.wanted_at.get_or_insert_with(Instant::now);
+        self.wants.notify_one();
+    }
+
+    /// Notes that this host has written or read something that the watch may not have brought yet.
+    pub fn doubt(&self) {
+        let mut state = self.state.lock();
+        state.floor = state.round + 1;
+    }
+
+    /// Returns the apps of a name in lower case, if that takes no wait.
+    pub fn at_once(&self, key: &str) -> Option<View> {
+        self.read(&mut self.state.lock(), key, Need::Followed, &mut None).ok()?.ok()
+    }
+
+    /// Returns the apps of a valid name. Takes at most [`FIRST_WAIT`].
+    pub async fn get(&self, name: &str, need: Need) -> Result<View, Unknown> {
+        let (key, mut question) = (key_of(name), None);
+        loop {
+            let (mut news, until) = {
+                let mut state = self.state.lock();
+                let news =
+                    state.entries.entry(key.clone()).or_insert_with(Entry::new).news.subscribe();
+                match self.read(&mut state, &key, need, &mut question) {
+                    Ok(answer) => return answer,
+                    Err(until) => (news, until),
+                }
+            };
+            drop(timeout_at(until, news.changed()).await);
+        }
+    }
+
+    /// Returns the apps of a valid name once they are not what a client `has`, or else at `until`.
+    pub async fn wait(
+        &self,
+        name: &str,
+        mut need: Need,
+        has: impl Fn(&Listing) -> bool,
+        until: Instant,
+    ) -> Result<View, Unknown> {
+        loop {
+            let mut news = {
+                let mut state = self.state.lock();
+                let entry = state.entries.entry(key_of(name)).or_insert_with(Entry::new);
+                entry.awaited_at = Some(Instant::now());
+                entry.news.subscribe()
+            };
+            let view = self.get(name, need).await?;
+            if !has(&view.listing) || until <= Instant::now() {
+                return Ok(view);
+            }
+            need = Need::Followed;
+            // No event tells of a new app, or of a change on this host during an outage.
+            drop(timeout_at(until.min(Instant::now() + ABSENT_FOR), news.changed()).await);
+        }
+    }
+
+    /// Answers a question, or fails with the time until which it should wait for news.
+    fn read(
+        &self,
+        state: &mut State,
+        key: &str,
+        need: Need,
+        question: &mut Option<Question>,
+    ) -> Result<Result<View, Unknown>, Instant> {
+        let now = Instant::now();
+        let entry = state.entries.get_mut(key).ok_or(now)?;
+        entry.asked_at = now;
+        let last = entry.last_round.as_ref();
+        let is_absence_old =
+            entry.apps.is_empty() && last.is_none_or(|it| it.ended_at + ABSENT_FOR <= now);
+        let Question(asked_at, round) = *question.get_or_insert(Question(
+            now,
+            match need {
+                _ if is_absence_old => state.round + 1,
+                Need::Consistent => state.round + 1,
+                Need::Ordered => state.floor,
+                Need::Followed => 1,
+            },
+        ));
+        let may_be_old = entry.is_known && need != Need::Consistent;
+        let failure = last.filter(|it| it.number >= round).and_then(|it| it.failure.as_ref());
+        if let Some(why) = failure.filter(|_| !may_be_old) {
+            return Ok(Err(why.clone()));
+        }
+        let is_verified = entry.verified >= round;
+        if !is_verified && entry.wanted_at.is_none() {
+            entry.wanted_at = Some(now);
+            self.wants.notify_one();
+        }
+        let is_behind = entry.apps.values().any(|app| app.as_of < app.expected);
+        if !is_verified || (is_behind && need != Need::Followed) {
+            // All readers share the wait for a refresh, so that an outage delays only the first.
+            let since = entry.wanted_at.or(last.map(|it| it.ended_at)).unwrap_or(now);
+            let until = if may_be_old { since + REFRESH_WAIT } else { asked_at + FIRST_WAIT };
+            if now < until {
+                return Err(until);
+            }
+            if !may_be_old {
+                return Ok(Err(Unknown::Unreachable(format!("not within {FIRST_WAIT:?}"))));
+            }
+        }
+        let old_for = match entry.wanted_at {
+            Some(since) if entry.apps.is_empty() && (!is_verified || failure.is_some()) => {
+                Some(now - since)
+            }
+            _ => entry.apps.values().filter_map(|app| app.old_for(now)).max(),
+        };
+        let (wanted, progress) = (self.wanted.borrow(), self.progress.borrow());
+        let own = Own {
+            number: wanted.number,
+            session: progress.session_number(),
+            is_old: old_for.is_some(),
+        };
+        let listing = match entry.listing.take() {
+            Some(listing) if entry.made_with == Some(own) => listing,
+            before => {
+                let mut apps = entry.instances();
+                own.apply(&mut apps, &wanted, &progress);
+                Listing::after(before, apps, entry.changed, state.began_after)
+            }
+        };
+        (entry.listing, entry.made_with) = (Some(listing.clone()), Some(own));
+        Ok(Ok(View { listing, old_for }))
+    }
+
+    /// Drops the names that are idle, and the least recently asked of those that exceed a limit.
+    fn shrink(&self) {
+        let (mut state, now) = (self.state.lock(), Instant::now());
+        let mut ranked = Vec::from_iter(&state.entries);
+        ranked.sort_by_key(|(_, entry)| Reverse((entry.is_pinned, entry.asked_at)));
+        let (mut apps, mut bytes, mut absent, mut dropped) = (0, 0, 0, Vec::new());
+        for (key, entry) in ranked {
+            apps += entry.apps.len();
+            bytes += entry.apps.keys().map(|app| query_bytes(app.as_str())).sum::<usize>();
+            absent += usize::from(entry.apps.is_empty());
+            let is_too_much = if entry.apps.is_empty() {
+                absent > VALUES_MAX && entry.news.receiver_count() == 0
+            } else {
+                apps > VALUES_MAX || bytes > QUERY_BYTES_MAX
+            };
+            let is_idle = !entry.is_pinned
+                && entry.asked_at + IDLE_MAX <= now
+                && entry.apps.values().all(|app| app.old_for(now).is_none());
+            dropped.extend((is_too_much || is_idle).then(|| key.clone()));
+        }
+        for key in dropped {
+            if state.entries.remove(&key).is_some_and(|entry| !entry.apps.is_empty()) {
+                self.regroup();
+            }
+        }
+    }
+
+    fn regroup(&self) {
+        self.regrouped.notify_one();
+        self.changed.notify_one();
+    }
+
+    pub fn figures(&self) -> Figures {
+        let (state, now) = (self.state.lock(), Instant::now());
+        let apps = || state.entries.values().flat_map(|entry| entry.apps.values());
+        Figures {
+            apps: apps().count(),
+            old_apps: apps().filter(|app| app.old_for(now).is_some()).count(),
+            instances: apps().map(|app| app.instances.len()).sum(),
+            rounds: state.round,
+        }
+    }
+}
+
+impl Entry {
+    fn new() -> Self {
+        Self {
+            apps: BTreeMap::new(),
+            is_known: false,
+            is_pinned: false,
+            asked_at: Instant::now(),
+            awaited_at: None,
+            wanted_at: None,
+            verified: 0,
+            last_round: None,
+            changed: Revision(0),
+            listing: None,
+            made_with: None,
+            news: watch::Sender::new(()),
+        }
+    }
+
+    fn instances(&self) -> BTreeMap<AppName, Instances> {
+        self.apps.iter().map(|(name, app)| (name.clone(), app.instances.clone())).collect()
+    }
+
+    /// Notes that its apps have changed at a revision.
+    fn touch(&mut self, revision: Revision) {
+        (self.changed, self.made_with) = (self.changed.max(revision), None);
+        self.news.send_replace(());
+    }
+}
+
+impl App {
+    fn old_for(&self, now: Instant) -> Option<Duration> {
+        self.confirmed.map_or(Some(LEASE), |at| Some(now - at).filter(|age| *age > LEASE))
+    }
+}

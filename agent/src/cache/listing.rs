@@ -1,0 +1,165 @@
+//! The instances of a name as readers get them: the cluster's, corrected by what this host knows
+//! better of its own services.
+
+use std::any::Any;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use roster_client::{Health, HealthStatus, Registration, Revision};
+use roster_registry::catalog::{Instance, State};
+use roster_registry::instance_profile::Profile;
+use roster_registry::names::{AppName, InstanceId, SessionId};
+use roster_wire::instance::{InstanceView, service_id};
+use serde::{Deserialize, Serialize};
+
+use crate::host::Wanted;
+use crate::publish::Progress;
+
+/// Maximum number of answers that are kept with a listing.
+const DERIVED_MAX: usize = 8;
+
+pub(crate) type Instances = BTreeMap<InstanceId, Listed>;
+
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Listed {
+    pub instance: Arc<Instance>,
+    pub state: State,
+}
+
+impl From<InstanceView> for Listed {
+    fn from(view: InstanceView) -> Self {
+        // A state that only a newer node knows is not known to be in service.
+        let state = State::ALL.into_iter().find(|it| it.as_str() == view.state);
+        let profile = Profile {
+            ip: view.ip,
+            port: view.port,
+            hostname: view.hostname,
+            weight: view.weight,
+            metadata: Arc::new(view.metadata.iter().map(|(k, v)| (k.into(), v.into())).collect()),
+            health: view.health.map(Health::from).unwrap_or_default(),
+            ..Profile::default()
+        };
+        let instance = Instance {
+            profile: profile.into(),
+            session: view.session.0,
+            incarnation: view.incarnation,
+            revision: view.revision,
+            registered_at_ms: view.registered_at.0,
+        };
+        Self { instance: Arc::new(instance), state: state.unwrap_or(State::Unhealthy) }
+    }
+}
+
+impl Listed {
+    /// Returns it with another profile. An operator's override stays.
+    fn with(&self, profile: Profile) -> Self {
+        let status = self.instance.profile.health().status;
+        let is_overridden = !self.state.is_in_service() && self.state != status.state(false);
+        let state = if is_overridden { self.state } else { profile.health.status.state(false) };
+        let instance = Instance { profile: profile.into(), ..Instance::clone(&self.instance) };
+        Self { instance: Arc::new(instance), state }
+    }
+}
+
+fn profile_of(record: &Registration) -> Profile {
+    Profile {
+        ip: record.ip.as_str().into(),
+        port: record.port.into(),
+        hostname: record.hostname.as_str().into(),
+        weight: record.weight.unwrap_or(1),
+        metadata: Arc::new(record.metadata.iter().map(|(k, v)| (k.into(), v.into())).collect()),
+        health: record.health.clone(),
+        ..Profile::default()
+    }
+}
+
+/// All that decides how the services of this host change a listing.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) struct Own {
+    /// That of [`Wanted`].
+    pub number: u64,
+    pub session: Option<SessionId>,
+    pub is_old: bool,
+}
+
+impl Own {
+    /// A service that has failed or gone is left out at once. Anything else waits for the cluster, which
+    /// may refuse it, unless no node answers. Even then, an app gets a new service only if the cluster
+    /// has accepted another one of it.
+    pub fn apply(
+        self,
+        apps: &mut BTreeMap<AppName, Instances>,
+        wanted: &Wanted,
+        progress: &Progress,
+    ) {
+        let is_own = |listed: &Listed| Some(listed.instance.session) == self.session;
+        let may_precede = |id: &str, record: &Registration| {
+            let service = service_id(id, &record.hostname).unwrap_or_default();
+            self.is_old && !progress.refusals.contains_key(service)
+        };
+        for (app, instances) in apps {
+            let Some(accepted) = instances.values().find(|it| is_own(it)).cloned() else {
+                continue;
+            };
+            let of_app = wanted.instances.range((app.to_string(), String::new())..);
+            let of_app = of_app.take_while(|((of, _), _)| of == app.as_str());
+            let of_app = BTreeMap::from_iter(of_app.map(|((_, id), record)| (id.as_str(), record)));
+            instances.retain(|id, listed| !is_own(listed) || of_app.contains_key(id.as_str()));
+            for (id, record) in of_app {
+                let corrected = match instances.get(id) {
+                    Some(listed) if !is_own(listed) => continue,
+                    Some(listed) if may_precede(id, record) => listed.with(profile_of(record)),
+                    None if may_precede(id, record) => accepted.with(profile_of(record)),
+                    Some(listed) if record.health.status != HealthStatus::Healthy => {
+                        let health = record.health.clone();
+                        listed.with(Profile { health, ..listed.instance.profile.unpacked() })
+                    }
+                    Some(_) | None => continue,
+                };
+                instances.extend(InstanceId::new(id).ok().map(|id| (id, corrected)));
+            }
+        }
+    }
+}
+
+/// The apps of one name at one time.
+pub(crate) struct Listing {
+    pub apps: BTreeMap<AppName, Instances>,
+    /// The revision of its last change, or a later one: it grows with each change.
+    pub revision: Revision,
+    /// The revision after which the cluster began.
+    pub began_after: Revision,
+    derived: Mutex<VecDeque<(String, Arc<dyn Any + Send + Sync>)>>,
+}
+
+impl Listing {
+    /// Returns the listing that follows `before`, which is the same one if nothing differs.
+    pub(super) fn after(
+        before: Option<Arc<Self>>,
+        apps: BTreeMap<AppName, Instances>,
+        changed: Revision,
+        began_after: Revision,
+    ) -> Arc<Self> {
+        let revision = match before {
+            Some(same) if same.apps == apps && same.began_after == began_after => return same,
+            Some(before) => changed.max(Revision(before.revision.0 + 1)),
+            None => changed,
+        };
+        let revision = revision.max(began_after);
+        Arc::new(Self { apps, revision, began_after, derived: Mutex::default() })
+    }
+
+    /// Returns what `make` makes of it, which is kept under `key` for those who ask the same.
+    pub fn derived<T: Any + Send + Sync>(&self, key: &str, make: impl FnOnce() -> T) -> Arc<T> {
+        let mut derived = self.derived.lock();
+        let known = derived.iter().find(|(known, _)| known == key);
+        if let Some(Ok(known)) = known.map(|(_, it)| it.clone().downcast()) {
+            return known;
+        }
+        let made = Arc::new(make());
+        derived.push_front((key.into(), made.clone()));
+        derived.truncate(DERIVED_MAX);
+        made
+    }
+}

@@ -1,0 +1,135 @@
+//! The TCP connections of a port, and their limits. No client can keep another out, or delay the
+//! heartbeats and the checks, which run on the same thread.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use hyper::server::conn::http1;
+use hyper::service::{Service, service_fn};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::service::TowerToHyperService;
+use parking_lot::Mutex;
+use roster_world::{Listener, Socket};
+use rustix::process::{Resource, getrlimit};
+use tokio::sync::Semaphore;
+use tokio::task::yield_now;
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
+
+use crate::Agent;
+
+/// A port takes at most one in this many of the files that the process may open.
+const FILE_PARTS: u64 = 4;
+
+/// Pause after a failure of a port, such as a lack of file descriptors.
+pub(crate) const RETRY_AFTER: Duration = Duration::from_millis(200);
+
+/// Time for which an HTTP connection may stay open without a request. Longer than clients keep theirs.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
+
+/// Time for which a client may leave an answer unread.
+const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Maximum size of a request's head.
+const HEAD_BYTES_MAX: usize = 32 * 1024;
+
+/// Lets costly steps run one at a time, with all other tasks in between.
+pub(crate) struct Turns(Semaphore);
+
+impl Turns {
+    pub fn new() -> Self {
+        Self(Semaphore::new(1))
+    }
+
+    pub async fn take(&self) {
+        let _turn = self.0.acquire().await;
+        yield_now().await;
+    }
+}
+
+/// An open connection.
+pub(crate) struct Connection {
+    pub client: IpAddr,
+    /// Whether it has a request under way, and since when that is so.
+    activity: Mutex<(bool, Instant)>,
+    end: CancellationToken,
+}
+
+impl Connection {
+    /// Runs a request. Connections without one are closed first.
+    pub async fn busy_with<T>(&self, request: impl Future<Output = T>) -> T {
+        *self.activity.lock() = (true, Instant::now());
+        let answer = request.await;
+        *self.activity.lock() = (false, Instant::now());
+        answer
+    }
+}
+
+/// Serves each connection until the agent stops. Beyond `limit`, a new one takes the place of the most
+/// idle one of the client that has most. Refusing it would lock out all local programs together, since
+/// they have one address.
+pub(crate) fn accept<F: Future<Output = ()> + Send + 'static>(
+    agent: &Agent,
+    listener: Box<dyn Listener>,
+    limit: u64,
+    serve: impl Fn(Box<dyn Socket>, Arc<Connection>) -> F + Send + 'static,
+) {
+    let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    let (limit, own) = (limit.min(files / FILE_PARTS) as usize, agent.clone());
+    agent.spawn(async move {
+        let mut open = Vec::<Arc<Connection>>::new();
+        loop {
+            let Ok((socket, client)) = listener.accept().await else {
+                sleep(RETRY_AFTER).await;
+                continue;
+            };
+            if open.len() >= limit {
+                open.retain(|it| !it.end.is_cancelled());
+            }
+            if open.len() >= limit {
+                close_one(&mut open);
+                own.0.counters.closed_connections.inc();
+            }
+            socket.limit_stalls(STALL_TIMEOUT);
+            let (activity, end) = (Mutex::new((false, Instant::now())), CancellationToken::new());
+            let connection =
+                Connection { client: client.ip().to_canonical(), activity, end: end.clone() };
+            let connection = Arc::new(connection);
+            open.push(connection.clone());
+            let served = serve(socket, connection);
+            own.spawn(async move {
+                end.run_until_cancelled(served).await;
+                end.cancel();
+            });
+            yield_now().await;
+        }
+    });
+}
+
+fn close_one(open: &mut Vec<Arc<Connection>>) {
+    let mut counts = BTreeMap::<_, isize>::new();
+    open.iter().for_each(|it| *counts.entry(it.client).or_default() += 1);
+    let rank = |place: &usize| (-counts[&open[*place].client], *open[*place].activity.lock());
+    if let Some(place) = (0..open.len()).min_by_key(rank) {
+        open.remove(place).end.cancel();
+    }
+}
+
+/// Serves HTTP on a connection.
+pub(crate) async fn serve_http(
+    socket: Box<dyn Socket>,
+    connection: Arc<Connection>,
+    router: Router,
+) {
+    let router = TowerToHyperService::new(router);
+    let service = service_fn(move |request| {
+        let (connection, answer) = (connection.clone(), router.call(request));
+        async move { connection.busy_with(answer).await }
+    });
+    let mut http = http1::Builder::new();
+    http.timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT).max_buf_size(HEAD_BYTES_MAX);
+    drop(http.serve_connection(TokioIo::new(socket), service).await);
+}

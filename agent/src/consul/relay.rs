@@ -1,0 +1,213 @@
+//! Reads about all services and about the cluster, which the nodes answer: the cache would have to
+//! follow every app for them. Equal blocking queries are one to the nodes. While no node answers, a
+//! client gets the last answer to the same question.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::extract::{Path, State};
+use axum::response::{IntoResponse, Response};
+use axum::routing::get;
+use bytes::Bytes;
+use futures::future::{BoxFuture, FutureExt, Shared, WeakShared};
+use http::{StatusCode, Uri};
+use parking_lot::Mutex;
+use roster_client::{Call, Client, Error};
+use roster_wire::consul::{INDEX, KNOWN_LEADER, LAST_CONTACT, Query};
+use roster_world::wall_ms;
+use serde::{Deserialize, Serialize};
+use tokio::sync::{Notify, Semaphore};
+use tokio::time::{sleep, timeout};
+
+use super::Refusal;
+use super::reads::{headers, query};
+use crate::Agent;
+use crate::store::ANSWERS;
+
+const PATHS: [&str; 5] = [
+    "/v1/catalog/services",
+    "/v1/catalog/nodes",
+    "/v1/catalog/datacenters",
+    "/v1/status/leader",
+    "/v1/status/peers",
+];
+
+/// Time for which the nodes are tried before an old answer is given.
+const RETRY_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Longest wait of a blocking query, so that a dead connection is noticed. Consul's may end early,
+/// too, and its clients then ask again.
+const WAIT_MAX: Duration = Duration::from_secs(30);
+
+/// The wait of a blocking query while no node answers.
+const WAIT_WITHOUT_NODES: Duration = Duration::from_secs(2);
+
+/// Maximum number of different blocking queries at the nodes, beyond which they do not block, and of
+/// other requests, beyond which they wait.
+const POLLS_MAX: usize = 32;
+const REQUESTS_MAX: usize = 4;
+
+type Asking = BoxFuture<'static, Result<Answer, Error>>;
+
+/// The path and the index of a blocking query, and whether it is `consistent`.
+type Question = (&'static str, u64, bool);
+
+struct Relay {
+    agent: Agent,
+    client: Client,
+    /// The last answer for each path.
+    kept: Mutex<BTreeMap<String, Answer>>,
+    changed: Arc<Notify>,
+    /// The blocking queries at the nodes.
+    polls: Mutex<BTreeMap<Question, WeakShared<Asking>>>,
+    requests: Semaphore,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+struct Answer {
+    body: Bytes,
+    index: Option<u64>,
+    /// The wall clock when it was current, in milliseconds since 1970.
+    current_at_ms: u64,
+    has_leader: bool,
+}
+
+pub(super) fn router(agent: &Agent) -> Router {
+    let relay = Arc::new(Relay {
+        agent: agent.clone(),
+        client: agent.0.client.retrying_for(RETRY_TIMEOUT),
+        kept: Mutex::new(agent.0.store.recall(ANSWERS)),
+        changed: Arc::default(),
+        polls: Mutex::default(),
+        requests: Semaphore::new(REQUESTS_MAX),
+    });
+    let keeping = relay.clone();
+    agent.keep(ANSWERS, relay.changed.clone(), move |_| keeping.kept.lock().clone());
+    let route = |router: Router<_>, path| {
+        router.route(path, get(move |State(relay), uri| read(relay, path, uri)))
+    };
+    let router = PATHS.into_iter().fold(Router::new(), route);
+    router.route("/v1/health/state/{state}", get(checks)).with_state(relay)
+}
+
+async fn checks(
+    State(relay): State<Arc<Relay>>,
+    Path(state): Path<String>,
+    uri: Uri,
+) -> Result<Response, Refusal> {
+    let path = match state.to_lowercase().as_str() {
+        "any" => "/v1/health/state/any",
+        "passing" => "/v1/health/state/passing",
+        "critical" => "/v1/health/state/critical",
+        // No check has another status.
+        _ => "/v1/health/state/warning",
+    };
+    read(relay, path, uri).await
+}
+
+async fn read(relay: Arc<Relay>, path: &'static str, uri: Uri) -> Result<Response, Refusal> {
+    let Query { index, wait, is_consistent, .. } = query(&uri)?;
+    let wait = if wait.is_zero() { WAIT_MAX } else { wait.min(WAIT_MAX) };
+    let kept = || relay.kept.lock().get(path).cloned();
+    let answer = match relay.poll(path, index, is_consistent, wait) {
+        None => relay.clone().ask(path, None, is_consistent).await,
+        Some((poll, true)) => poll.await,
+        Some((mut poll, false)) => match timeout(wait, &mut poll).await {
+            Ok(answer) => answer,
+            Err(_) => match kept().filter(|it| it.index == Some(index)) {
+                Some(same) => Ok(same),
+                None => poll.await,
+            },
+        },
+    };
+    let answer = match answer {
+        Ok(answer) => answer,
+        Err(Error::Refused(problem)) if problem.status < 500 && !problem.retryable => {
+            // Consul's clients know 403 for every problem with a token.
+            let status =
+                StatusCode::from_u16(if problem.status == 401 { 403 } else { problem.status });
+            return Err((
+                status.unwrap_or(StatusCode::BAD_REQUEST),
+                format!("{}\n", problem.detail),
+            ));
+        }
+        Err(why) => {
+            let failed =
+                (StatusCode::INTERNAL_SERVER_ERROR, format!("no node of Roster answers: {why}\n"));
+            let old = kept().filter(|_| !is_consistent).ok_or(failed)?;
+            if old.index == Some(index) {
+                sleep(wait.min(WAIT_WITHOUT_NODES)).await;
+            }
+            Answer { has_leader: false, ..old }
+        }
+    };
+    let age = Duration::from_millis(wall_ms().saturating_sub(answer.current_at_ms));
+    Ok((headers(answer.index, (!answer.has_leader).then_some(age)), answer.body).into_response())
+}
+
+impl Relay {
+    /// Returns the query that waits at the nodes for a change after `index`, and whether it is a new one.
+    /// `None` if the client's query is not to block.
+    fn poll(
+        self: &Arc<Self>,
+        path: &'static str,
+        index: u64,
+        is_consistent: bool,
+        wait: Duration,
+    ) -> Option<(Shared<Asking>, bool)> {
+        let (mut polls, key) = (self.polls.lock(), (path, index, is_consistent));
+        polls.retain(|_, poll| poll.upgrade().is_some_and(|it| it.peek().is_none()));
+        if let Some(running) = polls.get(&key).and_then(WeakShared::upgrade) {
+            return Some((running, false));
+        }
+        if index == 0 || polls.len() >= POLLS_MAX {
+            return None;
+        }
+        let poll = self.clone().ask(path, Some((index, wait)), is_consistent).boxed().shared();
+        polls.extend(poll.downgrade().map(|weak| (key, weak)));
+        Some((poll, true))
+    }
+
+    /// No other parameter changes these answers. With `stale`, a query would stay at a node that is cut
+    /// off; without a leader, it gets old data anyway.
+    async fn ask(
+        self: Arc<Self>,
+        path: &'static str,
+        blocks: Option<(u64, Duration)>,
+        is_consistent: bool,
+    ) -> Result<Answer, Error> {
+        let call = Call::get(path.into()).query("consistent", is_consistent);
+        let answer = match blocks {
+            Some((index, wait)) => {
+                let call =
+                    call.query("index", index).query("wait", format!("{}ms", wait.as_millis()));
+                self.client.poll(call, wait).await?
+            }
+            None => {
+                let _place = self.requests.acquire().await;
+                self.client.poll(call, Duration::ZERO).await?
+            }
+        };
+        let header = |name| answer.headers.get(name).and_then(|value| value.to_str().ok());
+        let number = |name| header(name).and_then(|text| text.parse::<u64>().ok());
+        let answer = Answer {
+            index: number(INDEX),
+            current_at_ms: wall_ms().saturating_sub(number(LAST_CONTACT).unwrap_or(0)),
+            has_leader: header(KNOWN_LEADER) != Some("false"),
+            body: answer.body.clone(),
+        };
+        // Traefik waits here for any change, and then reads each service once.
+        self.agent.0.cache.doubt();
+        if self
+            .kept
+            .lock()
+            .insert(path.into(), answer.clone())
+            .is_none_or(|old| old.body != answer.body)
+        {
+            self.changed.notify_one();
+        }
+        Ok(answer)
+    }
+}

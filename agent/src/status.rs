@@ -1,0 +1,120 @@
+//! `/metrics` and `/readyz`. They tell nothing about the services but their numbers, so they may be
+//! served to other hosts.
+
+use std::net::SocketAddr;
+
+use axum::Router;
+use axum::extract::State;
+use axum::response::IntoResponse;
+use axum::routing::get;
+use http::StatusCode;
+use http::header::CONTENT_TYPE;
+use prometheus_client::encoding::text::encode;
+use prometheus_client::metrics::counter::{ConstCounter, Counter};
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
+use prometheus_client::metrics::info::Info;
+use prometheus_client::registry::Registry;
+use roster_client::{Code, HealthStatus};
+
+use crate::connections::{accept, serve_http};
+use crate::{Agent, AgentError};
+
+const CONNECTIONS_MAX: u64 = 64;
+
+const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+
+type Label = [(&'static str, &'static str); 1];
+
+#[derive(Default)]
+pub(crate) struct Counters {
+    /// By the code of the answer.
+    pub dns_answers: Family<Label, Counter>,
+    pub closed_connections: Counter,
+}
+
+/// Answers at `address` until the agent stops, and returns that address with its port, which is a
+/// free one for 0.
+///
+/// # Errors
+/// The port is not available.
+pub fn serve(agent: &Agent, address: SocketAddr) -> Result<SocketAddr, AgentError> {
+    let failed = |source| AgentError::Listen { callers: "metrics", address, source };
+    let listener = roster_world::listen(address).map_err(failed)?;
+    let (address, router) = (listener.local_addr().map_err(failed)?, router(agent));
+    accept(agent, listener, CONNECTIONS_MAX, move |socket, it| {
+        serve_http(socket, it, router.clone())
+    });
+    Ok(address)
+}
+
+pub(crate) fn router(agent: &Agent) -> Router {
+    Router::new()
+        .route("/metrics", get(metrics))
+        .route("/readyz", get(ready))
+        .with_state(agent.clone())
+}
+
+/// Fails with the reason why the cluster may lack this host's news, or this host the cluster's.
+fn in_touch(agent: &Agent) -> Result<(), String> {
+    let old_apps = agent.0.cache.figures().old_apps;
+    let has_services = !agent.0.wanted.borrow().instances.is_empty();
+    let progress = agent.0.progress.borrow();
+    match (&progress.failure, &progress.lease) {
+        // A host that only asks needs no session.
+        (Some(why), _) if why.is(Code::Forbidden) && !has_services => {}
+        (Some(why), _) => return Err(format!("cannot register: {why}")),
+        (None, None) => return Err("no node has answered yet".into()),
+        (None, Some(lease)) if !lease.is_safe() => {
+            return Err("no node answers the heartbeats".into());
+        }
+        (None, Some(_)) => {}
+    }
+    if old_apps > 0 {
+        Err(format!("no node confirms the lists of {old_apps} apps"))
+    } else {
+        Ok(())
+    }
+}
+
+async fn ready(State(agent): State<Agent>) -> (StatusCode, String) {
+    match in_touch(&agent) {
+        Ok(()) => (StatusCode::OK, "ready\n".into()),
+        Err(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")),
+    }
+}
+
+async fn metrics(State(agent): State<Agent>) -> impl IntoResponse {
+    let (mut registry, cache) = (Registry::with_prefix("roster_agent"), agent.0.cache.figures());
+    let gauge = |count: usize| ConstGauge::new(count as i64);
+    let host = agent.0.settings.name.replace('\\', "\\\\").replace('"', "\\\"");
+    let info = Info::new([("host", host), ("version", env!("CARGO_PKG_VERSION").into())]);
+    registry.register("build", "The host, and the version of its agent", info);
+    let is_in_touch = gauge(in_touch(&agent).is_ok().into());
+    registry.register("ready", "1 while the agent is in touch with the cluster", is_in_touch);
+    let services = Family::<Label, Gauge>::default();
+    let wanted = agent.0.wanted.borrow().clone();
+    for status in HealthStatus::ALL {
+        let count = wanted.instances.values().filter(|it| it.health.status == status).count();
+        services.get_or_create(&[("health", status.as_str())]).set(count as i64);
+    }
+    registry.register("services", "Services of this host", services);
+    let (refused, replaced) = {
+        let progress = agent.0.progress.borrow();
+        (gauge(progress.refusals.len()), gauge(progress.replaced.len()))
+    };
+    registry.register("services_refused", "Services that the cluster refuses", refused);
+    registry.register("services_replaced", "Services whose id another process has", replaced);
+    registry.register("cache_apps", "Apps that the agent follows", gauge(cache.apps));
+    registry.register("cache_instances", "Instances of these apps", gauge(cache.instances));
+    let look_ups = ConstCounter::new(cache.rounds);
+    registry.register("cache_look_ups", "Requests to the nodes for the apps of names", look_ups);
+    let Counters { dns_answers, closed_connections } = &agent.0.counters;
+    registry.register("dns_answers", "Answers of DNS", dns_answers.clone());
+    let help = "Connections that were closed to make room for others";
+    registry.register("connections_closed", help, closed_connections.clone());
+    let mut text = String::new();
+    // Writing to a string cannot fail.
+    let _ = encode(&mut text, &registry);
+    ([(CONTENT_TYPE, OPEN_METRICS)], text)
+}

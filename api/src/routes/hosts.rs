@@ -1,0 +1,143 @@
+//! `/v1/hosts`. A host has instances of any apps, so its routes need grants for all names.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use roster_registry::access::{Level, Missing};
+use roster_registry::command::{DrainHost, ResumeHost};
+use roster_registry::names::HostName;
+use roster_wire::host::{HostChanged, HostDrainBody, HostLine, HostView};
+use roster_wire::list::HostList;
+use roster_wire::query::{DrainWaitParams, PageParams, ReadParams};
+
+use crate::convert::scalar::reason;
+use crate::error::Invalid;
+use crate::http::access::Subject;
+use crate::http::answer::{Answer, HandlerResult};
+use crate::http::extract::{Content, Host, Unconditional};
+use crate::http::query::Query;
+use crate::reads::background::YieldTimer;
+use crate::reads::drain::Drain;
+use crate::reads::lists::{ListId, Paging};
+use crate::route::{Routes, routes};
+use crate::state::Api;
+
+#[cfg(feature = "openapi")]
+use crate::openapi::refusals::{BODY, LIST, READ, Refused, UNKNOWN_HOST, WRITE};
+
+pub(super) fn routes() -> Routes {
+    routes! {
+        GET "/v1/hosts" => list;
+        GET "/v1/hosts/{host}" => read;
+        PUT "/v1/hosts/{host}/drain" => drain;
+        DELETE "/v1/hosts/{host}/drain" => resume;
+    }
+}
+
+/// Lists the hosts that have an agent or are drained, in the order of their names.
+#[cfg_attr(feature = "openapi", utoipa::path(
+    get,
+    path = "/v1/hosts",
+    operation_id = "listHosts",
+    tag = "hosts",
+    params(ReadParams, PageParams),
+    responses(
+        (status = 200, description = "A page of hosts.", body = HostList),
+        Refused::<{ LIST }>,
+    ),
+))]
+async fn list(
+    api: Api,
+    Query((reading, paging)): Query<(ReadParams, PageParams)>,
+) -> HandlerResult {
+    let page = api.page(ListId::new("hosts", None), reading, Paging::new(paging)?).await?;
+    if !page.listed.readable.is_all() {
+        return Err(api.registry.forbidden(&Missing::ForAll(Level::Read)));
+    }
+    let after = page.after.as_deref().map(HostName::new).transpose();
+    let after = after.map_err(|_| Invalid::new("cursor", "is not a cursor returned by Roster"))?;
+    let answer = async move {
+        let names = page.catalog().hosts_after(after.as_ref());
+        let (names, next_cursor) = page.take(names, |name| name.as_str());
+        let (mut timer, mut hosts) = (YieldTimer::within(Duration::MAX), Vec::new());
+        for name in names {
+            // It cannot fail, since this timer has no time limit.
+            drop(timer.maybe_yield().await);
+            hosts.push(HostLine::new(page.catalog(), name));
+        }
+        page.answer(HostList::new, hosts, next_cursor)
+    };
+    api.run_in_background(answer).await
+}
+
+/// Reads a host with its agents and instances.
+#[cfg_attr(feature = "openapi", utoipa::path(
+    get,
+    path = "/v1/hosts/{host}",
+    operation_id = "readHost",
+    tag = "hosts",
+    params(Host, ReadParams),
+    responses(
+        (status = 200, description = "The host.", body = HostView),
+        Refused::<{ READ | UNKNOWN_HOST }>,
+    ),
+))]
+async fn read(api: Api, Host(host): Host, Query(reading): Query<ReadParams>) -> HandlerResult {
+    let version = api.read(Subject::Everything, reading).await?;
+    version.catalog.known_host(&host)?;
+    let answer = async move { Answer::json(&HostView::new(&version.catalog, &host)) };
+    api.run_in_background(answer).await
+}
+
+/// Drains all instances on a host, and those that register there until it is resumed.
+///
+/// The drain outlasts the host's agents, and so a reboot. With `wait`, the answer comes when every
+/// subscriber of the host's apps has the change.
+#[cfg_attr(feature = "openapi", utoipa::path(
+    put,
+    path = "/v1/hosts/{host}/drain",
+    operation_id = "drainHost",
+    tag = "hosts",
+    params(Host, DrainWaitParams),
+    request_body = Option<HostDrainBody>,
+    responses(
+        (status = 200, description = "The host is draining.", body = HostChanged),
+        Refused::<{ WRITE | BODY | UNKNOWN_HOST }>,
+    ),
+))]
+async fn drain(
+    api: Api,
+    Host(host): Host,
+    _: Unconditional,
+    Query(params): Query<DrainWaitParams>,
+    content: Content,
+) -> HandlerResult {
+    let reason = reason(content.json_or_default::<HostDrainBody>()?.reason.unwrap_or_default())?;
+    let drain = Drain::asked(&api, params)?;
+    let (revision, ()) = api.propose(DrainHost { host: host.clone(), reason }).await?;
+    let mut view = HostChanged { host: host.to_string(), revision, drain: None };
+    if let Some(drain) = drain {
+        let version = api.read(Subject::Everything, Drain::reading(revision)).await?;
+        let apps = BTreeSet::from_iter(version.catalog.instances_on(&host).map(|key| key.app));
+        drop(version);
+        view.drain = Some(drain.wait_for_all(&api, apps, revision).await);
+    }
+    Ok(Answer::json(&view).at(revision))
+}
+
+/// Ends the drain of a host. Instances that have an override of their own keep it.
+#[cfg_attr(feature = "openapi", utoipa::path(
+    delete,
+    path = "/v1/hosts/{host}/drain",
+    operation_id = "resumeHost",
+    tag = "hosts",
+    params(Host),
+    responses(
+        (status = 200, description = "The host is not drained.", body = HostChanged),
+        Refused::<{ WRITE | UNKNOWN_HOST }>,
+    ),
+))]
+async fn resume(api: Api, Host(host): Host, _: Unconditional, _: Query<()>) -> HandlerResult {
+    let (revision, ()) = api.propose(ResumeHost { host: host.clone() }).await?;
+    Ok(Answer::json(&HostChanged { host: host.to_string(), revision, drain: None }).at(revision))
+}

@@ -1,0 +1,465 @@
+//! Hosts with an agent, whose services fail, return and change. Beside the faults of the nodes, each
+//! agent is restarted, killed, frozen, doubled, cut off and drained (S21, L8).
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::time::Duration;
+
+use hickory_proto::op::{Message, Query};
+use hickory_proto::rr::{Name, RData, RecordType};
+use reqwest::Method;
+use roster_agent::dns::{self, Transport, Zone};
+use roster_agent::{Agent, Service, Settings, consul};
+use roster_client::{Options, Token};
+use serde_json::json;
+use simulator::network::{Impairment, address, impair};
+use simulator::{Exit, Host, Process, log, now};
+use tokio::task::spawn_local;
+use tokio::time::sleep;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::checker::{ANSWERS_WITHIN, ASKED_EVERY, Checker, Departure};
+use super::model::{Key, Record, is_serving};
+use super::probe::Probe;
+use super::{Fuzzer, TICK, any, any_ms};
+use crate::client::{Client, instance};
+use crate::simulation::addresses;
+
+pub const APP: &str = "on-hosts";
+
+const HOSTS: [Host; 2] = [106, 107];
+const TWIN_HOST: Host = 108;
+const AGENT_PORT: u16 = 8500;
+const TTL: Duration = Duration::from_secs(8);
+
+/// The ids of the services, with their ports. Only the first two ever fail or change. The last one
+/// registers itself, and reports for a TTL check.
+const SERVICES: [(&str, u16); 5] =
+    [("fickle", 1), ("changing", 2), ("steady", 3), (TWINNED, 4), (REPORTING, 5)];
+const TWINNED: &str = "twinned";
+const REPORTING: &str = "reporting";
+
+/// The roles of a twin that may replace the service, and of one that must not.
+const RIVAL: &str = "rival";
+const BYSTANDER: &str = "bystander";
+
+/// The longest absence of an agent that no check and no caller may notice.
+const UNNOTICED: Duration = Duration::from_millis(2_500);
+
+/// The longest time after which the cluster gets a health: the agent repeats a write for so long.
+const LATE_BY: Duration = Duration::from_secs(20);
+
+/// Services by their hosts and ports.
+type Targets = BTreeSet<(Host, u16)>;
+
+/// The hosts of a run, if it has any.
+#[derive(Default)]
+pub struct Agents(Vec<Rc<Machine>>);
+
+struct Machine {
+    host: Host,
+    token: Option<String>,
+    /// The present members.
+    nodes: RefCell<Vec<u64>>,
+    /// By the id of the service.
+    services: RefCell<BTreeMap<&'static str, Program>>,
+    /// Tells the agent to stop for a restart.
+    restarts: Cell<bool>,
+    /// The time since which its agent has run, but for short absences; `None` during a longer one.
+    present_since: Cell<Option<Duration>>,
+    /// The services that its agent has last given by DNS and to a client of Consul.
+    answers: RefCell<[Option<Targets>; 2]>,
+    has_faults: Cell<bool>,
+    is_calm: Cell<bool>,
+    checker: Checker,
+    probe: Probe,
+}
+
+#[derive(Clone, Default)]
+struct Program {
+    is_broken: bool,
+    is_removed: bool,
+    version: u32,
+    /// The last time at which it was broken or removed.
+    was_unfit: Option<Duration>,
+}
+
+impl Agents {
+    pub fn start(token: Option<String>, nodes: &[u64], checker: &Checker, probe: &Probe) -> Self {
+        let start = |host| {
+            let machine = Rc::new(Machine {
+                host,
+                token: token.clone(),
+                nodes: nodes.to_vec().into(),
+                services: BTreeMap::from(SERVICES.map(|(id, _)| (id, Program::default()))).into(),
+                restarts: false.into(),
+                present_since: Some(Duration::ZERO).into(),
+                answers: RefCell::default(),
+                has_faults: true.into(),
+                is_calm: false.into(),
+                checker: checker.clone(),
+                probe: probe.clone(),
+            });
+            machine.spawn(host, "services", Machine::run_services);
+            spawn_local(probe.apart(&format!("faults of {host}"), machine.clone().suffer()));
+            spawn_local(machine.clone().check_departures());
+            machine
+        };
+        Self(HOSTS.map(start).into())
+    }
+
+    pub fn set_nodes<'a>(&self, nodes: impl Iterator<Item = &'a u64> + Clone) {
+        self.0.iter().for_each(|it| *it.nodes.borrow_mut() = nodes.clone().copied().collect());
+    }
+
+    pub fn end_faults(&self) {
+        self.0.iter().for_each(|machine| machine.has_faults.set(false));
+    }
+}
+
+impl Fuzzer {
+    /// L8: the cluster and the answers of each agent have exactly the healthy services, as they are now.
+    pub(super) async fn check_agents(&mut self) {
+        // A session may have no room for all services.
+        if self.agents.0.is_empty() || self.probe.has_shrunk("SESSION_ATTACHMENTS_MAX") {
+            return;
+        }
+        for machine in self.agents.0.clone() {
+            let path = format!("/v1/hosts/{}/drain", machine.name());
+            self.until("L8: a host has to be resumed", async |it: &Self| {
+                if !machine.is_calm.get() {
+                    return Err("its last fault goes on".into());
+                }
+                it.client().at(it.any_member()).delete(&path).await.map_err(|e| e.to_string())
+            })
+            .await;
+        }
+        self.until("L8: exactly the healthy services have to be listed", async |it: &Self| {
+            let (mut expected, mut targets) = (BTreeSet::new(), BTreeSet::new());
+            for machine in &it.agents.0 {
+                for (id, port) in SERVICES {
+                    let Program { is_broken, is_removed, version, .. } =
+                        machine.services.borrow()[id];
+                    if !is_broken && !is_removed {
+                        expected.insert(format!("{id}@{} {version}", machine.name()));
+                        targets.insert((machine.host, port));
+                    }
+                }
+            }
+            let (model, records) = it.checker.state();
+            let serves = |key: &Key| {
+                key.app == APP && is_serving(&records, &Record::new("instance", APP, &key.id))
+            };
+            let listed = model.instances.iter().filter(|(key, _)| serves(key));
+            let listed = BTreeSet::from_iter(
+                listed.map(|(key, it)| format!("{} {}", key.id, it.metadata["v"])),
+            );
+            if listed != expected {
+                return Err(format!("the cluster has {listed:?}, not {expected:?}"));
+            }
+            let is_wrong = |it: &&Rc<Machine>| {
+                it.answers.borrow().iter().any(|it| it.as_ref() != Some(&targets))
+            };
+            it.agents.0.iter().find(is_wrong).map_or(Ok(()), |wrong| {
+                Err(format!(
+                    "{} answers {:?}, not {targets:?}",
+                    wrong.name(),
+                    wrong.answers.borrow()
+                ))
+            })
+        })
+        .await;
+    }
+}
+
+impl Machine {
+    fn name(&self) -> String {
+        format!("host-{}", self.host)
+    }
+
+    fn spawn<F: Future<Output = ()> + 'static>(
+        self: &Rc<Self>,
+        on: Host,
+        name: &str,
+        main: impl Fn(Rc<Self>) -> F + 'static,
+    ) -> Process {
+        let (machine, name) = (self.clone(), format!("{name} of {}", self.name()));
+        simulator::spawn(on, &name.clone(), move || {
+            let running =
+                machine.probe.apart(&format!("{name} {:?}", now()), main(machine.clone()));
+            async {
+                running.await;
+                Exit::Code(0)
+            }
+        })
+    }
+
+    /// A restored cluster has the first nodes again.
+    fn start_agent(&self, settings: Settings, services: Vec<Service>) -> Agent {
+        let mut nodes =
+            Vec::from_iter(BTreeSet::from_iter(self.nodes.borrow().iter().copied().chain([1])));
+        fastrand::shuffle(&mut nodes);
+        let urls = Vec::from_iter(nodes.iter().map(|id| format!("http://{}", addresses(*id)[0])));
+        let options = Options { token: self.token.clone().map(Token::Text), ..Options::default() };
+        let client = roster_client::Client::with(&urls.join(","), options).expect("a client");
+        Agent::start(client, Settings { ttl: Some(TTL), ..settings }, services).expect("it starts")
+    }
+
+    fn plain_client(&self, nodes: impl IntoIterator<Item = (u64, SocketAddr)>) -> Client {
+        Client::new(nodes.into_iter().collect()).with_timeout(ANSWERS_WITHIN)
+    }
+
+    fn definition(id: &str, port: u16, version: u32, checked: SocketAddr) -> Service {
+        let check = json!({"tcp": checked.to_string(), "interval": "500ms"});
+        let service = json!({"name": APP, "id": id, "port": port, "metadata": {"v": version.to_string()}, "check": [check]});
+        serde_json::from_value(service).expect("a service")
+    }
+
+    fn file(&self) -> Vec<Service> {
+        let services = self.services.borrow();
+        let listed =
+            SERVICES.into_iter().filter(|(id, _)| *id != REPORTING && !services[id].is_removed);
+        listed
+            .map(|(id, port)| {
+                Self::definition(id, port, services[id].version, address(self.host, port))
+            })
+            .collect()
+    }
+
+    fn settings(&self) -> Settings {
+        Settings::new(self.name(), address(self.host, 0).ip().to_string())
+    }
+
+    /// Runs the agent, gives it each change of its file, and asks it about the app.
+    async fn run_agent(self: Rc<Self>) {
+        let data_dir = Some(simulator::folder().join(self.name()));
+        let mut file = self.file();
+        let agent = self.start_agent(Settings { data_dir, ..self.settings() }, file.clone());
+        let zone = Zone::new(&agent, dns::Settings::of(vec!["*".into()])).expect("a zone");
+        let port = consul::serve(&agent, address(self.host, AGENT_PORT)).expect("it listens");
+        let asking = async {
+            let port = self.plain_client([(0, port)]);
+            loop {
+                let answers = [resolve(&zone).await, passing(&port).await];
+                *self.answers.borrow_mut() = answers;
+                sleep(ASKED_EVERY).await;
+            }
+        };
+        let following = async {
+            while !self.restarts.take() {
+                if file != self.file() {
+                    file = self.file();
+                    agent.set_services(file.clone());
+                }
+                sleep(TICK).await;
+            }
+        };
+        tokio::select! {
+            () = following => agent.stop_for_restart().await,
+            never = asking => never,
+        }
+    }
+
+    /// Keeps the ports of the healthy services open, and finds out which nodes work for this host.
+    async fn run_services(self: Rc<Self>) {
+        spawn_local(self.clone().report());
+        let (mut open, mut surveyed) = (BTreeMap::new(), BTreeSet::new());
+        loop {
+            for (id, port) in SERVICES {
+                if self.services.borrow()[id].is_broken {
+                    open.remove(id);
+                } else {
+                    open.entry(id).or_insert_with(|| listen(address(self.host, port)));
+                }
+            }
+            for node in self.nodes.borrow().iter().filter(|it| surveyed.insert(**it)) {
+                spawn_local(self.clone().survey(*node));
+            }
+            sleep(TICK).await;
+        }
+    }
+
+    /// Acts as the service that registers itself, only once.
+    async fn report(self: Rc<Self>) {
+        let client = self.plain_client([(0, address(self.host, AGENT_PORT))]).with_timeout(TTL);
+        let service = json!({"Name": APP, "ID": REPORTING, "Port": 5, "Meta": {"v": "0"}, "Check": {"TTL": "8s"}});
+        while client.at(0).put("/v1/agent/service/register", &service).await.is_err() {
+            sleep(ASKED_EVERY).await;
+        }
+        loop {
+            drop(client.at(0).put(&format!("/v1/agent/check/pass/service:{REPORTING}"), &()).await);
+            sleep(Duration::from_secs(2)).await;
+        }
+    }
+
+    async fn survey(self: Rc<Self>, node: u64) {
+        let client = self.plain_client([(node, addresses(node)[0])]).with_token(self.token.clone());
+        loop {
+            let (sent, answer) = (now(), client.at(node).get(&instance("none", "it")).await);
+            let has_answered = answer.is_err_and(|it| it.status() == Some(404));
+            self.checker.surveyed_from(self.host, node, sent, has_answered);
+            sleep(ASKED_EVERY).await;
+        }
+    }
+
+    /// Lets one thing after the other happen to the host.
+    async fn suffer(self: Rc<Self>) {
+        let start = || self.spawn(self.host, "agent", Self::run_agent);
+        let mut agent = start();
+        loop {
+            sleep(any_ms(0..=4_000)).await;
+            if !self.has_faults.get() {
+                return self.is_calm.set(true);
+            }
+            let span = any([any_ms(0..=2_000), any_ms(0..=2_000), any_ms(0..=14_000)]);
+            let what = any([
+                "break", "change", "restart", "restart", "kill", "freeze", "cut", "twin", "twin",
+                "drain",
+            ]);
+            log(format!("{}: {what}, {span:?}", self.name()));
+            let is_noticed = ["kill", "freeze"].contains(&what) && span > UNNOTICED;
+            self.present_since.set(self.present_since.get().filter(|_| !is_noticed));
+            match what {
+                "break" => self.change("fickle", |it| it.is_broken = !it.is_broken),
+                "change" => self.change("changing", |it| {
+                    (it.version, it.is_removed) = (it.version + 1, fastrand::bool());
+                }),
+                "restart" => {
+                    self.restarts.set(true);
+                    while agent.exit_code().is_none() {
+                        sleep(TICK).await;
+                    }
+                    agent = start();
+                }
+                "kill" => {
+                    agent.kill();
+                    sleep(span + TICK).await;
+                    agent = start();
+                }
+                "freeze" => {
+                    agent.pause();
+                    sleep(span).await;
+                    agent.resume();
+                }
+                "cut" => {
+                    let (host, is_node) = (self.host, |it: Host| (1..100).contains(&it));
+                    let _cut = impair(Impairment::Cut, move |from, to| {
+                        (from == host && is_node(to)) || (is_node(from) && to == host)
+                    });
+                    sleep(span).await;
+                }
+                "twin" => self.double(span).await,
+                _ => self.drain(span).await,
+            }
+            self.present_since.set(self.present_since.get().or(Some(now())));
+        }
+    }
+
+    fn change(&self, id: &'static str, change: impl FnOnce(&mut Program)) {
+        let mut services = self.services.borrow_mut();
+        let program = services.entry(id).or_default();
+        change(program);
+        program.was_unfit = Some(now());
+    }
+
+    /// Runs a second agent with the name of this host and one of its services. That is healthy elsewhere,
+    /// or never healthy, or has the same address and ends before its probation.
+    async fn double(self: &Rc<Self>, span: Duration) {
+        let (elsewhere, here) = (address(TWIN_HOST, 4).ip(), address(self.host, 4));
+        let (role, ip, checked, span) = any([
+            (RIVAL, elsewhere, here, span),
+            (BYSTANDER, elsewhere, address(self.host, 9), span),
+            (BYSTANDER, here.ip(), here, span.min(Duration::from_secs(2))),
+        ]);
+        let is_killed = fastrand::bool();
+        let twin = self.spawn(TWIN_HOST, role, move |machine| async move {
+            let settings = Settings { role: role.into(), ip: ip.to_string(), ..machine.settings() };
+            let agent =
+                machine.start_agent(settings, vec![Self::definition(TWINNED, 4, 99, checked)]);
+            sleep(span).await;
+            if !is_killed {
+                agent.stop().await;
+            }
+        });
+        while twin.exit_code().is_none() {
+            sleep(TICK).await;
+        }
+    }
+
+    /// Either request may fail, so the host may stay drained to the end.
+    async fn drain(&self, span: Duration) {
+        let node = *fastrand::choice(&*self.nodes.borrow()).expect("a node");
+        let client = self.plain_client([(node, addresses(node)[0])]).with_token(self.token.clone());
+        let (at, path) = (client.at(node), format!("/v1/hosts/{}/drain", self.name()));
+        drop(at.send(at.request(Method::PUT, &path)).await);
+        sleep(span).await;
+        if fastrand::u8(..4) > 0 {
+            drop(at.delete(&path).await);
+        }
+    }
+
+    /// S21: each time that a service of this host leaves, there is a reason.
+    async fn check_departures(self: Rc<Self>) {
+        let (mut checked, suffix) = (0, format!("@{}", self.name()));
+        loop {
+            sleep(TICK).await;
+            for departure in self.checker.departures(APP, &mut checked) {
+                let Some(id) = departure.id.strip_suffix(&suffix) else { continue };
+                assert!(
+                    self.probe.starves_clients() || self.may_depart(id, &departure),
+                    "S21: a healthy service on a host in touch with a majority is missing: {departure:?}"
+                );
+            }
+        }
+    }
+
+    fn may_depart(&self, id: &str, departure: &Departure) -> bool {
+        let Departure { from, to, is_eviction, was_restored, .. } = departure;
+        let is_of = |session: &Option<String>, role| {
+            session.as_ref().is_some_and(|it| it.starts_with(role))
+        };
+        let is_recent = |time: Duration| now() < time + LATE_BY;
+        let program = self.services.borrow()[id].clone();
+        let was_unfit =
+            program.is_broken || program.is_removed || program.was_unfit.is_some_and(is_recent);
+        let was_away =
+            self.present_since.get().is_none_or(|since| !since.is_zero() && is_recent(since));
+        let is_handed_over = departure.still_serves && !is_of(to, BYSTANDER);
+        is_handed_over
+            || was_unfit
+            || was_away
+            || !is_of(from, "agent")
+            || (*was_restored && is_of(to, BYSTANDER))
+            || (*is_eviction && !self.checker.reaches_majority(self.host))
+    }
+}
+
+fn listen(address: SocketAddr) -> AbortOnDropHandle<()> {
+    let listener = roster_world::listen(address).expect("the port is free");
+    AbortOnDropHandle::new(tokio::spawn(async move { while listener.accept().await.is_ok() {} }))
+}
+
+/// Returns the targets of the app in DNS.
+async fn resolve(zone: &Zone) -> Option<Targets> {
+    let mut query = Message::query();
+    let name = Name::from_ascii(format!("{APP}.service.roster.")).expect("a name");
+    query.add_query(Query::query(name, RecordType::SRV));
+    let answer = zone.answer(&query.to_vec().ok()?, [127, 0, 0, 1].into(), Transport::Tcp).await?;
+    let target = |data: &RData| {
+        let RData::SRV(srv) = data else { return None };
+        Some((Host::from_str_radix(&srv.target.to_ascii()[6..8], 16).ok()?, srv.port))
+    };
+    Message::from_vec(&answer).ok()?.answers.iter().map(|record| target(&record.data)).collect()
+}
+
+/// Returns the same as a client of Consul gets it.
+async fn passing(port: &Client) -> Option<Targets> {
+    let list = port.at(0).get(&format!("/v1/health/service/{APP}?passing")).await.ok()?.json();
+    let target = |entry: &serde_json::Value| {
+        let host = entry["Service"]["Address"].as_str()?.rsplit('.').next()?.parse().ok()?;
+        Some((host, entry["Service"]["Port"].as_u64()?.try_into().ok()?))
+    };
+    list.as_array()?.iter().map(target).collect()
+}

@@ -1,0 +1,63 @@
+//! The revisions at which instances leave service or change hands, for the checks of agents (S21).
+
+use std::sync::Arc;
+
+use super::{Checker, Step};
+use crate::fuzzer::model::{Key, Model, Record, Records, Write, is_serving};
+
+#[derive(Debug)]
+pub struct Departure {
+    pub id: String,
+    #[expect(dead_code, reason = "for the message of a failure")]
+    pub revision: u64,
+    /// The names of its session before and after.
+    pub from: Option<String>,
+    pub to: Option<String>,
+    pub still_serves: bool,
+    pub is_eviction: bool,
+    pub was_restored: bool,
+}
+
+impl Checker {
+    /// Returns the newest state, also as records.
+    pub fn state(&self) -> (Model, Arc<Records>) {
+        let seen = self.0.lock();
+        let step = seen.log.values().next_back().expect("the cluster has begun");
+        (step.model.clone(), step.records.clone())
+    }
+
+    /// Returns the departures from an app after the revision `checked`, which it advances. A drain is none.
+    pub fn departures(&self, app: &str, checked: &mut u64) -> Vec<Departure> {
+        let (seen, mut departures) = (self.0.lock(), Vec::new());
+        let steps = seen.log.range(*checked..);
+        for ((before, old), (&revision, new)) in steps.clone().zip(steps.skip(1)) {
+            *checked = revision;
+            if before + 1 != revision {
+                continue;
+            }
+            for (key, was) in old.model.instances.iter().filter(|(key, _)| key.app == app) {
+                let serves =
+                    |step: &Step| is_serving(&step.records, &Record::new("instance", app, &key.id));
+                let stays =
+                    new.model.instances.get(key).is_some_and(|it| it.session == was.session);
+                if serves(old) && !(stays && serves(new)) && !new.model.overrides.contains_key(key)
+                {
+                    departures.push(Departure {
+                        id: key.id.clone(),
+                        revision,
+                        from: session_name(old, key),
+                        to: session_name(new, key),
+                        still_serves: serves(new),
+                        is_eviction: matches!(new.write, Write::Evict { .. }),
+                        was_restored: old.model.is_restored(was),
+                    });
+                }
+            }
+        }
+        departures
+    }
+}
+
+fn session_name(step: &Step, key: &Key) -> Option<String> {
+    step.model.sessions[&step.model.instances.get(key)?.session].name.clone()
+}

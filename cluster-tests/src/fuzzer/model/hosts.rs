@@ -1,0 +1,60 @@
+//! The sessions of agents, and the drains of their hosts.
+
+use roster_wire::error::Code;
+
+use super::{Key, Model, Override, Payer, retain};
+
+/// The host in a request to open a session.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct OnHost {
+    pub name: String,
+    pub address: String,
+    pub resumes: Option<u64>,
+}
+
+impl Model {
+    /// Returns the session that goes on instead of a new one.
+    pub(super) fn resumed(&self, name: &str, host: Option<&OnHost>, author: &Payer) -> Option<u64> {
+        let host = host?;
+        let mut alike = self.sessions.iter().filter(|(_, it)| {
+            (it.name.as_deref(), &it.payer) == (Some(name), author)
+                && it
+                    .host
+                    .as_ref()
+                    .is_some_and(|it| (&it.name, &it.address) == (&host.name, &host.address))
+        });
+        let is_free = |number, touched| host.resumes == Some(number) || touched == self.began_after;
+        alike.find(|(number, it)| is_free(**number, it.touched)).map(|(number, _)| *number)
+    }
+
+    fn host_of(&self, session: u64) -> Option<&String> {
+        self.sessions[&session].host.as_ref().map(|host| &host.name)
+    }
+
+    /// Drains a host for a payer, or else resumes it. The fuzzer gives its instances no other overrides.
+    pub(super) fn set_host_drain(
+        &mut self,
+        host: &String,
+        payer: Option<Payer>,
+    ) -> Result<(), Code> {
+        let has_agent = self.sessions.keys().any(|it| self.host_of(*it) == Some(host));
+        if !has_agent && !self.host_drains.contains_key(host) {
+            return Err(Code::UnknownHost);
+        }
+        let on_it = self.instances.iter().filter(|(_, it)| self.host_of(it.session) == Some(host));
+        let on_it = Vec::from_iter(on_it.map(|(key, _)| key.clone()));
+        retain(&mut self.overrides, |key, _| !on_it.contains(key));
+        self.host_drains.remove(host);
+        self.host_drains.extend(payer.map(|payer| (host.clone(), payer)));
+        on_it.iter().for_each(|key| self.inherit_drain(key));
+        Ok(())
+    }
+
+    pub(super) fn inherit_drain(&mut self, key: &Key) {
+        let host = self.host_of(self.instances[key].session);
+        if let Some(payer) = host.and_then(|host| self.host_drains.get(host)).cloned() {
+            self.overrides
+                .insert(key.clone(), Override { state: "draining", until_ms: None, payer });
+        }
+    }
+}

@@ -1,0 +1,194 @@
+//! An agent follows what its host asks for, and says when it cannot know.
+
+use std::time::Duration;
+
+use cluster_tests::client::instance;
+use cluster_tests::cluster::Cluster;
+use cluster_tests::wait::{holds_throughout, until};
+use cluster_tests::{apply, simulated};
+use futures::future::join_all;
+use roster_agent::dns::{self, Zone};
+use roster_wire::consul::SETTLES_IN;
+use roster_wire::subscriber::LEASE;
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::dns::cluster_with;
+use super::{Host, RECOVERS_WITHIN, lasting, node_with_tokens, put_token, settings};
+
+const SERVFAIL: &str = "Server Failure";
+
+async fn cluster_of(apps: &[&str]) -> Cluster {
+    cluster_with(apps.iter().map(|app| json!({"app": app, "id": "a", "port": 80})).collect()).await
+}
+
+async fn subscribers(cluster: &Cluster, app: &str) -> Vec<Value> {
+    let list = cluster.client().at(1).get(&format!("/v1/apps/{app}/subscribers")).await;
+    list.expect("a list").json()["subscribers"].as_array().cloned().expect("a list")
+}
+
+/// Drains the instance `a` with a wait, and returns how long that took.
+async fn drain(cluster: &Cluster, app: &str) -> Duration {
+    let (client, began) = (cluster.client().with_timeout(RECOVERS_WITHIN), Instant::now());
+    let path = instance(app, "a") + "/override?wait=15s";
+    let answer = client.at(1).put(&path, &json!({"state": "draining"})).await.expect("drained");
+    assert_eq!(answer.json()["drain"]["complete"], true);
+    began.elapsed()
+}
+
+#[apply(simulated)]
+async fn an_agent_follows_an_app_from_the_first_question_until_nobody_asks() {
+    let cluster = cluster_of(&["pay", "cart", "named", "other"]).await;
+    let host = Host::start(&cluster, 1).await;
+    Zone::new(&host.agent, dns::Settings::of(vec!["named".into()])).expect("a zone");
+    assert_eq!([host.resolve("pay").await, host.resolve("cart").await], ["10.0.0.1"; 2]);
+    sleep(2 * LEASE).await;
+    for (app, count) in [("pay", 1), ("cart", 1), ("named", 1), ("other", 0)] {
+        assert_eq!(subscribers(&cluster, app).await.len(), count, "{app}");
+    }
+    let follower = &subscribers(&cluster, "pay").await[0];
+    assert!(follower["id"].as_str().is_some_and(|id| id.starts_with("host-1-")), "{follower}");
+    assert_eq!(follower["behind"], 0);
+    drain(&cluster, "pay").await;
+    assert_eq!(host.resolve("pay").await, "NXDOMAIN");
+
+    for _ in 0..11 {
+        sleep(Duration::from_secs(60)).await;
+        host.resolve("pay").await;
+    }
+    for (app, count) in [("pay", 1), ("cart", 0), ("named", 1)] {
+        assert_eq!(subscribers(&cluster, app).await.len(), count, "{app}");
+    }
+}
+
+#[apply(simulated)]
+async fn a_drain_that_meets_the_first_question_is_complete_only_when_the_agent_has_it() {
+    let apps = Vec::from_iter((0..40).map(|number| format!("app-{number}")));
+    let cluster = cluster_of(&Vec::from_iter(apps.iter().map(String::as_str))).await;
+    let host = Host::start(&cluster, 1).await;
+    sleep(LEASE).await;
+    for (delay_ms, pair) in (0..).zip(apps.chunks(2)) {
+        // The drain of the first asks the watch that is there, which lacks the second.
+        host.resolve(&pair[0]).await;
+        sleep(Duration::from_millis(200)).await;
+        let drained = async |app| {
+            sleep(Duration::from_millis(delay_ms)).await;
+            drain(&cluster, app).await;
+            assert_eq!(host.resolve(app).await, "NXDOMAIN", "{app} after {delay_ms} ms");
+        };
+        tokio::join!(host.resolve(&pair[1]), drained(&pair[0]), drained(&pair[1]));
+    }
+}
+
+#[apply(simulated)]
+async fn an_agent_that_restarts_without_nodes_answers_what_it_knew_and_denies_nothing() {
+    let mut cluster = cluster_of(&["pay", "cart"]).await;
+    let start = |cluster: &Cluster| Host::with(&cluster.endpoints(0), None, lasting(1), Vec::new());
+    let host = start(&cluster);
+    assert_eq!([host.resolve("pay").await, host.resolve("none").await], ["10.0.0.1", "NXDOMAIN"]);
+    let services = async |host: &Host| {
+        host.port.at(0).get("/v1/catalog/services").await.expect("a list").json()
+    };
+    let known = (host.passing().await, services(&host).await);
+    cluster.kill_all();
+    host.agent.stop_for_restart().await;
+
+    let host = start(&cluster);
+    for (app, expected) in [("pay", "10.0.0.1"), ("cart", SERVFAIL), ("none", SERVFAIL)] {
+        assert_eq!(host.resolve(app).await, expected, "{app}");
+    }
+    assert_eq!((host.passing().await, services(&host).await), known);
+    host.agent.stop_for_restart().await;
+
+    // With nodes, it gives nothing from its folder that has been drained meanwhile.
+    cluster.start_all();
+    cluster.ready().await;
+    drain(&cluster, "pay").await;
+    assert_eq!(start(&cluster).resolve("pay").await, "NXDOMAIN");
+}
+
+#[apply(simulated)]
+async fn random_names_cost_few_requests_and_are_not_followed() {
+    let cluster = cluster_of(&["pay"]).await;
+    let (host, began) = (Host::start(&cluster, 1).await, Instant::now());
+    let asker = async |asker| {
+        for number in 0..30 {
+            assert_eq!(host.resolve(&format!("none-{asker}-{number}")).await, "NXDOMAIN");
+        }
+    };
+    join_all((0..50).map(asker)).await;
+    let allowed = 12 + began.elapsed().as_millis() as u64 / 100;
+    assert!(host.metric("cache_look_ups_total").await <= allowed);
+    assert_eq!(host.resolve("pay").await, "10.0.0.1");
+    assert_eq!(host.metric("cache_apps").await, 1);
+}
+
+#[apply(simulated)]
+async fn equal_blocking_queries_are_one_to_the_nodes_and_a_drain_lets_their_clients_settle() {
+    let cluster = cluster_of(&["pay", "cart"]).await;
+    let host = Host::start(&cluster, 1).await;
+    let port = host.port.with_timeout(Duration::from_secs(60));
+    let block_on = async |path: &str| {
+        let index = port.at(0).get(path).await.expect("a list").consul_index.expect("an index");
+        let query = format!("{path}?index={index}");
+        join_all((0..20).map(async |_| port.at(0).get(&query).await.expect("a list").json())).await
+    };
+    let change = async |expected: usize, app| {
+        sleep(2 * LEASE).await;
+        assert_eq!(subscribers(&cluster, app).await.len(), expected);
+        drain(&cluster, app).await
+    };
+    host.resolve("cart").await;
+    let both = async { (change(1, "cart").await, change(1, "pay").await) };
+    let (answers, (of_cart, of_pay)) = tokio::join!(block_on("/v1/health/service/pay"), both);
+    assert!(answers.iter().all(|it| it[0]["Checks"][0]["Status"] == "critical"));
+    assert!(of_cart < SETTLES_IN && SETTLES_IN <= of_pay, "{of_cart:?} {of_pay:?}");
+
+    cluster.client().at(1).register("all", "a", "1m").await.expect("registered");
+    tokio::join!(block_on("/v1/health/state/any"), change(1, "all"));
+}
+
+#[apply(simulated)]
+async fn a_blocking_query_sees_an_app_appear_in_any_spelling() {
+    let cluster = cluster_of(&["other"]).await;
+    let host = Host::start(&cluster, 1).await;
+    let (port, path) = (host.port.with_timeout(RECOVERS_WITHIN), "/v1/health/service/orders");
+    let index = port.at(0).get(path).await.expect("a list").consul_index.expect("an index");
+    let (at, query) = (port.at(0), format!("{path}?index={index}"));
+    let register = async {
+        sleep(LEASE).await;
+        let record = json!({"ip": "10.0.0.1", "port": 80});
+        cluster.client().at(1).put(&instance("Orders", "a"), &record).await.expect("registered");
+    };
+    let (answer, ()) = tokio::join!(at.get(&query), register);
+    assert_eq!(answer.expect("a list").json()[0]["Service"]["Service"], "Orders");
+}
+
+#[apply(simulated)]
+async fn dns_has_nothing_that_the_cluster_refuses_and_a_lost_grant_costs_only_its_app() {
+    let cluster = node_with_tokens().await;
+    let (client, record) = (cluster.client(), json!({"ip": "10.0.0.9", "persistent": true}));
+    for app in ["pay", "cart"] {
+        client.at(1).put(&instance(app, "a"), &record).await.expect("registered");
+    }
+    let token = put_token(&cluster, json!({"grants": ["read pay", "read cart", "join own"]})).await;
+    let host = Host::with(&format!("http://{}", cluster.api(1)), token, settings(1), Vec::new());
+    assert_eq!(host.resolve("cart").await, "10.0.0.9");
+    for hangs_up_after_ms in 1..20 {
+        let (at, body) = (host.port.at(0), json!({"Name": "pay", "Port": 80}));
+        let register = at.put("/v1/agent/service/register", &body);
+        drop(timeout(Duration::from_millis(hangs_up_after_ms), register).await);
+        holds_throughout("DNS lacks it", Duration::from_millis(300), async || {
+            host.resolves_to(&[9]).await
+        })
+        .await;
+        assert_eq!(at.get("/v1/agent/services").await.expect("a list").json(), json!({}));
+    }
+
+    put_token(&cluster, json!({"grants": ["read pay", "join own"]})).await;
+    client.at(1).delete(&instance("pay", "a")).await.expect("removed");
+    until("DNS has the change", LEASE, async || host.resolves_to(&[]).await).await;
+    assert_eq!(host.resolve("cart").await, SERVFAIL);
+    let refusal = host.port.at(0).get("/v1/health/service/cart").await.expect_err("it is refused");
+    assert_eq!(refusal.status(), Some(403));
+}

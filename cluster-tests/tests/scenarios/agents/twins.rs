@@ -1,0 +1,161 @@
+//! Agents keep the rules of incarnations, and those of any other client.
+
+use std::fs;
+use std::time::Duration;
+
+use cluster_tests::client::instance;
+use cluster_tests::cluster::Cluster;
+use cluster_tests::wait::until;
+use cluster_tests::{apply, simulated};
+use reqwest::Method;
+use roster_agent::{Service, Settings};
+use roster_wire::subscriber::LEASE;
+use serde_json::{Value, json};
+use tokio::time::sleep;
+
+use super::{
+    AUDITS_WITHIN, Host, RECOVERS_WITHIN, lasting, node_with_tokens, put_token, service, settings,
+    until_listed,
+};
+use crate::three_nodes;
+
+const AT_ONCE: Duration = Duration::from_secs(1);
+
+/// Returns a service that is healthy, or else waits for a report.
+fn pay(id: &str, is_healthy: bool) -> Service {
+    let check = json!({"ttl": "1h", "starts_healthy": is_healthy});
+    service(json!({"name": "pay", "id": id, "port": 80, "check": [check]}))
+}
+
+/// Starts an agent with the name `host-1`, at the address with this number.
+fn twin(cluster: &Cluster, at: usize, is_healthy: bool) -> Host {
+    let settings = Settings { name: "host-1".into(), ..settings(at) };
+    Host::with(&cluster.endpoints(0), None, settings, vec![pay("pay", is_healthy)])
+}
+
+async fn until_up_at(cluster: &Cluster, limit: Duration, at: usize) {
+    until("the instance is up", limit, async || {
+        let live = cluster.client().at(1).get(&instance("pay", "pay@host-1")).await;
+        let live = live.map_err(|e| e.to_string())?.json();
+        let is_there = live["state"] == "up" && live["ip"] == format!("10.0.0.{at}");
+        if is_there { Ok(()) } else { Err(live.to_string()) }
+    })
+    .await;
+}
+
+async fn changes(cluster: &Cluster) -> usize {
+    sleep(AT_ONCE).await;
+    cluster.client().at(1).events("app=pay&kind=instance").await.expect("events").len()
+}
+
+#[apply(simulated)]
+async fn a_newcomer_that_is_not_healthy_or_ends_at_once_leaves_the_healthy_one_alone() {
+    let cluster = three_nodes().nodes(1).start().await;
+    let _first = twin(&cluster, 1, true);
+    until_up_at(&cluster, AT_ONCE, 1).await;
+    let before = changes(&cluster).await;
+    // The second is healthy only because its check reaches the first.
+    for (at, is_healthy, runs_for) in [(2, false, AUDITS_WITHIN), (1, true, AT_ONCE)] {
+        let newcomer = twin(&cluster, at, is_healthy);
+        sleep(runs_for).await;
+        newcomer.agent.drain("pay", "pay", LEASE).await.expect("there is nothing to wait for");
+        newcomer.agent.stop().await;
+        assert_eq!(changes(&cluster).await, before);
+    }
+}
+
+#[apply(simulated)]
+async fn an_old_process_that_drains_and_stops_leaves_its_successor_alone() {
+    let cluster = three_nodes().nodes(1).start().await;
+    let old = twin(&cluster, 1, true);
+    until_up_at(&cluster, AT_ONCE, 1).await;
+    let new = twin(&cluster, 2, false);
+    new.put("check/pass/service:pay", Value::Null).await;
+    until_up_at(&cluster, AT_ONCE, 2).await;
+    let before = changes(&cluster).await;
+    assert!(old.agent.drain("pay", "pay", LEASE).await.expect("an answer").complete);
+    old.agent.stop().await;
+    assert_eq!(changes(&cluster).await, before);
+}
+
+#[apply(simulated)]
+async fn two_hosts_of_one_name_take_turns_only_when_the_one_that_serves_fails() {
+    let cluster = three_nodes().nodes(1).start().await;
+    let first = twin(&cluster, 1, true);
+    until_up_at(&cluster, AT_ONCE, 1).await;
+    let second = twin(&cluster, 2, true);
+    until_up_at(&cluster, AT_ONCE, 2).await;
+    let before = changes(&cluster).await;
+    sleep(2 * AUDITS_WITHIN).await;
+    assert_eq!((changes(&cluster).await, first.metric("services_replaced").await), (before, 1));
+    let host = cluster.client().at(1).get("/v1/hosts/host-1").await.expect("a host").json();
+    assert_eq!(host["is_ambiguous"], true);
+
+    second.put("check/fail/service:pay", Value::Null).await;
+    until_up_at(&cluster, AT_ONCE, 1).await;
+    second.put("check/pass/service:pay", Value::Null).await;
+    first.agent.stop().await;
+    until_up_at(&cluster, AT_ONCE, 2).await;
+}
+
+#[apply(simulated)]
+async fn a_restart_of_an_agent_changes_no_instance() {
+    let cluster = three_nodes().nodes(1).start().await;
+    let start = |file| Host::with(&cluster.endpoints(0), None, lasting(1), file);
+    let host = start(vec![pay("failed", true), pay("passed", false)]);
+    host.put("check/fail/service:failed", Value::Null).await;
+    host.put("check/pass/service:passed", Value::Null).await;
+    host.put("service/register", json!({"Name": "pay"})).await;
+    let before = changes(&cluster).await;
+    host.agent.stop_for_restart().await;
+    sleep(LEASE).await;
+    let host = start(vec![pay("failed", true), pay("passed", false)]);
+    sleep(AUDITS_WITHIN).await;
+    assert_eq!(changes(&cluster).await, before);
+
+    host.agent.stop_for_restart().await;
+    let _host = start(vec![pay("passed", false)]);
+    until_listed(&cluster, AT_ONCE, &["passed@host-1 up", "pay@host-1 up"]).await;
+}
+
+#[apply(simulated)]
+async fn health_gets_through_while_a_quota_keeps_the_record_out() {
+    let cluster = node_with_tokens().await;
+    let token = put_token(&cluster, json!({"grants": ["join pay"]})).await;
+    let endpoint = format!("http://{}", cluster.api(1));
+    let host = Host::with(&endpoint, token, settings(1), vec![pay("pay", true)]);
+    until_listed(&cluster, AT_ONCE, &["pay@host-1 up"]).await;
+    put_token(&cluster, json!({"grants": ["join pay"], "quotas": {"bytes": 1}})).await;
+    let larger = Service { version: "a longer text".into(), ..pay("pay", true) };
+    host.agent.set_services(vec![larger.clone()]);
+    assert!(host.agent.flush("pay").await.is_some(), "it is refused");
+    for (report, state) in [("fail", "unhealthy"), ("pass", "up")] {
+        host.put(&format!("check/{report}/service:pay"), Value::Null).await;
+        until_listed(&cluster, AT_ONCE, &[&format!("pay@host-1 {state}")]).await;
+    }
+    // Nobody checks the address that the cluster has.
+    host.agent.set_services(vec![Service { port: 81, ..larger }]);
+    until_listed(&cluster, AT_ONCE, &["pay@host-1 unhealthy"]).await;
+    put_token(&cluster, json!({"grants": ["join pay"]})).await;
+    until_listed(&cluster, AUDITS_WITHIN, &["pay@host-1 up"]).await;
+}
+
+#[apply(simulated)]
+async fn a_restored_cluster_loses_the_services_that_an_agent_has_given_up() {
+    let mut cluster = three_nodes().nodes(1).start().await;
+    let settings = Settings { ttl: Some(Duration::from_secs(3_600)), ..settings(1) };
+    let host =
+        Host::with(&cluster.endpoints(0), None, settings, vec![pay("old", true), pay("pay", true)]);
+    until_listed(&cluster, AT_ONCE, &["old@host-1 up", "pay@host-1 up"]).await;
+    let (client, backup) = (cluster.client(), simulator::folder().join("backup"));
+    let download = client.at(1).begin(client.at(1).request(Method::GET, "/v1/backup")).await;
+    fs::write(&backup, download.expect("it begins").bytes().await.expect("it ends"))
+        .expect("written");
+    host.agent.set_services(vec![pay("pay", true)]);
+    until_listed(&cluster, AT_ONCE, &["pay@host-1 up"]).await;
+    cluster.kill_all();
+    cluster.wipe(1);
+    cluster.start(1, &["--restore", &backup.display().to_string()]);
+    cluster.ready().await;
+    until_listed(&cluster, RECOVERS_WITHIN, &["pay@host-1 up"]).await;
+}

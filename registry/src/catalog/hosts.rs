@@ -1,0 +1,135 @@
+//! Hosts. A host is the sessions that its agents have opened, so it ends with the last of them. Only
+//! its drain is a record, and outlasts a reboot. Each instance on the host gets a copy of that as its
+//! override.
+
+use std::ops::Bound::{Excluded, Unbounded};
+
+use imbl::OrdSet;
+use roster_probes::sometimes;
+
+use super::{ApplyResult, At, Catalog, Override, Session};
+use crate::command::{DrainHost, OpenSession, OverrideState, Refusal, ResumeHost};
+use crate::events::Event;
+use crate::names::{HostName, InstanceKey, SessionId, TokenName};
+
+impl Catalog {
+    /// Returns the names of the hosts that have an agent or a drain, in order, starting after `after`.
+    pub fn hosts_after<'a>(
+        &'a self,
+        after: Option<&HostName>,
+    ) -> impl Iterator<Item = &'a HostName> + use<'a> {
+        let next = |after: Option<&HostName>| {
+            let last = after.map_or(Unbounded, |it| Excluded((it.clone(), SessionId(u64::MAX))));
+            let with_agent = self.agents.range((last, Unbounded)).next().map(|(host, _)| host);
+            let last = after.map_or(Unbounded, Excluded);
+            let drained = self.host_drains.range::<_, HostName>((last, Unbounded)).next();
+            with_agent.into_iter().chain(drained.map(|(host, _)| host)).min()
+        };
+        std::iter::successors(next(after), move |host| next(Some(host)))
+    }
+
+    /// Returns the sessions of a host's agents, in the order in which they were opened.
+    pub fn agents_on<'a>(
+        &'a self,
+        host: &HostName,
+    ) -> impl Iterator<Item = (SessionId, &'a Session)> + use<'a> {
+        let range = (host.clone(), SessionId(0))..=(host.clone(), SessionId(u64::MAX));
+        self.agents.range(range).filter_map(|(_, id)| Some((*id, self.session(*id)?)))
+    }
+
+    /// Returns the instances that the agents of a host have registered.
+    pub fn instances_on<'a>(
+        &'a self,
+        host: &HostName,
+    ) -> impl Iterator<Item = InstanceKey> + use<'a> {
+        self.agents_on(host).flat_map(|(session, _)| self.instances_of_session(session))
+    }
+
+    pub fn host_drain(&self, host: &HostName) -> Option<&Override> {
+        self.host_drains.get(host)
+    }
+
+    /// Fails unless the host has an agent or a drain.
+    pub fn known_host(&self, host: &HostName) -> Result<(), Refusal> {
+        let is_known = self.host_drains.contains_key(host) || self.agents_on(host).next().is_some();
+        if is_known { Ok(()) } else { Err(Refusal::UnknownHost(host.clone())) }
+    }
+
+    /// Returns the session that an agent goes on with instead of opening another: that of its earlier
+    /// process, or the copy that a restore has made of it, whose id no agent knows. It must have the
+    /// same name, token, host and address.
+    pub fn resumed_by(&self, c: &OpenSession, author: Option<&TokenName>) -> Option<SessionId> {
+        let host = c.host.as_deref()?;
+        let is_resumed = |(id, session): &(SessionId, &Session)| {
+            (c.resumes == Some(*id) || session.touched == self.clock.began_after)
+                && (session.name(), session.token.as_ref()) == (&c.name, author)
+                && session.host().is_some_and(|known| known.address == host.address)
+        };
+        self.agents_on(&host.name).find(is_resumed).map(|(id, _)| id)
+    }
+
+    /// Instances that have an override of their own keep it. They get an event all the same, so that
+    /// the subscribers of all apps on the host have one revision to reach.
+    pub(super) fn drain_host(
+        &mut self,
+        at: At,
+        c: &DrainHost,
+        events: &mut Vec<Event>,
+    ) -> ApplyResult<()> {
+        self.known_host(&c.host)?;
+        let value = self.new_override(at, OverrideState::Draining, &c.reason, None);
+        for key in Vec::from_iter(self.instances_on(&c.host)) {
+            let before = self.state_of(&key);
+            if self.override_of(&key).is_none() || self.has_drain_of_host(&key) {
+                self.insert_override(key.clone(), value.clone());
+            }
+            self.override_changed(at, &key, before, &c.reason, events);
+        }
+        self.set_host_drain(&c.host, Some(value));
+        Ok(())
+    }
+
+    pub(super) fn resume_host(
+        &mut self,
+        at: At,
+        c: &ResumeHost,
+        events: &mut Vec<Event>,
+    ) -> ApplyResult<()> {
+        self.known_host(&c.host)?;
+        let drained = self.instances_on(&c.host).filter(|key| self.has_drain_of_host(key));
+        for key in Vec::from_iter(drained) {
+            let before = self.state_of(&key);
+            self.remove_override(&key);
+            self.override_changed(at, &key, before, "", events);
+        }
+        self.set_host_drain(&c.host, None);
+        Ok(())
+    }
+
+    /// Gives an instance on `session` the drain of its host, unless it has an override.
+    pub(super) fn inherit_drain(&mut self, key: &InstanceKey, session: SessionId) {
+        if let Some(drain) = self.drain_of_session(session).cloned()
+            && self.override_of(key).is_none()
+        {
+            sometimes!("an instance got the drain of its host");
+            self.insert_override(key.clone(), drain);
+        }
+    }
+
+    /// Returns whether the override of an instance is the drain of its host.
+    pub(super) fn has_drain_of_host(&self, key: &InstanceKey) -> bool {
+        let drain = self.instance(key).and_then(|live| self.drain_of_session(live.session));
+        drain.is_some() && drain == self.override_of(key)
+    }
+
+    fn drain_of_session(&self, session: SessionId) -> Option<&Override> {
+        if self.host_drains.is_empty() {
+            return None;
+        }
+        self.host_drain(&self.session(session)?.host()?.name)
+    }
+
+    pub(super) fn recomputed_agents(&self) -> OrdSet<(HostName, SessionId)> {
+        self.sessions().filter_map(|(id, it)| Some((it.host()?.name.clone(), id))).collect()
+    }
+}
