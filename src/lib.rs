@@ -90,7 +90,9 @@ impl Serve {
 pub fn main() -> ExitCode {
     let matches = Cli::command().get_matches();
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|e| e.exit());
-    process::raise_file_limit();
+    if !matches!(&cli.command, Command::Client(command) if command.starts_program()) {
+        process::raise_file_limit();
+    }
     match cli.command {
         Command::Serve(serve) => match settings(*serve) {
             Ok(config) => serve_node(config),

@@ -48,6 +48,9 @@ pub enum Command {
     /// The service is registered as starting, and is healthy once its checks pass. On SIGTERM or
     /// Ctrl-C it is drained, gets the signal, and is deregistered when it has ended. The exit code
     /// is that of the program. Without a program, this does the same for a service that runs already.
+    ///
+    /// Other signals are passed on at once, and orphans are reaped, so a container needs no other
+    /// init. A systemd unit needs KillMode=mixed.
     #[command(
         after_help = "Example: roster run pay --port 8080 --check http://127.0.0.1:8080/health -- ./pay"
     )]
@@ -165,13 +168,18 @@ pub enum Command {
 }
 
 impl Command {
+    /// Returns whether the command may start a program of the user, which inherits its limits.
+    pub fn starts_program(&self) -> bool {
+        matches!(self, Self::Run(_) | Self::Lock(_) | Self::Election(_) | Self::RunFor(_))
+    }
+
     /// Runs the command to its end. If it fails, prints the reason. Returns the exit code.
     pub fn run(self) -> ExitCode {
         match self {
             Self::RunFor(run) => run.run(),
             Self::Health(health) => run(Some(1), health.run()),
             Self::Diagnose(diagnose) => run(None, diagnose.run()),
-            Self::GuardGroup(guard) => run(Some(1), guard.run()),
+            Self::GuardGroup(guard) => exit(guard.run()),
             Self::Dev(dev) => run(None, dev::run(dev)),
             Self::Demo(demo) => run(None, demo::run(demo)),
             Self::Run(service) => run(Some(1), service.run()),

@@ -117,6 +117,28 @@ async fn a_signal_reaches_the_command_and_the_lock_is_released_after_its_end() {
 }
 
 #[tokio::test]
+async fn a_lock_is_held_until_the_program_behind_a_stopped_shell_has_ended() {
+    let (node, folder) = (free_lock(&[]).await, tempfile::tempdir().expect("a folder"));
+    let done = folder.path().join("done");
+    // Perl is no shell, so its child gets no signal. It takes its time after the shell has ended.
+    let perl = r#"$| = 1; $shell = getppid; $child = fork or exec "sleep", 600;
+        $SIG{TERM} = sub {
+            select undef, undef, undef, 0.01 while getppid == $shell; select undef, undef, undef, 0.2;
+            open $file, ">", $ARGV[0]; print $file waitpid($child, 1) ? "killed" : "runs"; exit
+        };
+        print "begun\n"; sleep 1 while 1"#;
+    let script =
+        ["sh", "-c", r#"perl -e "$0" "$1" 2>&-; exit"#, perl, done.to_str().expect("text")];
+    let mut running =
+        Running::start(&[&["lock", "run", "db", "--"][..], &script].concat(), &[&node]);
+    assert_eq!(running.line().await, "begun");
+    running.send(Signal::TERM);
+    node.wait_for_requests_with("DELETE /v1/sessions/4", 1).await;
+    assert_eq!(std::fs::read_to_string(done).ok().as_deref(), Some("runs"));
+    assert_eq!(running.ended().await.0, Some(128 + 15));
+}
+
+#[tokio::test]
 async fn a_lock_that_is_not_acquired_in_time_runs_nothing_and_leaves_no_session() {
     let node = Scripted::on([
         ("/acquire", vec![problem(409, "lock-held", "none")]),

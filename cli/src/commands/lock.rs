@@ -66,19 +66,19 @@ enum LockCommand {
     /// Run a command while holding a lock
     ///
     /// The command gets the environment variables ROSTER_LOCK_NAME and ROSTER_FENCING_TOKEN (a
-    /// number that is higher for each new holder). Signals are passed on to the command and its
-    /// child processes.
+    /// number that is higher for each new holder). Signals are passed on to the command and to
+    /// what its shells run. After a stop signal, the lock is held until all processes of the
+    /// command have ended. Those that outlive it by 30 s are killed.
     ///
     /// The lock is lost if no node can be reached for 80 % of --ttl, or if an operator breaks it.
     /// The command and its children then get SIGTERM. SIGKILL follows after another 10 % of --ttl,
-    /// or as soon as the command has exited.
+    /// unless all have exited.
     ///
     /// If roster itself is killed, the command and its children are killed too, except daemons and
     /// programs that change their user (sudo). If roster is only suspended (SIGSTOP), the command
     /// keeps running.
     ///
-    /// If standard input is a terminal, the children neither get passed-on signals nor are killed
-    /// with roster.
+    /// If standard input is a terminal, the children are not killed with roster.
     ///
     /// The exit code is that of the command, or: 3 if the session (the lease under which roster
     /// waits) was closed, 4 if the lock was lost or did not become free within --wait, 5 if the

@@ -1,20 +1,21 @@
 //! `roster run`: an agent for one service, which it can also start.
 
 use std::ffi::OsString;
-use std::future::pending;
+use std::pin::pin;
+use std::process::ExitStatus;
 
 use roster_agent::{Agent, Check, Service};
 use roster_client::{Health, HealthStatus};
 use roster_registry::duration::Span;
 use rustix::process::Signal;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::commands::agent::HostOptions;
 use crate::commands::instance::key_and_value;
 use crate::show::output::CommandError;
-use crate::supervise::process::{Process, exit_with};
+use crate::supervise::process::{Process, Reach, exit_with};
 use crate::supervise::program::check_command;
-use crate::supervise::shutdown::Signals;
+use crate::supervise::shutdown::{Caught, DEBOUNCE, STOPS, Signals};
 
 #[derive(Debug, clap::Args)]
 pub struct RunService {
@@ -44,6 +45,13 @@ pub struct RunService {
     /// Further time after that wait, for callers that are no subscribers, such as caches of DNS
     #[arg(long, default_value = "0s", value_name = "DURATION")]
     drain_for: Span,
+    /// Time that processes get to end when the program has left them behind, such as the server of a
+    /// start script. Then they are killed
+    #[arg(long, default_value = "30s", value_name = "DURATION")]
+    stop_timeout: Span,
+    /// Pass signals on to every process that the program has started, too
+    #[arg(long)]
+    signal_all: bool,
     #[command(flatten)]
     host: HostOptions,
     /// Program to run, with its arguments [default: none, the service runs already]
@@ -133,7 +141,8 @@ impl RunService {
         };
         service.validate().map_err(CommandError::Usage)?;
         check_command(&self.command)?;
-        let mut signals = Signals::to_pass_on()?;
+        let mut signals =
+            if self.command.is_empty() { Signals::to_pass_on() } else { Signals::all() }?;
         let agent = self.host.start(format!("run {id}"), None, Vec::new())?;
         let ended = self.supervise(&agent, service, &mut signals).await;
         agent.stop().await;
@@ -147,9 +156,10 @@ impl RunService {
         signals: &mut Signals,
     ) -> Result<(), CommandError> {
         let id = &service.id().to_owned();
+        let reach = if self.signal_all { Reach::All } else { Reach::Command };
         let process = match &self.command[..] {
             [] => None,
-            command => Some(Process::start(command, &[]).await?),
+            command => Some(Process::start(command, &[], reach).await?),
         };
         agent.set_services(vec![service]);
         let Some(mut process) = process else {
@@ -166,44 +176,67 @@ impl RunService {
             }
             return Ok(());
         };
-        let (mut is_stopping, mut draining) = (false, None);
-        let status = loop {
-            let drained = async {
-                match &mut draining {
-                    Some(draining) => draining.await,
-                    None => pending().await,
-                }
-            };
+        let status = self.until_end(agent, id, &mut process, signals).await;
+        // Workers that have outlived their master would keep the port from the next start.
+        process.stop_rest(signals, self.stop_timeout.0).await;
+        exit_with(status)
+    }
+
+    /// Passes signals on until the program has ended. The first stop signal waits for the drain.
+    async fn until_end(
+        &self,
+        agent: &Agent,
+        id: &str,
+        process: &mut Process,
+        signals: &mut Signals,
+    ) -> ExitStatus {
+        let first = loop {
             tokio::select! {
-                status = process.wait() => break status?,
-                signal = drained => {
-                    draining = None;
-                    process.pass_on(signal);
-                }
-                signal = signals.next() => {
-                    if !is_stopping && [Signal::TERM, Signal::INT, Signal::QUIT].contains(&signal) {
-                        is_stopping = true;
-                        draining = Some(Box::pin(async move {
-                            self.drain(agent, id).await;
-                            signal
-                        }));
-                    } else {
-                        process.pass_on(signal);
+                biased;
+                caught = signals.caught() => {
+                    if STOPS.contains(&caught.signal) {
+                        break caught;
                     }
+                    process.pass_on(caught);
+                }
+                status = process.wait() => {
+                    warn_if_stopped_early(process).await;
+                    // So the history says why the instance has left.
+                    agent.force_health(
+                        id,
+                        Health::new(HealthStatus::Unhealthy, format!("the program has ended, {status}")),
+                    );
+                    agent.flush(id).await;
+                    return status;
                 }
             }
         };
-        if !is_stopping {
-            // So the history says why the instance has left.
-            agent.force_health(
-                id,
-                Health::new(HealthStatus::Unhealthy, format!("the program has ended, {status}")),
-            );
-            agent.flush(id).await;
+        let began = Instant::now();
+        let is_repeat =
+            |caught: &Caught| caught.signal == first.signal && began.elapsed() < DEBOUNCE;
+        let mut drained = pin!(self.drain(agent, id));
+        let stop = loop {
+            tokio::select! {
+                biased;
+                () = &mut drained => break first,
+                _ = process.wait() => break first,
+                caught = signals.caught() => match caught {
+                    _ if is_repeat(&caught) => {}
+                    _ if STOPS.contains(&caught.signal) => break caught,
+                    _ => process.pass_on(caught),
+                },
+            }
+        };
+        warn_if_stopped_early(process).await;
+        process.pass_on(stop);
+        loop {
+            tokio::select! {
+                status = process.wait() => return status,
+                caught = signals.caught() => if !is_repeat(&caught) {
+                    process.pass_on(caught);
+                },
+            }
         }
-        // Workers that have outlived their master would keep the port from the next start.
-        process.signal_all(Signal::KILL);
-        exit_with(status)
     }
 
     /// Takes the service out of the lists for callers, and waits until they know.
@@ -219,5 +252,14 @@ impl RunService {
             }
         }
         sleep(self.drain_for.0).await;
+    }
+}
+
+async fn warn_if_stopped_early(process: &mut Process) {
+    if process.was_stopped_by_others().await {
+        tracing::warn!(
+            "the stop signal was sent to all processes, so the program got it before the drain and \
+            calls may have failed; in a systemd unit, set KillMode=mixed"
+        );
     }
 }

@@ -7,27 +7,24 @@
 //! kills the whole group.
 
 use std::ffi::OsString;
-use std::fs;
 use std::io;
 use std::os::unix::process::CommandExt;
 use std::process::{ExitCode, Stdio};
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, getpgrp, getpid, getppid, kill_process, kill_process_group};
-use tokio::io::AsyncReadExt;
+use rustix::process::{Pid, Signal, getpgrp, getpid, getppid, kill_process_group};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, Command};
-use tokio::time::sleep;
+use tokio::time::timeout;
 
 use crate::show::output::{CommandError, print};
 use crate::show::output::{FAILED, USAGE, fail};
+use crate::supervise::family::POLL_INTERVAL;
 use crate::supervise::program::{run_error_code, run_error_text};
-use crate::supervise::shutdown::Signals;
+use crate::supervise::shutdown::{STOPS, for_commands};
 
-/// Maximum number of rounds in which `kill_descendants` kills the remaining descendants, and the
-/// pause between rounds. A killed process usually exits immediately, but may be stuck in a system
-/// call for a while.
-const POLLS_MAX: u32 = 100;
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// How long the guard may take to answer. It does not while its group is suspended.
+const ANSWER_TIME: Duration = Duration::from_secs(1);
 
 /// Maximum number of times that `kill_and_wait` checks whether the killed processes have exited.
 /// The limit is high because a server that uses a lot of memory is slow to exit.
@@ -87,16 +84,22 @@ fn this_program() -> io::Result<Command> {
 pub struct GuardGroup {}
 
 impl GuardGroup {
-    pub async fn run(self) -> Result<(), CommandError> {
+    /// Answers each line of its input with whether a stop signal has arrived. Call it in a process
+    /// with one thread, which handles a signal before it reads a later line.
+    pub fn run(self) -> Result<(), CommandError> {
         // This guard process shares its process group with the user's command, and signals meant
         // for the command go to the whole group. Catch them, so that they do not end the guard.
-        let _caught = Signals::to_pass_on()?;
+        let mut caught = signal_hook::iterator::Signals::new(for_commands().map(Signal::as_raw))
+            .map_err(CommandError::Signals)?;
         let group = getpgrp();
         if group != getpid() {
             return Err(CommandError::Code(USAGE));
         }
         print("ready")?;
-        drop(io::copy(&mut io::stdin().lock(), &mut io::sink()));
+        for _ in io::stdin().lines().map_while(Result::ok) {
+            let has_stop = caught.pending().any(|one| STOPS.map(Signal::as_raw).contains(&one));
+            drop(print(&has_stop.to_string()));
+        }
         kill_process_group(group, Signal::KILL).map_err(|e| CommandError::Waiting(e.into()))
     }
 }
@@ -117,20 +120,27 @@ impl Guard {
         command.arg("guard-group").process_group(0).kill_on_drop(true);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
         let mut process = command.spawn()?;
-        let mut ready = [0];
-        if let Some(out) = &mut process.stdout {
-            out.read_exact(&mut ready).await?;
-        }
+        let is_ready = next_line(&mut process).await.is_some();
         let number = process.id().and_then(|id| i32::try_from(id).ok());
         match number.and_then(Pid::from_raw) {
-            Some(group) => Ok(Self { process, group }),
-            None => Err(io::Error::other("the guard of the command has ended")),
+            Some(group) if is_ready => Ok(Self { process, group }),
+            _ => Err(io::Error::other("the guard of the command has ended")),
         }
     }
 
     /// Returns the process group id.
-    pub fn group(&self) -> i32 {
-        self.group.as_raw_nonzero().get()
+    pub fn group(&self) -> Pid {
+        self.group
+    }
+
+    /// Returns whether the guard has got a stop signal since the last call. It gets those that are sent
+    /// to the whole process group or control group.
+    pub async fn has_got_stop(&mut self) -> bool {
+        let answer = async {
+            self.process.stdin.as_mut()?.write_all(b"\n").await.ok()?;
+            next_line(&mut self.process).await?.parse().ok()
+        };
+        timeout(ANSWER_TIME, answer).await == Ok(Some(true))
     }
 
     /// Sends a signal to the whole group.
@@ -144,6 +154,10 @@ impl Guard {
     pub fn dismiss(&mut self) {
         drop(self.process.start_kill());
     }
+}
+
+async fn next_line(process: &mut Child) -> Option<String> {
+    BufReader::new(process.stdout.as_mut()?).lines().next_line().await.ok()?
 }
 
 /// Kills processes and waits until they have exited, since they could otherwise still write into a
@@ -160,75 +174,5 @@ pub fn kill_and_wait<'a>(processes: impl Iterator<Item = &'a mut Child>) {
             return;
         }
         std::thread::sleep(POLL_INTERVAL);
-    }
-}
-
-/// Makes this process the parent of all descendants whose own parent ends, so that [`descendants`]
-/// finds them.
-pub(crate) fn adopt_orphans() {
-    // `set_child_subreaper` exists only on Linux. Without /proc, as on macOS, `descendants` finds
-    // no process anyway.
-    #[cfg(target_os = "linux")]
-    let _ = rustix::process::set_child_subreaper(Some(getpid()));
-}
-
-/// Kills all descendants of this process.
-pub(crate) async fn kill_descendants() {
-    for _ in 0..POLLS_MAX {
-        let left = descendants(getpid());
-        if left.is_empty() {
-            return;
-        }
-        for pid in left {
-            let _ = kill_process(pid, Signal::KILL);
-        }
-        sleep(POLL_INTERVAL).await;
-    }
-}
-
-/// Returns all running descendants of a process, or an empty list on systems without /proc.
-pub(crate) fn descendants(of: Pid) -> Vec<Pid> {
-    let all = processes();
-    let mut found = vec![of];
-    let mut next = 0;
-    while let Some(&parent) = found.get(next) {
-        found.extend(all.iter().filter(|one| one.1 == parent).map(|one| one.0));
-        next += 1;
-    }
-    found.split_off(1)
-}
-
-/// Returns `(pid, parent pid)` for every running process.
-fn processes() -> Vec<(Pid, Pid)> {
-    let Ok(folders) = fs::read_dir("/proc") else { return Vec::new() };
-    let stat = |folder: fs::DirEntry| {
-        let pid = folder.file_name().to_str()?.parse().ok().and_then(Pid::from_raw)?;
-        Some((pid, parent_in(&fs::read_to_string(folder.path().join("stat")).ok()?)?))
-    };
-    folders.flatten().filter_map(stat).collect()
-}
-
-/// Returns the parent's id from the contents of `/proc/<pid>/stat`, or `None` if the process has
-/// exited. The format is `pid (name) state parent …`, and the name may itself contain `)`.
-fn parent_in(stat: &str) -> Option<Pid> {
-    let (_, rest) = stat.rsplit_once(')')?;
-    let mut words = rest.split_whitespace();
-    let has_ended = ["Z", "X"].contains(&words.next()?);
-    let parent = words.next()?.parse().ok().and_then(Pid::from_raw)?;
-    (!has_ended).then_some(parent)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_parent_is_parsed_for_any_program_name() {
-        let parent = |stat| parent_in(stat).map(pid_number);
-        assert_eq!(parent("7 (sh) S 4 7 7 0 -1"), Some(4));
-        assert_eq!(parent("7 (a) Z 1 (b) R 5 7"), Some(5));
-        assert_eq!(parent("7 (sh) Z 4 7 7"), None, "it has ended");
-        assert_eq!(parent("7 (kthreadd) S 0 0"), None);
-        assert_eq!(parent(""), None);
     }
 }

@@ -1,6 +1,7 @@
 //! Child processes and signals.
 
 pub mod child_guard;
+pub(crate) mod family;
 pub(crate) mod process;
 pub(crate) mod program;
 pub(crate) mod run_locked;

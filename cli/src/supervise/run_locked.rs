@@ -2,21 +2,24 @@
 //! can get the lock.
 
 use std::ffi::OsString;
+use std::process::ExitStatus;
 use std::time::Duration;
 
 use roster_client::HeldLock;
 use rustix::process::Signal;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, timeout_at};
 
 use crate::show::output::{CONFLICT, CommandError, note};
-use crate::supervise::child_guard::{adopt_orphans, kill_descendants};
-use crate::supervise::process::{Process, exit_with};
+use crate::supervise::process::{Process, Reach, exit_with};
 use crate::supervise::shutdown::Signals;
 
 /// When the lock may be lost, the command gets SIGTERM, and SIGKILL a tenth of the TTL later. That
 /// is before another process can get the lock, because a disconnected client reports the loss a
 /// fifth of the TTL before its session can expire.
 const TTL_FRACTION_TO_END: u32 = 10;
+
+/// How long the processes that a stopped command has left behind may take to end.
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A command to run under a lock or leadership, with the details of that lock or election.
 pub(crate) struct LockedCommand<'a> {
@@ -47,38 +50,36 @@ impl LockedCommand<'_> {
     ) -> Result<(), CommandError> {
         let token = held.fencing_token().to_string();
         let variables = [self.name, ("ROSTER_FENCING_TOKEN", &token)];
-        let mut process = Process::start(self.command, &variables).await?;
-        let mut killed_at = None::<Instant>;
-        let status = loop {
-            tokio::select! {
-                status = process.wait() => break status?,
-                loss = held.lost(), if killed_at.is_none() => {
-                    note(&format!("{} may be lost ({loss}); ending the command", self.what));
-                    adopt_orphans();
-                    process.signal_all(Signal::TERM);
-                    killed_at = Some(Instant::now() + self.ttl / TTL_FRACTION_TO_END);
-                }
-                () = until(killed_at) => {
-                    process.signal_all(Signal::KILL);
-                    break process.wait().await?;
-                }
-                signal = signals.next() => process.pass_on(signal),
+        let mut process = Process::start(self.command, &variables, Reach::Script).await?;
+        let loss = tokio::select! {
+            status = until_end(&mut process, signals) => {
+                process.dismiss_guard();
+                return exit_with(status);
             }
+            loss = held.lost() => loss,
         };
-        if killed_at.is_some() {
-            // The lock may be lost, so also kill the processes that the command left behind.
-            process.signal_all(Signal::KILL);
-            kill_descendants().await;
-            return Err(CommandError::Code(CONFLICT));
-        }
-        process.dismiss_guard();
-        exit_with(status)
+        note(&format!("{} may be lost ({loss}); ending the command", self.what));
+        let killed_at = Instant::now() + self.ttl / TTL_FRACTION_TO_END;
+        process.signal_all(Signal::TERM);
+        let _ = timeout_at(killed_at, until_end(&mut process, signals)).await;
+        // The lock may be lost, so also kill the processes that the command left behind.
+        process.kill().await;
+        Err(CommandError::Code(CONFLICT))
     }
 }
 
-async fn until(at: Option<Instant>) {
-    match at {
-        Some(at) => sleep_until(at).await,
-        None => std::future::pending().await,
+/// Passes signals on until the command has ended. If it was stopped, also waits for what it started: a
+/// shell ends at once, while its program still finishes its work.
+async fn until_end(process: &mut Process, signals: &mut Signals) -> ExitStatus {
+    let status = loop {
+        tokio::select! {
+            biased;
+            caught = signals.caught() => process.pass_on(caught),
+            status = process.wait() => break status,
+        }
+    };
+    if process.was_stopped() {
+        process.stop_rest(signals, STOP_TIMEOUT).await;
     }
+    status
 }

@@ -1,16 +1,19 @@
 //! Handles the signals that ask a process to stop: Ctrl-C, SIGTERM, and SIGHUP when the terminal
 //! closes. A second signal ends the process without further waiting.
 
-use std::future::poll_fn;
-use std::task::Poll;
-use std::{fs, io};
+use std::fs::File;
+use std::io;
 
-use rustix::process::Signal;
-use tokio::signal::unix::{Signal as Stream, SignalKind, signal};
+use rustix::process::{Signal, getpid};
+use signal_hook::iterator::backend::SignalDelivery;
+use signal_hook::iterator::exfiltrator::WithOrigin;
+use tokio::io::AsyncReadExt;
+use tokio::net::UnixStream;
 use tokio::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
 use crate::show::output::{CommandError, Running};
+use crate::supervise::family::ignores;
 
 /// Offset for exit codes: shells report a command that was killed by a signal as 128 plus the
 /// signal's number.
@@ -19,7 +22,39 @@ pub(crate) const SIGNAL_OFFSET: u8 = 128;
 /// Time within which repeated signals count as one. A single stop request often arrives twice. The
 /// `timeout` command signals both the process and its group. A closing terminal and its shell both
 /// send SIGHUP. Ctrl-C may be pressed twice by accident.
-const DEBOUNCE: Duration = Duration::from_secs(1);
+pub(crate) const DEBOUNCE: Duration = Duration::from_secs(1);
+
+/// The signals that ask a command to stop.
+pub(crate) const STOPS: [Signal; 3] = [Signal::TERM, Signal::INT, Signal::QUIT];
+
+/// The signals that cannot be caught, or that report on this process itself.
+const OWN: [Signal; 10] = [
+    Signal::KILL,
+    Signal::STOP,
+    Signal::CHILD,
+    Signal::PIPE,
+    Signal::SEGV,
+    Signal::BUS,
+    Signal::ILL,
+    Signal::FPE,
+    Signal::TRAP,
+    Signal::SYS,
+];
+
+/// The highest number of a signal.
+const SIGNAL_MAX: i32 = 64;
+
+/// Returns all signals that can be meant for a command, with the real-time signals.
+pub(crate) fn for_commands() -> impl Iterator<Item = Signal> {
+    (1..=SIGNAL_MAX).filter_map(with_number).filter(|signal| !OWN.contains(signal))
+}
+
+fn with_number(number: i32) -> Option<Signal> {
+    #[cfg(target_os = "linux")]
+    return rustix_libc_wrappers::process::SignalExt::from_raw(number);
+    #[cfg(not(target_os = "linux"))]
+    Signal::from_named_raw(number)
+}
 
 /// Returns a token that the first signal cancels. Another signal more than a second later ends the
 /// process immediately.
@@ -74,8 +109,16 @@ pub fn on_signals() -> io::Result<StopSignals> {
     Ok(asked)
 }
 
+/// A signal that has arrived.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Caught {
+    pub signal: Signal,
+    /// Whether the terminal has sent it, as for Ctrl-C. The whole process group has got it then.
+    pub is_from_terminal: bool,
+}
+
 /// Streams of the signals that this process catches. A caught signal no longer ends the process.
-pub(crate) struct Signals(Vec<(Signal, Stream)>);
+pub(crate) struct Signals(SignalDelivery<UnixStream, WithOrigin>);
 
 impl Signals {
     /// Catches the signals that ask a process to stop.
@@ -90,6 +133,16 @@ impl Signals {
         Self::catch(&all).map_err(CommandError::Signals)
     }
 
+    /// Catches all signals that can be meant for a command. Under a terminal's job control, Ctrl-Z
+    /// and the like still suspend this process, which the shell waits for.
+    pub fn all() -> Result<Self, CommandError> {
+        let is_job = !getpid().is_init() && File::open("/dev/tty").is_ok();
+        let suspends =
+            |one: &Signal| is_job && [Signal::TSTP, Signal::TTIN, Signal::TTOU].contains(one);
+        let all: Vec<_> = for_commands().filter(|one| !suspends(one)).collect();
+        Self::catch(&all).map_err(CommandError::Signals)
+    }
+
     /// Catches the signals that stop a daemon, and SIGHUP, with which it reads its file again. That
     /// is also wanted under `nohup`.
     pub fn to_stop_or_reload() -> Result<Self, CommandError> {
@@ -98,23 +151,33 @@ impl Signals {
 
     /// Catches these signals, except SIGHUP under `nohup`.
     fn catch(signals: &[Signal]) -> io::Result<Self> {
-        let ignores_hangups = ignores_hangups();
+        let ignores_hangups = ignores(getpid(), Signal::HUP);
         Self::catch_all(signals.iter().filter(|one| **one != Signal::HUP || !ignores_hangups))
     }
 
     fn catch_all<'a>(signals: impl IntoIterator<Item = &'a Signal>) -> io::Result<Self> {
-        let catch = |one: &Signal| Ok((*one, signal(SignalKind::from_raw(one.as_raw()))?));
-        signals.into_iter().map(catch).collect::<io::Result<_>>().map(Self)
+        let (read, write) = UnixStream::pair()?;
+        let numbers = signals.into_iter().map(|one| one.as_raw());
+        SignalDelivery::with_pipe(read, write.into_std()?, WithOrigin::default(), numbers).map(Self)
     }
 
     pub async fn next(&mut self) -> Signal {
-        poll_fn(|context| {
-            let mut arrived = self.0.iter_mut();
-            let arrived = arrived
-                .find_map(|(signal, all)| all.poll_recv(context).is_ready().then_some(*signal));
-            arrived.map_or(Poll::Pending, Poll::Ready)
-        })
-        .await
+        self.caught().await.signal
+    }
+
+    /// Waits for a signal. Cancel safe.
+    pub async fn caught(&mut self) -> Caught {
+        let of_terminals = [Signal::INT, Signal::QUIT, Signal::TSTP, Signal::WINCH];
+        loop {
+            let arrived =
+                self.0.pending().find_map(|one| Some((with_number(one.signal)?, one.process)));
+            if let Some((signal, sender)) = arrived {
+                let is_from_terminal = sender.is_none() && of_terminals.contains(&signal);
+                return Caught { signal, is_from_terminal };
+            }
+            // Each signal writes a byte.
+            drop(self.0.get_read_mut().read_u8().await);
+        }
     }
 
     /// Waits for a signal and returns an error with the exit code 128 plus the signal's number.
@@ -123,13 +186,4 @@ impl Signals {
         let signal = u8::try_from(self.next().await.as_raw()).unwrap_or(0);
         CommandError::Code(SIGNAL_OFFSET.saturating_add(signal))
     }
-}
-
-/// Returns true if this process was started with SIGHUP ignored, as `nohup` does. False where there
-/// is no /proc.
-fn ignores_hangups() -> bool {
-    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    // `SigIgn` is a hexadecimal bit mask. Its lowest bit stands for signal 1, SIGHUP.
-    ignored.and_then(|all| u64::from_str_radix(all.trim(), 16).ok()).is_some_and(|all| all & 1 == 1)
 }

@@ -1,0 +1,158 @@
+//! The processes below this one: finds, adopts, reaps and kills them.
+
+use std::ffi::OsStr;
+use std::fs;
+use std::time::Duration;
+
+use rustix::process::{
+    Pid, Signal, WaitId, WaitIdOptions, WaitOptions, WaitStatus, getpid, kill_process, waitid,
+    waitpid,
+};
+use tokio::time::sleep;
+
+/// Maximum number of rounds in which `kill_descendants` kills the remaining descendants, and the
+/// pause between rounds. A killed process usually exits immediately, but may be stuck in a system
+/// call for a while.
+const POLLS_MAX: u32 = 100;
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Linux's `__WNOTHREAD`, which limits a wait to the children of the calling thread. The main thread
+/// starts the command, and the kernel gives it the orphans. The commands of checks are children of
+/// other threads, so their exit status is left to tokio.
+const OF_THIS_THREAD: u32 = 0x2000_0000;
+
+const SHELLS: [&str; 7] = ["sh", "ash", "bash", "busybox", "dash", "ksh", "zsh"];
+
+/// Collects one child of the calling thread that has ended. Other systems than Linux give this
+/// process no orphans, and only `command` is looked at there.
+pub(crate) fn reap(command: Pid) -> Option<(Pid, WaitStatus)> {
+    let reaped = if cfg!(target_os = "linux") {
+        rustix::process::wait(WaitOptions::NOHANG | WaitOptions::from_bits_retain(OF_THIS_THREAD))
+    } else {
+        waitpid(Some(command), WaitOptions::NOHANG)
+    };
+    // An error means that there is no child.
+    reaped.ok().flatten()
+}
+
+/// Returns the children of the calling thread that are not reaped yet; none on systems without /proc.
+pub(crate) fn own_children() -> Vec<Pid> {
+    let look = WaitIdOptions::EXITED
+        | WaitIdOptions::NOHANG
+        | WaitIdOptions::NOWAIT
+        | WaitIdOptions::from_bits_retain(OF_THIS_THREAD);
+    pids().filter(|pid| waitid(WaitId::Pid(*pid), look).is_ok()).collect()
+}
+
+/// Adds the shells that these processes have started, as npm does, and what shells run, at any depth.
+pub(crate) fn through_shells(pids: Vec<Pid>) -> Vec<Pid> {
+    let is_shell = |pid: Pid| {
+        let program = fs::read_link(format!("/proc/{}/exe", pid.as_raw_nonzero()));
+        program.is_ok_and(|program| SHELLS.iter().any(|shell| program.ends_with(shell)))
+    };
+    with_descendants(pids, |parent, child| is_shell(parent) || is_shell(child))
+}
+
+/// Returns the id of a process's group; `None` if the process has ended. The id is 0 if the group began
+/// outside this PID namespace, which `rustix::process::getpgid` does not allow for.
+pub(crate) fn group_of(pid: Pid) -> Option<i32> {
+    if cfg!(target_os = "linux") {
+        stat(pid)?.rsplit_once(')')?.1.split_whitespace().nth(2)?.parse().ok()
+    } else {
+        rustix::process::getpgid(Some(pid)).ok().map(|group| group.as_raw_nonzero().get())
+    }
+}
+
+/// Returns true if a process ignores a signal, as it does SIGHUP under `nohup`. False where there is
+/// no /proc.
+pub(crate) fn ignores(pid: Pid, signal: Signal) -> bool {
+    let status =
+        fs::read_to_string(format!("/proc/{}/status", pid.as_raw_nonzero())).unwrap_or_default();
+    let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
+    // `SigIgn` is a hexadecimal bit mask. Its lowest bit stands for signal 1, SIGHUP.
+    let ignored = ignored.and_then(|all| u64::from_str_radix(all.trim(), 16).ok());
+    ignored.is_some_and(|all| (all >> (signal.as_raw() - 1)) & 1 == 1)
+}
+
+/// Makes this process the parent of all descendants whose own parent ends, so that [`descendants`]
+/// finds them.
+pub(crate) fn adopt_orphans() {
+    // `set_child_subreaper` exists only on Linux. Without /proc, as on macOS, `descendants` finds
+    // no process anyway.
+    #[cfg(target_os = "linux")]
+    let _ = rustix::process::set_child_subreaper(Some(getpid()));
+}
+
+/// Kills all descendants of this process.
+pub(crate) async fn kill_descendants() {
+    for _ in 0..POLLS_MAX {
+        let left = descendants(getpid());
+        if left.is_empty() {
+            return;
+        }
+        for pid in left {
+            let _ = kill_process(pid, Signal::KILL);
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Returns all running descendants of a process, or an empty list on systems without /proc.
+pub(crate) fn descendants(of: Pid) -> Vec<Pid> {
+    with_descendants(vec![of], |_, _| true).split_off(1)
+}
+
+/// Adds the running children of these processes that `adds(parent, child)` accepts, then theirs, and so on.
+pub(crate) fn with_descendants(mut found: Vec<Pid>, adds: impl Fn(Pid, Pid) -> bool) -> Vec<Pid> {
+    let all = processes();
+    let mut next = 0;
+    while let Some(&parent) = found.get(next) {
+        found.extend(
+            all.iter().filter(|one| one.1 == parent && adds(parent, one.0)).map(|one| one.0),
+        );
+        next += 1;
+    }
+    found
+}
+
+/// Returns `(pid, parent pid)` for every running process.
+fn processes() -> Vec<(Pid, Pid)> {
+    pids().filter_map(|pid| Some((pid, parent_in(&stat(pid)?)?))).collect()
+}
+
+fn stat(pid: Pid) -> Option<String> {
+    fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero())).ok()
+}
+
+/// Returns all process ids. A /proc of another PID namespace has wrong ones, and counts as none.
+fn pids() -> impl Iterator<Item = Pid> {
+    let parse = |name: &OsStr| Pid::from_raw(name.to_str()?.parse().ok()?);
+    let own = fs::read_link("/proc/self").ok().and_then(|link| parse(link.as_os_str()));
+    let folders = fs::read_dir("/proc").ok().filter(|_| own == Some(getpid()));
+    folders.into_iter().flatten().flatten().filter_map(move |folder| parse(&folder.file_name()))
+}
+
+/// Returns the parent's id from the contents of `/proc/<pid>/stat`, or `None` if the process has
+/// exited. The format is `pid (name) state parent …`, and the name may itself contain `)`.
+fn parent_in(stat: &str) -> Option<Pid> {
+    let (_, rest) = stat.rsplit_once(')')?;
+    let mut words = rest.split_whitespace();
+    let has_ended = ["Z", "X"].contains(&words.next()?);
+    let parent = words.next()?.parse().ok().and_then(Pid::from_raw)?;
+    (!has_ended).then_some(parent)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_parent_is_parsed_for_any_program_name() {
+        let parent = |stat| parent_in(stat).map(|pid| pid.as_raw_nonzero().get());
+        assert_eq!(parent("7 (sh) S 4 7 7 0 -1"), Some(4));
+        assert_eq!(parent("7 (a) Z 1 (b) R 5 7"), Some(5));
+        assert_eq!(parent("7 (sh) Z 4 7 7"), None, "it has ended");
+        assert_eq!(parent("7 (kthreadd) S 0 0"), None);
+        assert_eq!(parent(""), None);
+    }
+}
