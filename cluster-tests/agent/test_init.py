@@ -176,6 +176,16 @@ def test_a_worker_that_outlives_its_master_is_asked_to_stop_and_then_killed(clus
     assert not exists(pid_in(programs, "pid"))
 
 
+def test_the_commands_with_which_an_orphan_cleans_up_get_no_signal(cluster: Cluster, programs: Programs) -> None:
+    # The end of each check makes `roster run` look for new orphans.
+    programs.file("clean", ": >checks; until [ $(wc -l <checks) -ge 5 ]; do sleep 0.01; done; touch cleaned")
+    worker = programs.file("worker", "trap 'sh clean; exit' TERM; touch runs; while :; do sleep 600 & wait; done")
+    options = ["--signal-all", "--check-command=echo >>checks", "--check-interval=10ms"]
+    master = f"sh {worker} & until [ -e runs ]; do sleep 0.01; done"
+    assert programs.start(*run(cluster, *options), "sh", "-c", master).wait(TIMEOUT) == 0
+    assert (programs.folder / "cleaned").exists()
+
+
 def test_process_1_reaps_orphans_and_leaves_the_checks_their_exit_status(cluster: Cluster, programs: Programs) -> None:
     # A check's result is "No child processes" if its exit status was taken.
     check = ["--check-command=echo >>checks", "--check-interval=10ms", "--check-timeout=1m", "--unhealthy-after=1"]

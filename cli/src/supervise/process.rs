@@ -173,11 +173,14 @@ impl Process {
     /// Asks the orphans to stop that have not been asked yet. Returns false if none is left.
     fn tell_orphans(&mut self) -> bool {
         self.reap();
-        let (orphans, stop) = (self.children(), self.stop.unwrap_or(Signal::TERM));
+        let (mut orphans, stop) = (self.children(), self.stop.unwrap_or(Signal::TERM));
         let are_left = !orphans.is_empty();
+        // What a shell starts with `&` ignores SIGINT and SIGQUIT.
+        let signal_for = |pid| if ignores(pid, stop) { Signal::TERM } else { stop };
+        // What an orphan starts after it was asked is part of its cleaning up.
+        orphans.retain(|pid| !self.told.contains(&(*pid, signal_for(*pid).as_raw())));
         for pid in self.reached(orphans, stop) {
-            // What a shell starts with `&` ignores SIGINT and SIGQUIT.
-            let signal = if ignores(pid, stop) { Signal::TERM } else { stop };
+            let signal = signal_for(pid);
             if self.told.insert((pid, signal.as_raw())) {
                 let _ = kill_process(pid, signal);
             }
