@@ -7,13 +7,11 @@ use std::path::{Path, PathBuf};
 
 use roster_agent::{Agent, AgentError, Service, Settings, consul, dns, file, status};
 use roster_registry::duration::Span;
-use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
+use rustix::process::Signal;
 
 use crate::connect::connection::{Connection, ConnectionOptions};
 use crate::show::output::{CommandError, print};
 use crate::supervise::shutdown::Signals;
-
-const FILES_WANTED: u64 = 65_536;
 
 #[derive(Debug, clap::Args)]
 pub struct AgentCommand {
@@ -151,7 +149,6 @@ impl AgentCommand {
             return print(&format!("the file is valid; services: {}", services.len()));
         }
         let mut signals = Signals::to_stop_or_reload()?;
-        allow_many_files();
         let agent = self.host.start("agent".into(), self.data_dir.clone(), services)?;
         let listening = self.listen(&agent).await;
         let mut signal = Signal::HUP;
@@ -190,13 +187,6 @@ impl AgentCommand {
         }
         Ok(())
     }
-}
-
-/// Each connection is an open file. The ports take fewer if the limit cannot be raised.
-fn allow_many_files() {
-    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-    let current = current.map(|now| now.max(FILES_WANTED.min(maximum.unwrap_or(u64::MAX))));
-    let _ = setrlimit(Resource::Nofile, Rlimit { current, maximum });
 }
 
 fn reload(agent: &Agent, path: &Path) {
