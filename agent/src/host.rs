@@ -63,6 +63,8 @@ pub(crate) struct Entry {
     /// The instance with the health that was last let through.
     record: Arc<Registration>,
     changed_at: Instant,
+    /// The ids of the checks that did not pass then.
+    failing: Vec<String>,
     /// The time at which all of [`CHANGES_AT_ONCE`] are available again.
     rested_at: Instant,
 }
@@ -93,12 +95,13 @@ impl Host {
         });
         let monitors = monitors.collect();
         let forced = old.as_ref().and_then(|old| old.forced.clone());
-        let (health, changed_at, rested_at) = match old {
-            Some(old) => (old.record.health.clone(), old.changed_at, old.rested_at),
-            None => (health_of(&monitors), Instant::now(), Instant::now()),
+        let (health, changed_at, failing, rested_at) = match old {
+            Some(old) => (old.record.health.clone(), old.changed_at, old.failing, old.rested_at),
+            None => (health_of(&monitors), Instant::now(), failing(&monitors), Instant::now()),
         };
         let record = Arc::new(Registration { health, ..service.registration(&self.settings) });
-        let entry = Entry { service, origin, monitors, forced, record, changed_at, rested_at };
+        let entry =
+            Entry { service, origin, monitors, forced, record, changed_at, failing, rested_at };
         self.services.insert(id, entry);
     }
 
@@ -191,6 +194,14 @@ impl Host {
     }
 }
 
+fn failing(monitors: &BTreeMap<String, Monitor>) -> Vec<String> {
+    monitors
+        .iter()
+        .filter(|(_, it)| it.failing_since().is_some())
+        .map(|(id, _)| id.clone())
+        .collect()
+}
+
 /// Returns the status of the worst check. The text has each check that does not pass, as `NAME: TEXT`,
 /// with `; ` between them. A single check without a name needs none.
 fn health_of(monitors: &BTreeMap<String, Monitor>) -> Health {
@@ -235,6 +246,7 @@ impl Entry {
             (was, is) if was != is || known.detail.is_empty() || self.forced.is_some() => {
                 Some(within_limit)
             }
+            _ if self.failing != failing(&self.monitors) => Some(within_limit),
             _ => Some(within_limit.max(self.changed_at + DETAIL_EVERY)),
         }
     }
@@ -247,6 +259,7 @@ impl Entry {
         let (service, status) = (self.service.id(), health.status.as_str());
         tracing::info!(service, detail = health.detail.as_str(), "{status}");
         (self.changed_at, self.rested_at) = (now, self.rested_at.max(now) + CHANGE_EVERY);
+        self.failing = failing(&self.monitors);
         Arc::make_mut(&mut self.record).health = health;
     }
 

@@ -106,9 +106,9 @@ impl Publisher {
             ttl: host.ttl,
             host: Some(HostBody {
                 name: host.name.as_str().into(),
-                address: host.ip.as_str().into(),
-                version: env!("CARGO_PKG_VERSION").into(),
-                zone: host.zone.as_str().into(),
+                address: Some(host.ip.as_str().into()),
+                version: Some(env!("CARGO_PKG_VERSION").into()),
+                zone: Some(host.zone.as_str().into()),
             }),
             resumes: progress.borrow().session.clone(),
         };
@@ -150,9 +150,11 @@ impl Publisher {
             was_failing = failure.is_some();
             self.report(&wanted, failure);
             let retry_after = any_ms(if is_unlisted { AUDIT_EVERY_MS } else { RETRY_AFTER_MS });
+            let refused_until = self.slots.values().filter_map(Slot::retry_at).min();
+            let retry_at = was_failing.then(|| Instant::now() + retry_after).or(refused_until);
             tokio::select! {
                 Ok(()) = changes.changed() => {}
-                () = sleep(retry_after), if was_failing => {}
+                () = sleep_until(retry_at.unwrap_or_else(Instant::now)), if retry_at.is_some() => {}
                 () = twin_changed(&self.client, &self.slots), if !was_failing => {
                     self.slots.values_mut().for_each(Slot::doubt_twin);
                 }

@@ -23,16 +23,16 @@ const SHOWN_MAX: usize = 1_000;
 pub struct HostBody {
     #[cfg_attr(feature = "openapi", schema(value_type = Name))]
     pub name: SmolStr,
-    #[serde(default)]
-    #[cfg_attr(feature = "openapi", schema(value_type = ShortText))]
-    pub address: SmolStr,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<ShortText>))]
+    pub address: Option<SmolStr>,
     /// The version of the agent.
-    #[serde(default)]
-    #[cfg_attr(feature = "openapi", schema(value_type = ShortText))]
-    pub version: SmolStr,
-    #[serde(default)]
-    #[cfg_attr(feature = "openapi", schema(value_type = ShortText))]
-    pub zone: SmolStr,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<ShortText>))]
+    pub version: Option<SmolStr>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<ShortText>))]
+    pub zone: Option<SmolStr>,
 }
 
 /// A host in a list. Its address, version and zone are those of its oldest agent, and empty without one.

@@ -19,6 +19,10 @@ use crate::host::Key;
 /// Maximum number of requests for one instance in a round. More are needed only while others write.
 const STEPS_MAX: usize = 8;
 
+/// The pause before a refused record is tried again, which doubles from the first to the second.
+const REFUSED_PAUSE_MIN: Duration = Duration::from_secs(1);
+const REFUSED_PAUSE_MAX: Duration = Duration::from_secs(45);
+
 pub(super) struct Writer<'a> {
     pub client: &'a Client,
     /// The whole id.
@@ -62,7 +66,9 @@ struct Live {
 struct Refused {
     record: Arc<Registration>,
     why: Error,
-    is_tried_again: bool,
+    /// The time at which it is tried again, and the pause that ends then.
+    retry_at: Instant,
+    pause: Duration,
 }
 
 enum Step {
@@ -93,6 +99,11 @@ impl Slot {
         self.refused.as_ref().map(|it| &it.why)
     }
 
+    /// Returns the time at which a refused record is due again.
+    pub fn retry_at(&self) -> Option<Instant> {
+        Some(self.refused.as_ref()?.retry_at).filter(|at| Instant::now() < *at || self.is_due())
+    }
+
     /// Returns the revision at which a twin was seen to have the id.
     pub fn twin_read_at(&self) -> Option<Revision> {
         if let Seen::Twin(twin) = &self.seen { Some(twin.read_at) } else { None }
@@ -121,7 +132,6 @@ impl Slot {
 
     /// Takes the news that the session had the instance with this revision, or lacked it, `as_of` another.
     pub fn audit(&mut self, as_of: Revision, listed: Option<Revision>) {
-        self.refused.iter_mut().for_each(|it| it.is_tried_again = true);
         let differs = match &self.seen {
             Seen::Own(own) => own.revision <= as_of && listed != Some(own.revision),
             Seen::Absent | Seen::Unknown | Seen::Twin(_) => listed.is_some(),
@@ -132,7 +142,7 @@ impl Slot {
     }
 
     fn next_step(&self) -> Option<Step> {
-        let is_refused = self.refused.as_ref().is_some_and(|it| !it.is_tried_again);
+        let is_refused = self.refused.as_ref().is_some_and(|it| Instant::now() < it.retry_at);
         let put =
             |record: &Registration, revision| Some(Step::Put(record.clone().into(), revision));
         match (&self.seen, self.wanted.as_deref()) {
@@ -232,8 +242,8 @@ impl Slot {
         };
         let is_whole = self.wanted.as_deref() == Some(&record);
         self.is_in_doubt = true;
-        // With its precondition, the request can be repeated.
-        match writer.client.send(call.idempotent()).await {
+        // With its precondition, the request can be repeated. No health must wait while a quota is full.
+        match writer.client.send(call.idempotent().not_retried_after(Code::RateLimited)).await {
             Ok(answer) => {
                 let Registered { incarnation, revision, .. } = answer.json()?;
                 (self.incarnation, self.is_in_doubt) = (Some(incarnation), false);
@@ -256,7 +266,10 @@ impl Slot {
                     tracing::error!(app, id, "the cluster refuses the instance: {why}");
                 }
                 self.is_in_doubt = false;
-                self.refused = Some(Refused { record: record.into(), why, is_tried_again: false });
+                let longer = self.refused.as_ref().map(|it| REFUSED_PAUSE_MAX.min(it.pause * 2));
+                let pause = longer.unwrap_or(REFUSED_PAUSE_MIN);
+                let retry_at = Instant::now() + pause;
+                self.refused = Some(Refused { record: record.into(), why, retry_at, pause });
                 Ok(before)
             }
         }

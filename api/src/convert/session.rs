@@ -27,8 +27,8 @@ pub(crate) fn open_session(
 fn host(HostBody { name, address, version, zone }: HostBody) -> Result<Host, Invalid> {
     Ok(Host {
         name: HostName::new(name).map_err(Invalid::name("host"))?,
-        address: short_text("address", address)?,
-        version: short_text("version", version)?,
-        zone: short_text("zone", zone)?,
+        address: short_text("address", address.unwrap_or_default())?,
+        version: short_text("version", version.unwrap_or_default())?,
+        zone: short_text("zone", zone.unwrap_or_default())?,
     })
 }

@@ -116,6 +116,8 @@ pub struct Call {
     /// True if the node may take long, and is left when it no longer answers `/livez`.
     checks_node: bool,
     timeouts: Option<Timeouts>,
+    /// A refusal that ends the call although it may pass.
+    ends_at: Option<Code>,
 }
 
 impl Call {
@@ -130,6 +132,7 @@ impl Call {
             new_connection: false,
             checks_node: false,
             timeouts: None,
+            ends_at: None,
         }
     }
 
@@ -234,6 +237,13 @@ impl Call {
         self
     }
 
+    /// Ends the call at a refusal with this code, for a caller that has its own way to try again.
+    #[must_use]
+    pub fn not_retried_after(mut self, code: Code) -> Self {
+        self.ends_at = Some(code);
+        self
+    }
+
     /// Lets the node answer from its own memory.
     pub(super) fn stale(self) -> Result<Self, Error> {
         self.params(&ReadParams { consistency: Consistency::Stale, min_revision: None })
@@ -270,6 +280,7 @@ impl Call {
 
     fn may_retry_after(&self, error: &Error) -> bool {
         match error.outcome() {
+            _ if self.ends_at.is_some() && error.code() == self.ends_at.as_ref() => false,
             Outcome::Nothing => error.is_retryable(),
             Outcome::Unknown => error.is_retryable() && self.idempotent,
         }

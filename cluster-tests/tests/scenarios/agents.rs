@@ -157,7 +157,8 @@ async fn two_hosts_register_one_id_and_find_each_other() {
     one.until_resolves_to(&[1, 2]).await;
 
     two.put("service/maintenance/pay?enable=true", Value::Null).await;
-    let checks = one.port.at(0).get("/v1/health/checks/pay").await.expect("a list").json();
+    let checks =
+        one.port.at(0).get("/v1/health/checks/pay?consistent").await.expect("a list").json();
     assert_eq!(checks[1]["CheckID"], "_service_maintenance:pay");
     one.until_resolves_to(&[1]).await;
 
