@@ -5,15 +5,17 @@ mod slot;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
+use std::mem::replace;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{FutureExt, select_all};
 use futures::stream::{self, BoxStream, StreamExt};
+use roster_client::HeartbeatStatus::{Acknowledged, Unacknowledged};
 use roster_client::{
-    Call, Client, Code, Error, HeartbeatStatus, Incarnation, KeptSession, Lease, Revision,
-    SessionSettings, path, session_number,
+    Call, Client, Code, Error, Incarnation, KeptSession, Lease, Revision, SessionSettings, path,
+    session_number,
 };
 use roster_registry::limits::{HEARTBEATS_PER_TTL, TTL_MS_DEFAULT};
 use roster_registry::names::SessionId;
@@ -92,6 +94,8 @@ pub(crate) struct Publisher {
 struct Open {
     session: KeptSession,
     listings: BoxStream<'static, Result<(Revision, SessionView), Error>>,
+    /// Keeps the log from repeating itself.
+    is_unanswered: bool,
 }
 
 impl Publisher {
@@ -218,7 +222,11 @@ impl Publisher {
         }
         self.progress.send_modify(|progress| progress.session = Some(id.clone()));
         self.opened.notify_one();
-        self.open = Some(Open { listings: listings(self.client.clone(), id.clone()), session });
+        self.open = Some(Open {
+            listings: listings(self.client.clone(), id.clone()),
+            session,
+            is_unanswered: false,
+        });
         Ok(id)
     }
 
@@ -294,13 +302,15 @@ async fn read_session(
 
 /// Cancel safe.
 async fn next_listing(open: Option<&mut Open>) -> Result<(Revision, SessionView), Error> {
-    let Some(Open { session, listings }) = open else { return pending().await };
-    let on_status = |status| match status {
-        HeartbeatStatus::Unacknowledged => tracing::warn!(
+    let Some(Open { session, listings, is_unanswered }) = open else { return pending().await };
+    let mut on_status = |status| match (status, replace(is_unanswered, status == Unacknowledged)) {
+        (Unacknowledged, false) => tracing::warn!(
             "no node answers the heartbeats, so the services of this host may be evicted"
         ),
-        HeartbeatStatus::Acknowledged => tracing::info!("the heartbeats are answered again"),
+        (Acknowledged, true) => tracing::info!("the heartbeats are answered again"),
+        (Unacknowledged, true) | (Acknowledged, false) => {}
     };
+    on_status(if session.lease().is_safe() { Acknowledged } else { Unacknowledged });
     tokio::select! {
         Some(listed) = listings.next() => listed,
         why = session.wait_until_ended(on_status) => Err(why),

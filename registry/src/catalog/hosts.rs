@@ -12,6 +12,9 @@ use crate::command::{DrainHost, OpenSession, OverrideState, Refusal, ResumeHost}
 use crate::events::Event;
 use crate::names::{HostName, InstanceKey, SessionId, TokenName};
 
+/// Maximum number of a host's sessions among which a restored one is sought. Those come first.
+const RESTORED_AGENTS_MAX: usize = 1_000;
+
 impl Catalog {
     /// Returns the names of the hosts that have an agent or a drain, in order, starting after `after`.
     pub fn hosts_after<'a>(
@@ -60,12 +63,16 @@ impl Catalog {
     /// same name, token, host and address.
     pub fn resumed_by(&self, c: &OpenSession, author: Option<&TokenName>) -> Option<SessionId> {
         let host = c.host.as_deref()?;
-        let is_resumed = |(id, session): &(SessionId, &Session)| {
-            (c.resumes == Some(*id) || session.touched == self.clock.began_after)
-                && (session.name(), session.token.as_ref()) == (&c.name, author)
-                && session.host().is_some_and(|known| known.address == host.address)
+        let is_alike = |(_, session): &(SessionId, &Session)| {
+            (session.name(), session.token.as_ref()) == (&c.name, author)
+                && session
+                    .host()
+                    .is_some_and(|it| (&it.name, &it.address) == (&host.name, &host.address))
         };
-        self.agents_on(&host.name).find(is_resumed).map(|(id, _)| id)
+        let earlier = c.resumes.and_then(|id| Some((id, self.session(id)?)));
+        let oldest = self.agents_on(&host.name).take(RESTORED_AGENTS_MAX);
+        let restored = oldest.filter(|(_, session)| session.touched == self.clock.began_after);
+        earlier.into_iter().chain(restored).find(is_alike).map(|(id, _)| id)
     }
 
     /// Instances that have an override of their own keep it. They get an event all the same, so that

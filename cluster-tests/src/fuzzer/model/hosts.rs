@@ -16,15 +16,17 @@ impl Model {
     /// Returns the session that goes on instead of a new one.
     pub(super) fn resumed(&self, name: &str, host: Option<&OnHost>, author: &Payer) -> Option<u64> {
         let host = host?;
-        let mut alike = self.sessions.iter().filter(|(_, it)| {
+        let alike = self.sessions.iter().filter(|(_, it)| {
             (it.name.as_deref(), &it.payer) == (Some(name), author)
                 && it
                     .host
                     .as_ref()
                     .is_some_and(|it| (&it.name, &it.address) == (&host.name, &host.address))
         });
-        let is_free = |number, touched| host.resumes == Some(number) || touched == self.began_after;
-        alike.find(|(number, it)| is_free(**number, it.touched)).map(|(number, _)| *number)
+        let is_earlier = |number: &u64| host.resumes == Some(*number);
+        let free =
+            alike.filter(|(number, it)| is_earlier(number) || it.touched == self.began_after);
+        free.map(|(number, _)| *number).min_by_key(|number| !is_earlier(number))
     }
 
     fn host_of(&self, session: u64) -> Option<&String> {
