@@ -71,7 +71,12 @@ async fn an_agent_reads_its_file_again_and_keeps_the_old_one_if_the_new_one_is_w
     for _ in ["a", "b"] {
         watch.line_with(r#""kind":"instance""#).await;
     }
-    assert_eq!(out(&["session", "list", "-o", "name"], &endpoints).await.lines().count(), 1);
+    let host = out(&["host", "show", "h"], &endpoints).await;
+    assert_eq!(host.matches("agent on h").count(), 1, "both are on one session: {host}");
+    assert!(out(&["host", "list"], &endpoints).await.contains("2 up"));
+    let drained = out(&["host", "drain", "h", "--wait"], &endpoints).await;
+    assert!(drained.contains("all subscribers know"), "{drained}");
+    out(&["host", "resume", "h"], &endpoints).await;
 
     write("[[service]]\nname = 'pay'\nprot = 80");
     agent.send(Signal::HUP);

@@ -102,7 +102,7 @@ async fn sessions() {
     let body = r#"{"ttl":"1m","name":"worker"}"#;
     insta::assert_snapshot!(server.call("POST /v1/sessions", body).await.text(), @r#"{"session":"1","ttl":"1m","heartbeat_interval":"20s","revision":1}"#);
     server.call("PUT /v1/apps/pay/instances/a", r#"{"session":"1"}"#).await;
-    insta::assert_snapshot!(server.get("/v1/sessions/1").await.text(), @r#"{"session":"1","name":"worker","ttl":"1m","instances":[{"app":"pay","id":"a","incarnation":2}],"locks":[],"elections":[]}"#);
+    insta::assert_snapshot!(server.get("/v1/sessions/1").await.text(), @r#"{"session":"1","name":"worker","ttl":"1m","instances":[{"app":"pay","id":"a","incarnation":2,"revision":2}],"locks":[],"elections":[]}"#);
     let heartbeat = server.call("PUT /v1/sessions/1/heartbeat", "").await;
     insta::assert_snapshot!(heartbeat.text(), @r#"{"ttl":"1m","heartbeat_interval":"20s","revision":2}"#);
     insta::assert_snapshot!(server.call("DELETE /v1/sessions/1", "").await.text(), @r#"{"session":"1","instances":1,"revision":3}"#);

@@ -173,7 +173,7 @@ async fn a_token_sees_the_subscribers_of_its_own_apps_and_acknowledges_only_for_
     sleep(Duration::from_secs(1)).await;
 
     let listed = server.call_as(&pay, "GET /v1/apps/pay/subscribers", "").await;
-    insta::assert_snapshot!(listed.text(), @r#"{"subscribers":[{"app":"shop","id":"<s>","token":"shop","address":null,"protocol":"watch","node":"1","connected":true,"stalled":false,"revision":null}],"left_off":0,"unanswered_nodes":["1"]}"#);
+    insta::assert_snapshot!(listed.text(), @r#"{"subscribers":[{"app":"shop","id":"<s>","token":"shop","address":null,"protocol":"watch","node":"1","connected":true,"stalled":false,"revision":null,"behind":null}],"left_off":0,"unanswered_nodes":["1"]}"#);
     assert_eq!(server.call_as(&pay, "GET /v1/apps/cart/subscribers", "").await.status, 403);
     let edge = |to| json!({"from": "shop", "to": to, "subscribers": 1});
     for (token, edges) in

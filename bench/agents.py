@@ -1,0 +1,154 @@
+#!/usr/bin/env python3
+"""Measures what agents cost the nodes, and what their DNS costs. With several programs, each in turn.
+
+    bench/agents.py --agents 30 target/release/roster OLD
+
+Each program gets three nodes of its own with 500 apps of 100 instances. Every agent has one service, and is asked by DNS about
+five apps, one after the other. Needs Linux.
+"""
+
+import argparse
+import json
+import os
+import re
+import socket
+import struct
+import subprocess
+import tempfile
+import time
+import urllib.request
+from collections.abc import Callable
+from contextlib import ExitStack
+from pathlib import Path
+
+APPS, INSTANCES, ASKED = 500, 100, 5
+API_PORT, PEER_PORT, FIRST_DNS_PORT = 17401, 17501, 18000
+NODES = [f"127.0.0.1:{API_PORT + number}" for number in range(3)]
+QUERIES = 20_000
+CHANGES = 200
+
+
+def cpu_ms(pids: list[int]) -> float:
+    """Returns the CPU time of the threads that some processes have now."""
+    stats = (stat for pid in pids for stat in Path(f"/proc/{pid}/task").glob("*/schedstat"))
+    return sum(int(stat.read_text().split()[0]) for stat in stats) / 1e6
+
+
+def resident_mib(pids: list[int]) -> float:
+    """Returns the memory that some processes do not share with others."""
+    return sum(int(re.findall(r"RssAnon:\s+(\d+)", Path(f"/proc/{pid}/status").read_text())[0]) for pid in pids) / 1024
+
+
+def cost(pids: list[int], work: Callable[[], object], idle_ms_per_s: float = 0) -> tuple[float, float]:
+    """Returns the CPU time of some processes during `work` less what they take when idle, and its seconds."""
+    before, began = cpu_ms(pids), time.monotonic()
+    work()
+    seconds = time.monotonic() - began
+    return cpu_ms(pids) - before - idle_ms_per_s * seconds, seconds
+
+
+def idle(pids: list[int], seconds: float) -> float:
+    """Returns the milliseconds of CPU time that some processes take per second."""
+    used, took = cost(pids, lambda: time.sleep(seconds))
+    return used / took
+
+
+def call(method: str, path: str, body: object) -> None:
+    request = urllib.request.Request(f"http://{NODES[0]}{path}", json.dumps(body).encode(), method=method)
+    request.add_header("content-type", "application/json")
+    urllib.request.urlopen(request).read()
+
+
+def ask(port: int, app: str, times: int = 1) -> float:
+    """Asks for an app's addresses until that many answers have some. Returns the seconds that the last one took."""
+    name = b"".join(bytes([len(label)]) + label.encode() for label in [app, "service", "roster", ""])
+    query = struct.pack(">6H", 1, 0, 1, 0, 0, 0) + name + struct.pack(">2H", 1, 1)
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp:
+        udp.connect(("127.0.0.1", port))
+        udp.settimeout(5)
+        while True:
+            began = time.monotonic()
+            try:
+                udp.send(query)
+                times -= udp.recv(2048)[6:8] != b"\0\0"
+            except OSError:
+                time.sleep(0.005)
+            if times == 0:
+                return time.monotonic() - began
+
+
+def measure(roster: str, count: int, folder: Path, stack: ExitStack) -> dict[str, str]:
+    def start(*arguments: str, log: Path = Path(os.devnull)) -> int:
+        with log.open("w") as output:
+            process = stack.enter_context(subprocess.Popen([roster, *arguments], stdout=output, stderr=output))
+        stack.callback(process.kill)
+        return process.pid
+
+    log = folder / "log"
+    start("dev", "--no-agent", f"--api-port={API_PORT}", f"--peer-port={PEER_PORT}", f"--data-dir={folder}/data", log=log)
+    while "Stop with Ctrl-C" not in log.read_text():
+        time.sleep(0.1)
+    nodes = [int(pid) for pid in re.findall(r"\(pid (\d+)\)", log.read_text())]
+    for app in range(APPS):
+        record = {"op": "register", "app": f"app-{app}", "port": 8080, "ttl": "1h", "version": "1.2.3"}
+        items = [{**record, "id": str(it), "ip": f"10.{app // 256}.{app % 256}.{it}"} for it in range(INSTANCES)]
+        call("POST", "/v1/instances:batch", {"items": items})
+    (folder / "agent.toml").write_text('[[service]]\nname = "own"\nport = 80\n')
+    time.sleep(10)
+    at_rest = idle(nodes, 10)
+
+    agents: list[int] = []
+    firsts: list[float] = []
+
+    def start_agents() -> None:
+        for number in range(count):
+            port, endpoints = FIRST_DNS_PORT + number, ",".join(NODES[number % 3 :] + NODES[: number % 3])
+            options = [f"--endpoint={endpoints}", f"--hostname=host-{number}", f"--file={folder}/agent.toml"]
+            agents.append(start("agent", *options, "--no-listen", f"--dns=127.0.0.1:{port}", "--dns-app=*"))
+            # The last app is one that no agent is asked about.
+            firsts.extend(ask(port, f"app-{(number * ASKED + it) % (APPS - 1)}") for it in range(ASKED))
+        time.sleep(1)
+
+    starts, took = cost(nodes, start_agents, at_rest)
+    own_start = cpu_ms(agents)
+    time.sleep(10)
+    with_agents, of_agents = idle(nodes, 30), idle(agents, 30)
+
+    def change_other_app() -> None:
+        for number in range(CHANGES):
+            call("PATCH", f"/v1/apps/app-{APPS - 1}/instances/0", {"metadata": {"change": str(number)}})
+            time.sleep(0.02)
+
+    changes, _ = cost(agents, change_other_app, of_agents)
+    drain = f"/v1/apps/app-{APPS - 1}/instances/1/override?wait=1m"
+    _, drained = cost([], lambda: call("PUT", drain, {"state": "draining"}))
+    answers = min(cost(agents[:1], lambda: ask(FIRST_DNS_PORT, "app-0", QUERIES))[0] for _ in range(5))
+    firsts.sort()
+    return {
+        "An agent's start: CPU time of the nodes": f"{starts / count:.1f} ms",
+        "An agent's start: its own CPU time": f"{own_start / count:.0f} ms",
+        "All agents have started and answered after": f"{took - 1:.1f} s",
+        "First answer, median and 99th percentile": f"{firsts[len(firsts) // 2] * 1e3:.1f} ms, {firsts[len(firsts) * 99 // 100] * 1e3:.1f} ms",
+        "Cached answer: CPU time": f"{answers / QUERIES * 1e3:.1f} µs",
+        "A change in another app: CPU time of an agent": f"{changes / CHANGES / count * 1e3:.1f} µs",
+        "A drain in another app": f"{drained * 1e3:.0f} ms",
+        "Idle agents: CPU time of the nodes": f"{(with_agents - at_rest) / 1e3:.3f} cores",
+        "An idle agent: CPU time, memory": f"{of_agents / count:.2f} ms/s, {resident_mib(agents) / count:.1f} MiB",
+        "Memory of a node": f"{resident_mib(nodes) / 3:.0f} MiB",
+    }
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument("--agents", type=int, default=30)
+    parser.add_argument("programs", nargs="+")
+    options = parser.parse_args()
+    for roster in options.programs:
+        with ExitStack() as stack:
+            folder = Path(stack.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True)))
+            figures = measure(roster, options.agents, folder, stack)
+        print(roster, *(f"  {name}: {figure}" for name, figure in figures.items()), sep="\n", flush=True)
+
+
+if __name__ == "__main__":
+    main()
