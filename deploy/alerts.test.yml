@@ -426,3 +426,91 @@ tests:
               summary: App pay has 1 instances that are up, fewer than 3
               description: >-
                 `roster events --app pay --kind instance` shows which instances left, when and why.
+
+  # An agent restarts, and later its host dies. No alert for the nodes fires.
+  - interval: 15s
+    input_series:
+      - { series: 'up{job="roster-agents", cluster="c", instance="h"}', values: "1x4 0x4 1x10 0x40" }
+    alert_rule_test:
+      - { eval_time: 3m, alertname: RosterAgentDown, exp_alerts: [] }
+      - eval_time: 12m
+        alertname: RosterAgentDown
+        exp_alerts:
+          - exp_labels: { severity: warning, job: roster-agents, cluster: c, instance: h }
+            exp_annotations:
+              summary: Roster agent h of cluster c does not respond
+              description: >-
+                If it has ended, the services of its host were evicted, and nobody answers DNS there. `roster host list` shows
+                whether the cluster still hears from it. Check that the host and the agent are running, then read the agent's
+                log.
+      - { eval_time: 12m, alertname: RosterNodeDown, exp_alerts: [] }
+      - { eval_time: 12m, alertname: RosterNoLeader, exp_alerts: [] }
+
+  # An agent is cut off. Then the cluster loses its leader, and at last all nodes, which is not reported for each agent.
+  - interval: 15s
+    input_series:
+      - { series: 'roster_agent_ready{job="roster-agents", cluster="c", instance="h"}', values: "0x80" }
+      - { series: 'up{job="roster-agents", cluster="c", instance="h"}', values: "1x80" }
+      - { series: 'up{job="roster", cluster="c", instance="a"}', values: "1x40 0x39" }
+      - { series: 'roster_raft_has_leader{job="roster", cluster="c", instance="a"}', values: "1x20 0x19 stale" }
+    alert_rule_test:
+      - { eval_time: 1m, alertname: RosterAgentNotReady, exp_alerts: [] }
+      - eval_time: 4m
+        alertname: RosterAgentNotReady
+        exp_alerts:
+          - exp_labels: { severity: warning, job: roster-agents, cluster: c, instance: h }
+            exp_annotations:
+              summary: Roster agent h is out of touch with cluster c
+              description: >-
+                The services of its host may be missing in the cluster, and its answers may be old. GET /readyz on the agent
+                gives the reason. Check its --endpoint, its token and the network.
+      - { eval_time: 4m, alertname: RosterNotReady, exp_alerts: [] }
+      - { eval_time: 9m, alertname: RosterAgentNotReady, exp_alerts: [] }
+      - { eval_time: 19m, alertname: RosterAgentNotReady, exp_alerts: [] }
+      - { eval_time: 19m, alertname: RosterAgentDown, exp_alerts: [] }
+
+  # The cluster refuses two services of an agent. Another is replaced during a deployment, and later by a twin.
+  - interval: 15s
+    input_series:
+      - { series: 'roster_agent_services_refused{job="roster-agents", cluster="c", instance="h"}', values: "0x20 2x80" }
+      - { series: 'roster_agent_services_replaced{job="roster-agents", cluster="c", instance="h"}', values: "0x4 1x8 0x8 1x80" }
+    alert_rule_test:
+      - { eval_time: 6m, alertname: RosterAgentServicesRefused, exp_alerts: [] }
+      - eval_time: 12m
+        alertname: RosterAgentServicesRefused
+        exp_alerts:
+          - exp_labels: { severity: warning, job: roster-agents, cluster: c, instance: h }
+            exp_annotations:
+              summary: Cluster c refuses 2 services of Roster agent h
+              description: >-
+                They are not registered, or their records are old. The agent's log names each one with the reason, such as a
+                missing grant or a quota. The agent keeps trying.
+      - { eval_time: 3m, alertname: RosterAgentServicesReplaced, exp_alerts: [] }
+      - eval_time: 20m
+        alertname: RosterAgentServicesReplaced
+        exp_alerts:
+          - exp_labels: { severity: warning, job: roster-agents, cluster: c, instance: h }
+            exp_annotations:
+              summary: Other processes have the ids of 1 services of Roster agent h
+              description: >-
+                Callers do not find these services. Two machines have the same name, or two processes on one run the same
+                service. The agent's log names the ids. Stop one of the two, or give each an id or a --hostname of its own.
+
+  # One agent fails a tenth of its DNS queries, another a few of very many.
+  - interval: 15s
+    input_series:
+      - { series: 'roster_agent_dns_answers_total{job="roster-agents", cluster="c", instance="h", code="NOERROR"}', values: "0+90x80" }
+      - { series: 'roster_agent_dns_answers_total{job="roster-agents", cluster="c", instance="h", code="SERVFAIL"}', values: "0+10x80" }
+      - { series: 'roster_agent_dns_answers_total{job="roster-agents", cluster="c", instance="i", code="NOERROR"}', values: "0+9000x80" }
+      - { series: 'roster_agent_dns_answers_total{job="roster-agents", cluster="c", instance="i", code="SERVFAIL"}', values: "0+10x80" }
+    alert_rule_test:
+      - { eval_time: 5m, alertname: RosterAgentDnsFails, exp_alerts: [] }
+      - eval_time: 15m
+        alertname: RosterAgentDnsFails
+        exp_alerts:
+          - exp_labels: { severity: warning, job: roster-agents, cluster: c, instance: h }
+            exp_annotations:
+              summary: Roster agent h answers 10% of its DNS queries with SERVFAIL
+              description: >-
+                It is asked about apps that it does not have and cannot fetch: no node answers, its token may not read them, or
+                a client asks about too many names. See GET /readyz on the agent, and its log.

@@ -290,3 +290,62 @@ groups:
           summary: "App {{ $labels.app }} has {{ $value }} instances that are up, fewer than 3"
           description: >-
             `roster events --app {{ $labels.app }} --kind instance` shows which instances left, when and why.
+
+  # The agents must have the `cluster` label of their nodes.
+  - name: roster-agents
+    rules:
+      - alert: RosterAgentDown
+        expr: up{job="roster-agents"} == 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Roster agent {{ $labels.instance }} of cluster {{ $labels.cluster }} does not respond"
+          description: >-
+            If it has ended, the services of its host were evicted, and nobody answers DNS there. `roster host list` shows
+            whether the cluster still hears from it. Check that the host and the agent are running, then read the agent's log.
+
+      - alert: RosterAgentNotReady
+        # Without a leader no agent is ready, and RosterNoLeader says so once.
+        expr: >-
+          roster_agent_ready == 0
+          unless on (cluster) max by (cluster) (roster_raft_has_leader or up{job="roster"} * 0) == 0
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "Roster agent {{ $labels.instance }} is out of touch with cluster {{ $labels.cluster }}"
+          description: >-
+            The services of its host may be missing in the cluster, and its answers may be old. GET /readyz on the agent gives
+            the reason. Check its --endpoint, its token and the network.
+
+      - alert: RosterAgentServicesRefused
+        expr: roster_agent_services_refused > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Cluster {{ $labels.cluster }} refuses {{ $value }} services of Roster agent {{ $labels.instance }}"
+          description: >-
+            They are not registered, or their records are old. The agent's log names each one with the reason, such as a missing
+            grant or a quota. The agent keeps trying.
+
+      - alert: RosterAgentServicesReplaced
+        # During a deployment, the old process is replaced for a moment before it ends.
+        expr: roster_agent_services_replaced > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "Other processes have the ids of {{ $value }} services of Roster agent {{ $labels.instance }}"
+          description: >-
+            Callers do not find these services. Two machines have the same name, or two processes on one run the same service.
+            The agent's log names the ids. Stop one of the two, or give each an id or a --hostname of its own.
+
+      - alert: RosterAgentDnsFails
+        expr: >-
+          sum without (code) (rate(roster_agent_dns_answers_total{code="SERVFAIL"}[5m]))
+          / sum without (code) (rate(roster_agent_dns_answers_total[5m])) > 0.01
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "Roster agent {{ $labels.instance }} answers {{ $value | humanizePercentage }} of its DNS queries with SERVFAIL"
+          description: >-
+            It is asked about apps that it does not have and cannot fetch: no node answers, its token may not read them, or a
+            client asks about too many names. See GET /readyz on the agent, and its log.

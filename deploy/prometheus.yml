@@ -20,6 +20,15 @@ scrape_configs:
         # label.
         labels: { cluster: roster }
 
+  # The agents, each started with `--metrics-listen 0.0.0.0:7600`. List them in files such as agents/web.yml:
+  #   - targets: ["web-1:7600", "web-2:7600"]
+  # Take the list from your inventory, not from Roster: that forgets a dead host, so no alert would fire for it.
+  - job_name: roster-agents
+    file_sd_configs:
+      - files: [agents/*.yml]
+    relabel_configs:
+      - { target_label: cluster, replacement: roster }
+
   # The instances that are registered in Roster and name the path of their metrics in their metadata, as metrics_path.
   # docs/discovery/prometheus.md lists the labels.
   - job_name: roster-apps

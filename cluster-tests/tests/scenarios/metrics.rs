@@ -264,7 +264,9 @@ async fn alerts_dashboard_and_documentation_name_existing_metrics() {
     let samples = live.sample_names();
     for file in ["deploy/alerts.yml", "deploy/grafana-dashboard.json"] {
         let text = fs::read_to_string(repository().join(file)).expect(file);
-        let named = names_in(&text);
+        let mut named = names_in(&text);
+        // deploy/check compares these with the metrics of an agent.
+        named.retain(|name| !name.starts_with("roster_agent_"));
         assert!(!named.is_empty(), "{file} names no metric");
         let unknown: Vec<_> = named.difference(&samples).collect();
         assert!(unknown.is_empty(), "{file} names unknown metrics: {unknown:?}");

@@ -37,6 +37,8 @@ spec:
             - agent
             - --no-listen
             - --ip=$(POD_IP)
+            - --data-dir=/var/lib/roster/agent
+            - --metrics-listen=0.0.0.0:7600
             - --dns=0.0.0.0:8600
             - --dns-zone={{ .Values.agents.dnsZone }}
             {{- range .Values.agents.dnsApps }}
@@ -50,7 +52,8 @@ spec:
           ports:
             - { name: dns, containerPort: 8600, protocol: UDP }
             - { name: dns-tcp, containerPort: 8600, protocol: TCP }
-          # The port opens once the agent has its copy, and stays open while no node answers.
+            - { name: metrics, containerPort: 7600 }
+          # Not /readyz: that fails on all agents while no node answers, and the service would lose their cached answers.
           readinessProbe:
             tcpSocket: { port: dns-tcp }
             periodSeconds: 2
@@ -60,6 +63,9 @@ spec:
           resources: {{ toJson .Values.agents.resources }}
           volumeMounts:
             - { name: credentials, mountPath: /etc/roster/credentials, readOnly: true }
+            - { name: data, mountPath: /var/lib/roster }
       volumes:
+        # The cache outlasts a restart of the container, but not the pod.
+        - { name: data, emptyDir: {} }
         {{- include "roster.credentials" (list . .Values.agents.tokenSecretName) | nindent 8 }}
 {{- end }}
