@@ -207,6 +207,18 @@ export function state(value) {
   return el('span', { class: `state state-${STATES.includes(value) ? value : 'other'}` }, escaped(value));
 }
 
+/** Shows the number of instances that are up, and that of each other state which any instance has. */
+export function stateCounts(counts) {
+  const states = STATES.filter((each) => each === 'up' || counts[each] > 0);
+  return el('ul', { class: 'counts' }, states.map((each) => el('li', null, state(each), ' ', el('b', null, number(counts[each])))));
+}
+
+/** Shows the text of a health that does not pass, a line for each check. Agents send `NAME: TEXT; NAME: TEXT`. */
+export function failingChecks(health) {
+  if (!health?.detail || health.status === 'healthy') return null;
+  return el('ul', { class: 'checks' }, health.detail.split('; ').map((check) => el('li', null, name(check, { class: 'sentence' }))));
+}
+
 /** Shows a value with its caption and an optional note. */
 export function figure(caption, value, note) {
   return el('div', { class: 'figure' }, [

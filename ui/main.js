@@ -10,6 +10,7 @@ import * as apps from './pages/apps.js';
 import * as clusterPage from './pages/cluster.js';
 import * as documents from './pages/documents.js';
 import * as events from './pages/events.js';
+import * as hosts from './pages/hosts.js';
 import * as instance from './pages/instance.js';
 import { elections, locks } from './pages/locks.js';
 import * as overview from './pages/overview.js';
@@ -24,12 +25,13 @@ import * as subscribers from './pages/subscribers.js';
 const PAGES = {
   '': [overview],
   apps: [apps, app, instance],
+  hosts: [hosts, hosts],
   ring: [ring, ring],
   shards: [shards, shards],
   locks: [locks, locks],
   elections: [elections, elections],
   sessions: [sessions, sessions],
-  subscribers: [apps, subscribers],
+  subscribers: [subscribers, subscribers],
   documents: [documents, documents, documents],
   events: [events],
   cluster: [clusterPage],
@@ -39,6 +41,8 @@ const PAGES = {
 const NAV = [
   ['', 'Overview'],
   ['apps', 'Apps'],
+  ['hosts', 'Hosts'],
+  ['subscribers', 'Dependencies'],
   ['ring', 'Ring'],
   ['shards', 'Shards'],
   ['locks', 'Locks'],

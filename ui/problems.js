@@ -4,19 +4,24 @@ import { get, revisionOf } from './api.js';
 import { STATES, escaped, number } from './dom.js';
 
 /** Milliseconds for which an expired instance counts as a problem of its app. */
-const RECENT = 10 * 60_000;
+export const RECENT = 10 * 60_000;
 
 /** Maximum number of events read when a page opens. */
 const EVENTS_MAX = 5_000;
 
 /** An instance is unstable if it expired at least this many times in a row, each less than ten minutes apart. */
-const UNSTABLE_MIN = 3;
+export const UNSTABLE_MIN = 3;
 
 /** Maximum number of apps in one answer. */
 const APPS_MAX = 10_000;
 
-function total(counts) {
+export function total(counts) {
   return STATES.reduce((sum, each) => sum + counts[each], 0);
+}
+
+/** Returns the host in an id of the form `ID@HOST`, or null. The event of a deletion has no other hint at it. */
+export function hostInId(id) {
+  return /.@([^@]+)$/s.exec(id)?.[1] ?? null;
 }
 
 /** Reads all apps. */
@@ -33,7 +38,7 @@ export async function readApps(signal) {
 
 /** Reads the newest instance events that match `filter` (parameters of `/v1/events`), at most `limit`. Returns them
  *  with the revision after which a watch has to continue. */
-async function readInstanceEvents(filter, limit, signal) {
+export async function readInstanceEvents(filter, limit, signal) {
   let events = [];
   let revision;
   let cursor;
@@ -93,22 +98,44 @@ export class RecentChanges {
       const { events } = await readInstanceEvents({ app }, 1, signal);
       this.lastEvents.set(app, events[0] ?? null);
     }));
+    // A lost host may have emptied many more apps, all in one revision.
+    const losses = unknown.map(({ app }) => this.lastEvents.get(app)).filter((last) => last?.reason === 'expired' && hostInId(last.id));
+    const empty = new Set(unknown.filter(({ app, counts }) => total(counts) === 0 && !this.lastEvents.has(app)).map(({ app }) => app));
+    if (empty.size === 0) return;
+    await Promise.all([...new Set(losses.map(({ revision }) => revision))].map(async (revision) => {
+      const { events } = await readInstanceEvents({ since: revision - 1, until: revision }, EVENTS_MAX, signal);
+      events.filter(({ app }) => empty.has(app) && !(this.lastEvents.get(app)?.revision > revision)).forEach((event) => this.lastEvents.set(event.app, event));
+    }));
+  }
+
+  /** Returns the instances of an app that expired in the last ten minutes, with the fields of `lost`, `app` and `id`. */
+  recent(app) {
+    return [...this.lost.get(app) ?? []].map(([id, each]) => ({ app, id, ...each })).filter(({ at }) => Date.now() - at < RECENT);
+  }
+
+  /** Like `recent`, but the expiry that has left the app empty counts however old it is. */
+  expiries({ app, counts }) {
+    const [recent, last] = [this.recent(app), this.lastEvents.get(app)];
+    const isOld = recent.length === 0 && total(counts) === 0 && last?.reason === 'expired';
+    return isOld ? [{ app, id: last.id, at: Date.parse(last.time), isBack: false, times: 1 }] : recent;
   }
 
   /** Returns the app with these fields added: `all`, the number of its instances; `changedAt`, if known; `lost`, the
    *  number of instances that expired in the last ten minutes; `problem`, a text or null; `severity`, from 0 (no
-   *  problem) to 4. */
-  assess(app) {
+   *  problem) to 4. The instances in `explained` do not count, because their hosts have the problem. */
+  assess(app, explained = []) {
     const last = this.lastEvents.get(app.app);
-    const recent = [...this.lost.get(app.app) ?? []].map(([id, each]) => ({ id, ...each })).filter(({ at }) => Date.now() - at < RECENT);
+    const withHost = new Set(explained.filter(({ state }) => !state).map(({ id }) => id));
+    const own = Object.fromEntries(STATES.map((each) => [each, Math.max(0, app.counts[each] - explained.filter(({ state }) => state === each).length)]));
+    const recent = this.recent(app.app).filter(({ id }) => !withHost.has(id));
     const unstable = recent.filter(({ times }) => times >= UNSTABLE_MIN).sort((one, other) => other.times - one.times)[0];
     const [lost, back] = [recent.length, recent.filter(({ isBack }) => isBack).length];
     const all = total(app.counts);
     // An empty app counts as down only if its last instance expired. If that instance was deregistered, the app is
     // probably no longer in use.
-    const isDown = all > 0 ? app.counts.up === 0 : last?.reason === 'expired';
+    const isDown = all > 0 ? app.counts.up === 0 && total(own) > 0 : last?.reason === 'expired' && !withHost.has(last.id);
     const states = STATES.filter((each) => each !== 'up' && app.counts[each] > 0).map((each) => `${number(app.counts[each])} ${each === 'maintenance' ? 'in maintenance' : each}`);
-    const troubled = ['suspect', 'unhealthy'].filter((each) => app.counts[each] > 0);
+    const troubled = ['suspect', 'unhealthy'].filter((each) => own[each] > 0);
     const problems = [
       isDown ? ['none up', ...states].join(', ') : troubled.map((each) => `${number(app.counts[each])} ${each}`).join(', '),
       lost > 0 && `${number(lost)} expired in the last 10 min${back > 0 ? `, ${back === lost ? 'all' : number(back)} back` : ''}`,

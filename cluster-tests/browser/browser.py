@@ -115,6 +115,15 @@ class Browser:
         finally:
             self.driver.execute_cdp_cmd("Emulation.setEmulatedMedia", {"features": []})
 
+    @contextlib.contextmanager
+    def script_before_pages(self, source: str) -> Iterator[None]:
+        """Runs a script in each page that is loaded, before the page's own."""
+        script = self.driver.execute_cdp_cmd("Page.addScriptToEvaluateOnNewDocument", {"source": source})
+        try:
+            yield
+        finally:
+            self.driver.execute_cdp_cmd("Page.removeScriptToEvaluateOnNewDocument", script)
+
     def elements(self) -> int:
         return self.run("return document.getElementsByTagName('*').length")
 

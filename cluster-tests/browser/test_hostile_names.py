@@ -83,6 +83,18 @@ def test_locks_sessions_and_documents_show_hostile_names_as_text(cluster: Cluste
         assert_only_text(browser)
 
 
+def test_hosts_show_hostile_names_as_text(cluster: Cluster, browser: Browser) -> None:
+    for name in (IMAGE, BACKWARDS, TEMPLATE):
+        for address in (SCRIPT, ADDRESS):
+            cluster.add_host(name, [], address=address)
+        cluster.call("PUT", to("hosts", name, "drain"), {"reason": SCRIPT})
+        for page in ((), ("hosts",), ("hosts", name)):
+            browser.open(cluster.base("1"), *page)
+            assert escaped(name) in browser.text()
+            assert_only_text(browser)
+        assert browser.figures()["Address"] == SCRIPT
+
+
 def test_events_and_dialogs_show_hostile_names_as_text(cluster: Cluster, browser: Browser) -> None:
     browser.open(cluster.base("1"), "events")
     table = browser.text("main table")

@@ -9,8 +9,8 @@ import pytest
 from browser import Browser
 from cluster import LONG, NODES, Cluster, to, wait_until
 
-PAGES = ((), ("apps",), ("ring",), ("shards",), ("locks",), ("elections",), ("sessions",), ("documents",), ("events",), ("cluster",))
-SUBJECTS = (("apps", "pay"), ("subscribers", "pay"), ("apps", "pay", "pay-03"), ("ring", "pay"), ("shards", "poll"), ("locks", "backup"), ("elections", "collector"), ("documents", "pay"), ("documents", "pay", "flow"), ("search",))
+PAGES = ((), ("apps",), ("hosts",), ("subscribers",), ("ring",), ("shards",), ("locks",), ("elections",), ("sessions",), ("documents",), ("events",), ("cluster",))
+SUBJECTS = (("apps", "pay"), ("hosts", "web-1"), ("subscribers", "pay"), ("apps", "pay", "pay-03"), ("ring", "pay"), ("shards", "poll"), ("locks", "backup"), ("elections", "collector"), ("documents", "pay"), ("documents", "pay", "flow"), ("search",))
 
 # Returns the navigation links that are not completely visible.
 CUT = """
@@ -84,6 +84,9 @@ def sample_data(cluster: Cluster) -> None:
     cluster.call("POST", to("locks", "backup", "acquire"), {"session": session, "owner": "nightly"})
     cluster.call("POST", to("elections", "collector", "campaign"), {"session": session, "value": "10.0.0.1:8719"})
     cluster.call("PUT", to("apps", "pay", "documents", "flow"), {"rules": [{"resource": "POST /pay", "count": 200}]})
+    for address in ("10.0.0.1", "10.0.0.2"):
+        cluster.add_host("web-1", [f"shop-{address}"], address=address)
+    cluster.call("PUT", to("hosts", "web-1", "drain"), {"reason": "a new kernel"})
     follower = next(node for node in NODES if node != cluster.leader())
     cluster.call("POST", to("cluster", "nodes", follower, "drain"))
     # The workers are only registrations without a process, so nobody releases their shards, which stay "being revoked".

@@ -50,6 +50,9 @@ def test_the_page_asks_for_a_token_and_does_what_it_permits(cluster: Cluster, br
     assert not actions.is_enabled() and "operate pay" in actions.get_attribute("title")
     browser.open(cluster.base("1"), "apps")
     assert [row[0] for row in browser.rows("Apps")] == ["pay"]
+    for page in ((), ("hosts",)):
+        browser.open(cluster.base("1"), *page)
+        assert 'Shown only with the grant "read *"' in browser.text()
     browser.open(cluster.base("1"), "cluster")
     browser.until("the nodes are shown", lambda: len(browser.rows("Nodes")) == 3)
     for change in ("Actions for node 2", "Change the number of voters"):

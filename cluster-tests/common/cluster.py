@@ -75,6 +75,13 @@ def to(*parts: str) -> str:
     return "/v1/" + "/".join(quote(part, safe="") for part in parts)
 
 
+def toml(value: Any) -> str:
+    """Returns a value as TOML, in one line."""
+    if isinstance(value, dict):
+        return "{" + ", ".join(f"{json.dumps(key)} = {toml(each)}" for key, each in value.items()) + "}"
+    return f"[{', '.join(map(toml, value))}]" if isinstance(value, list) else json.dumps(value)
+
+
 class Cluster:
     """Three node processes, each with its own data directory."""
 
@@ -230,6 +237,27 @@ class Cluster:
             results = self.call("POST", "/v1/instances:batch", {"items": batch})["results"]
             refused = [result for result in results if "code" in result]
             assert not refused, f"{len(refused)} registrations refused, such as {refused[0]}"
+
+    def add_host(self, host: str, apps: list[str], address: str = "10.0.0.1", ttl: str = LONG) -> None:
+        """Opens the session of an agent that sends no heartbeats, with an instance of each app."""
+        session = self.call("POST", "/v1/sessions", {"ttl": ttl, "name": "agent", "host": {"name": host, "address": address}})
+        for app in apps:
+            body = {"ip": address, "port": 8080, "hostname": host, "session": session["session"]}
+            self.call("PUT", to("apps", app, "instances", f"{app}@{host}"), body)
+
+    def start_agent(self, host: str, services: list[Json], *options: str) -> subprocess.Popen[bytes]:
+        """Starts an agent, and waits until its host has these services. Each has the keys of the agent's file."""
+        file = self._folder / f"{host}.toml"
+        file.write_text(f"service = {toml(services)}")
+        nodes = ",".join(map(self.base, NODES))
+        agent = self._spawn(self._roster, "agent", f"--endpoint={nodes}", f"--hostname={host}", f"--file={file}", "--no-listen", *options)
+
+        def is_registered() -> bool:
+            assert agent.poll() is None, f"the agent exited:\n{self._log.read_text()}"
+            return any(each["host"] == host and sum(each["counts"].values()) == len(services) for each in self.get("/v1/hosts")["hosts"])
+
+        wait_until(f"{host} has its services", is_registered)
+        return agent
 
 
 class SecuredCluster(Cluster):

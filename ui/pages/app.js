@@ -2,7 +2,7 @@
 
 import { get, may, path, revisionOf } from '../api.js';
 import { actionMenu, actions } from '../dialogs.js';
-import { STATES, addressOf, ago, button, el, escaped, figure, fillIfChanged, link, name, number, route, state, time } from '../dom.js';
+import { STATES, addressOf, ago, button, el, escaped, failingChecks, figure, fillIfChanged, link, name, number, route, state, time } from '../dom.js';
 import { every, throttled, untilDeleted, watch } from '../live.js';
 import { sortedTable } from '../table.js';
 
@@ -18,7 +18,7 @@ const SLOW = 1_000;
 const INSTANCES_MAX = 1_000;
 
 /** States in the order of the rows: first those that need attention. */
-const ORDER = ['suspect', 'unhealthy', 'maintenance', 'draining', 'starting', 'up'];
+export const ORDER = ['suspect', 'unhealthy', 'maintenance', 'draining', 'starting', 'up'];
 
 /** Maximum number of metadata entries shown in a row. */
 const METADATA_MAX = 2;
@@ -37,11 +37,11 @@ function metadata(instance) {
 /** Shows an instance's state. If an operator has overridden the state, also shows why, since when and until when.
  *  Otherwise it shows the text of a health check that does not pass. */
 function stateCell({ state: value, override, health }) {
-  if (!override && health?.detail && health.status !== 'healthy') return [state(value), el('span', { class: 'override' }, name(health.detail, { class: 'sentence' }))];
-  return [state(value), override ? el('span', { class: 'override' },
+  if (!override) return [state(value), failingChecks(health)];
+  return [state(value), el('span', { class: 'override' },
     override.reason ? name(override.reason, { class: 'sentence' }) : null,
     el('span', { class: 'wide-only' }, override.reason ? ', since ' : 'since ', time(override.since)),
-    override.expires ? [', until ', time(override.expires)] : null) : null];
+    override.expires ? [', until ', time(override.expires)] : null)];
 }
 
 const COLUMNS = [

@@ -2,8 +2,9 @@
 
 import { get, may, path, revisionOf } from '../api.js';
 import { actions, onlyWith } from '../dialogs.js';
-import { addressOf, ago, button, card, el, empty, escaped, figure, fill, fillIfChanged, link, name, number, plural, route, shardLink, showRevision, state, time } from '../dom.js';
+import { addressOf, ago, button, card, el, empty, escaped, failingChecks, figure, fill, fillIfChanged, link, name, number, plural, route, shardLink, showRevision, state, time } from '../dom.js';
 import { INSTANCE_EVENT_COLUMNS, removalText, eventKey, merge } from '../events.js';
+import { hostOf } from '../hosts.js';
 import { every, throttled, watch } from '../live.js';
 import { rowTable } from '../table.js';
 import { assignment } from './shards.js';
@@ -95,10 +96,10 @@ function showRecord(record, onChange) {
     el('div', { class: 'headline' }, state(record.state), actions([record], onChange)),
     override ? el('p', { class: 'warning' }, el('b', null, `${record.state} by an operator`),
       override.reason ? [': ', name(override.reason, { class: 'sentence' })] : '', ', since ', time(override.since), override.expires ? [', until ', time(override.expires)] : ', until the override is removed') : null,
-    health ? el('p', { class: health.status === 'healthy' ? 'quiet' : 'warning' }, el('b', null, health.status), health.detail ? [': ', name(health.detail, { class: 'sentence' })] : '') : null,
+    health ? showHealth(health) : null,
     el('dl', { class: 'figures' },
       figure('Address', record.ip ? name(addressOf(record)) : '–'),
-      figure('Host name', name(record.hostname || '–')),
+      hostOf(record) ? figure('Host', link(route('hosts', record.hostname), name(record.hostname))) : figure('Host name', name(record.hostname || '–')),
       figure('Version', name(record.version || '–')),
       figure('Zone', name(record.zone || '–')),
       figure('Weight', number(record.weight)),
@@ -112,6 +113,11 @@ function showRecord(record, onChange) {
       ? el('dl', { class: 'pairs' }, metadata.map(([key, value]) => [el('dt', null, name(key)), el('dd', null, name(value, { class: 'whole' }))]))
       : el('p', { class: 'quiet' }, 'No metadata.'),
   ];
+}
+
+function showHealth(health) {
+  if (health.status !== 'healthy') return el('div', { class: 'warning' }, el('b', null, health.status), failingChecks(health));
+  return el('p', { class: 'quiet' }, el('b', null, health.status), health.detail ? [': ', name(health.detail, { class: 'sentence' })] : '');
 }
 
 /** Shows that the instance is not registered, and why it left. `last` is its newest event in the history, if any. */

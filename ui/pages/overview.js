@@ -4,8 +4,9 @@ import { get, may, revisionOf } from '../api.js';
 import { sparkline } from '../chart.js';
 import { NO_LEADER, alarms, cluster, health, leader, onCluster, roleMark } from '../cluster.js';
 import { onlyWith } from '../dialogs.js';
-import { STATES, button, card, duration, el, empty, escaped, figure, fillIfChanged, link, name, number, plural, route, state, time } from '../dom.js';
+import { STATES, button, card, duration, el, empty, escaped, figure, fillIfChanged, link, name, number, plural, route, stateCounts, time } from '../dom.js';
 import { EVENT_COLUMNS, eventKey, merge } from '../events.js';
+import { HostTroubles } from '../hosts.js';
 import { every, throttled, watch } from '../live.js';
 import { rowTable } from '../table.js';
 import { RecentChanges, bySeverity, readApps } from '../problems.js';
@@ -16,6 +17,9 @@ const EVENTS = 15;
 
 /** Maximum number of apps shown. */
 const APPS_MAX = 15;
+
+/** Maximum number of hosts shown, and of the apps named for each. */
+const [HOSTS_MAX, NAMED_MAX] = [5, 3];
 
 /** The time spans of the charts in milliseconds, by button label. */
 const SPANS = { '10 min': 10 * 60_000, '24 h': 24 * 3_600_000 };
@@ -30,6 +34,18 @@ const APP_COLUMNS = [
   { head: 'Up', kind: 'number', cell: (app) => `${number(app.counts.up)} of ${number(app.all)}` },
   { head: 'Last change', cell: (app) => time(app.changedAt) },
 ];
+
+const HOST_COLUMNS = [
+  { head: 'Host', kind: 'wide', cell: ({ host }) => link(route('hosts', host), name(host)) },
+  { head: 'Problem', kind: 'wide', cell: problemCell },
+  { head: 'Apps with none up', kind: 'object headed', cell: ({ down }) => appLinks(down) },
+  { head: 'Since', cell: ({ since }) => time(since) },
+];
+
+function appLinks(apps) {
+  const links = apps.slice(0, NAMED_MAX).map((app, index) => [index > 0 && ', ', link(route('apps', app), name(app))]);
+  return [links, apps.length > NAMED_MAX && ` and ${number(apps.length - NAMED_MAX)} more`];
+}
 
 const NODE_COLUMNS = [
   { head: 'Node', cell: (node) => [el('b', null, `Node ${node.id}`), node.id === cluster.self ? el('span', { class: 'quiet' }, ' this node') : null] },
@@ -51,10 +67,13 @@ export async function open({ root, signal }) {
   const shards = el('div');
   const appsNote = el('p', { class: 'quiet', role: 'status' });
   const appTable = rowTable({ caption: 'Apps with problems', columns: APP_COLUMNS, key: (app) => app.app, emptyText: '' });
+  const hostsNote = el('p', { class: 'quiet', role: 'status' });
+  const hostTable = rowTable({ caption: 'Hosts with problems', columns: HOST_COLUMNS, key: ({ host }) => host, emptyText: '' });
+  const hostsCard = card('Hosts with problems', link(route('hosts'), 'All hosts'), hostTable.node, hostsNote);
   const nodes = rowTable({ caption: 'Nodes', columns: NODE_COLUMNS, key: (node) => node.id, emptyText: 'No nodes known.' });
   const table = rowTable({ caption: 'Last events', columns: EVENT_COLUMNS, key: eventKey, emptyText: 'No recent events.' });
   const changes = new RecentChanges();
-  let apps = [];
+  const troubles = new HostTroubles();
   let events = [];
   let span = '10 min';
   const spans = Object.keys(SPANS).map((each) => button(each, () => { span = each; showCharts(); }, { 'aria-label': `Charts of the last ${each}` }));
@@ -67,12 +86,21 @@ export async function open({ root, signal }) {
       el('p', { class: 'big' }, number(status.heartbeats_per_second), el('small', null, ' per second')),
       chart('heartbeats', 'Heartbeats per second', span)]);
   };
-  const showApps = () => {
-    const unhealthy = apps.map((app) => changes.assess(app)).filter((app) => app.severity > 0).sort(bySeverity);
+  const showHosts = (problems) => {
+    const down = new Set(problems.flatMap((host) => host.down));
+    hostTable.show(problems.slice(0, HOSTS_MAX));
+    hostsCard.hidden = problems.length === 0;
+    fillIfChanged(hostsNote, [problems.length, down.size], () => problems.length > HOSTS_MAX && [
+      `The worst ${number(HOSTS_MAX)} of ${plural(problems.length, 'host')} with problems.`,
+      down.size > 0 && ` They leave ${plural(down.size, 'app')} with no instance that is up.`]);
+  };
+  const showApps = (apps, explained) => {
+    const unhealthy = apps.map((app) => changes.assess(app, explained.get(app.app))).filter((app) => app.severity > 0).sort(bySeverity);
     appTable.show(unhealthy.slice(0, APPS_MAX));
     appTable.node.hidden = unhealthy.length === 0;
-    fillIfChanged(appsNote, [unhealthy.length, apps.length], () => {
+    fillIfChanged(appsNote, [unhealthy.length, apps.length, explained.size > 0], () => {
       if (apps.length === 0) return ['No apps. An app is created with its first instance; ', el('code', null, 'roster demo'), ' registers some.'];
+      if (unhealthy.length === 0 && explained.size > 0) return 'No app has a problem of its own.';
       if (unhealthy.length === 0) return `All ${plural(apps.length, 'app')} are well: no instance is suspect, and none expired in the last 10 minutes.`;
       return unhealthy.length > APPS_MAX ? `The worst ${number(APPS_MAX)} of ${plural(unhealthy.length, 'app')} with problems.` : null;
     });
@@ -88,9 +116,11 @@ export async function open({ root, signal }) {
     fillIfChanged(shards, sets, () => showShards(sets));
   };
   const readProblems = async () => {
-    apps = await readApps(signal);
-    await changes.readLastEvents(apps, signal);
-    showApps();
+    const apps = await readApps(signal);
+    await Promise.all([changes.readLastEvents(apps, signal), troubles.read(apps, signal)]);
+    const { problems, explained } = troubles.assess(apps, changes);
+    showHosts(problems);
+    showApps(apps, explained);
   };
   const readAll = async () => {
     const [from] = await Promise.all([readEvents(), readShards(), changes.read(signal)]);
@@ -102,6 +132,7 @@ export async function open({ root, signal }) {
   const orGrant = (...content) => (mayRead ? content : empty(`Shown ${onlyWith('read')}.`));
   root.replaceChildren(
     alarmsBox,
+    ...(mayRead ? [hostsCard] : []),
     card('Apps with problems', link(route('apps'), 'All apps'), orGrant(appTable.node, appsNote)),
     el('div', { class: 'grid' },
       card('Health', link(route('cluster'), 'Cluster'), healthBox),
@@ -122,11 +153,12 @@ export async function open({ root, signal }) {
   const refresh = throttled(readProblems, 1_000, signal);
   every(3_000, throttled(readShards, 1_000, signal), signal);
   // An expired instance counts as a problem for ten minutes, so the list of apps also changes without events.
-  every(10_000, showApps, signal);
+  every(10_000, refresh, signal);
   watch({ kind: KINDS }, from, {
     signal,
     onEvents: (newer) => {
       changes.add(newer);
+      troubles.add(newer);
       events = merge(newer.slice(-EVENTS), events, EVENTS);
       table.show(events);
       refresh();
@@ -151,7 +183,7 @@ function showCounts(counts) {
     el('p', { class: 'big' }, number(all)),
     el('div', { class: 'bar', role: 'img', 'aria-label': STATES.map((each) => `${number(counts[each])} ${each}`).join(', ') },
       STATES.filter((each) => counts[each] > 0).map((each) => el('span', { class: `fill-${each}`, vars: { '--part': counts[each] } }))),
-    el('ul', { class: 'counts' }, STATES.map((each) => el('li', null, state(each), ' ', el('b', null, number(counts[each]))))),
+    stateCounts(counts),
   ];
 }
 

@@ -1,16 +1,17 @@
-// The results of the global search: apps, shard sets, locks, elections, instances, and instances that left.
+// The results of the global search: apps, hosts, shard sets, locks, elections, instances, and instances that left.
 
 import { get, may } from '../api.js';
 import { onlyWith } from '../dialogs.js';
 import { button, card, el, empty, link, name, number, plural, route, state } from '../dom.js';
 import { removalText } from '../events.js';
+import { readHosts } from '../hosts.js';
 import { sleep } from '../live.js';
 import { sortedTable } from '../table.js';
 
 /** Number of matching live instances after which the search pauses, until the user clicks "Find more". */
 const FOUND_MAX = 200;
 
-/** Maximum number of results per kind: apps, shard sets, locks, elections, removed instances. */
+/** Maximum number of results per kind: apps, hosts, shard sets, locks, elections, removed instances. */
 const OTHERS_MAX = 50;
 
 /** Maximum number of locks, and of elections, whose names are searched. This is the API's largest page size. */
@@ -45,8 +46,9 @@ async function findRemoved(text, signal) {
 }
 
 async function findNamed(text, signal) {
-  const [{ apps }, { shard_sets: sets }, { locks }, { elections }] = await Promise.all([
+  const [{ apps }, hosts, { shard_sets: sets }, { locks }, { elections }] = await Promise.all([
     get('v1/apps', { q: text, limit: OTHERS_MAX }, signal),
+    readHosts(signal),
     get('v1/shard-sets', null, signal),
     get('v1/locks', { limit: NAMES_MAX }, signal),
     get('v1/elections', { limit: NAMES_MAX }, signal),
@@ -54,6 +56,7 @@ async function findNamed(text, signal) {
   const matching = (all, key) => all.filter((each) => each[key].toLowerCase().includes(text)).slice(0, OTHERS_MAX);
   return [
     ...apps.map((app) => hitOf('app', app.app, route('apps', app.app), `${number(app.counts.up)} up`)),
+    ...matching(hosts, 'host').map((host) => hitOf('host', host.host, route('hosts', host.host), state(host.state))),
     ...matching(sets, 'set').map((set) => hitOf('shard set', set.set, route('shards', set.set), plural(set.counts.shards, 'shard'))),
     ...matching(locks, 'name').map((lock) => hitOf('lock', lock.name, route('locks', lock.name), lock.holding > 0 ? ['held by ', name(lock.holders[0]?.owner ?? '')] : 'free')),
     ...matching(elections, 'name').map((election) => hitOf('election', election.name, route('elections', election.name), election.leader ? ['led by ', name(election.value ?? election.leader)] : 'no leader')),
@@ -65,7 +68,7 @@ export async function open({ query, root, signal }) {
   if (!may('read')) return root.replaceChildren(empty(`The search covers all apps, and is possible ${onlyWith('read')}.`));
   const table = sortedTable({
     caption: 'Search results', columns: COLUMNS, key: (hit) => `${hit.kind}\n${hit.to}`,
-    emptyText: 'Nothing found. The search covers the names of apps, shard sets, locks and elections, and the names, addresses, versions, zones and metadata of instances.',
+    emptyText: 'Nothing found. The search covers the names of apps, hosts, shard sets, locks and elections, and the names, addresses, versions, zones and metadata of instances.',
   });
   const progress = el('p', { class: 'quiet', role: 'status' }, 'Searching …');
   const more = button('Find more', () => search(), { hidden: true });

@@ -91,6 +91,7 @@ async function openSession({ parts: [id], root, signal }) {
     const close = changeButton(['operate', '*'], 'Close session', async () => { if (await closeSession(session)) read(); }, { class: 'danger' });
     fillIfChanged(summary, [session, instance && Math.floor(Date.now() / READ_EVERY)], () => card('Session', close, el('dl', { class: 'figures' },
       figure('Name', name(session.name || '–')),
+      session.host && figure('Host', link(route('hosts', session.host), name(session.host))),
       figure('TTL', session.ttl),
       figure('Last heartbeat', ago(instance?.last_heartbeat), instance ? null : 'known only if the session has an instance'))));
   };
