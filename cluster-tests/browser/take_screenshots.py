@@ -7,7 +7,9 @@ import io
 import random
 import signal
 import sys
+import tempfile
 import threading
+import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -43,8 +45,17 @@ APPS: dict[str, tuple[int, tuple[str, ...]]] = {
 SHARDS_OF = ["checkout", "payments", "pricing", "recommendations"]
 MISSING_SHARDS = 60 - sum(APPS[app][0] for app in SHARDS_OF)
 
+# For each kind of host: its number, and the apps that its agent registers.
+HOSTS = {"batch": (2, ("exports", "invoices", "mailer")), "db": (3, ("pgbouncer", "postgres")), "web": (7, ("images", "nginx", "storefront"))}
+
+# For each app: those that it follows.
+FOLLOWS = {
+    "gateway": ("cart", "checkout", "search"), "checkout": ("payments", "inventory", "pricing"), "cart": ("pricing", "cache"),
+    "search": ("cache",), "payments": ("postgres",), "inventory": ("postgres",),
+}  # fmt: skip
+
 # Screenshots are reduced to this many of their most frequent colours, to keep the files small.
-COLOURS = 160
+COLOURS = 256
 
 
 def sample_instances() -> list[Json]:
@@ -110,6 +121,41 @@ def fill(cluster: Cluster, items: list[Json]) -> None:
     wait_until("the shards are assigned", lambda: counts(cluster)["assigned"] == 60 and counts(cluster)["pending"] == 0)
 
 
+def start_hosts(cluster: Cluster, folder: str) -> None:
+    """Starts an agent for each host. One host has failing checks, one is drained, and one is lost."""
+    failing = [
+        {"name": name, "interval": "1s", "command": ["sh", "-c", f"echo {text}; test ! -e {folder}/broken"]}
+        for name, text in (("replication", "340 s behind"), ("disk", "97 % in use"))
+    ]
+    for network, (kind, (count, apps)) in enumerate(HOSTS.items(), start=1):
+        for number in range(count):
+            host = f"{kind}-{number + 1:02}"
+            services = [{"name": app, "port": 8080 + at, "check": failing if (host, app) == ("db-03", "postgres") else []} for at, app in enumerate(apps)]
+            is_lost = host == "web-07"
+            options = (f"--ip=10.30.{network}.{number + 11}", f"--zone={ZONES[number % len(ZONES)]}", f"--ttl={'3s' if is_lost else TTL}")
+            agent = cluster.start_agent(host, services, *options)
+            if is_lost:
+                agent.kill()
+    postgres = to("apps", "postgres", "instances", "postgres@db-03")
+    wait_until("the checks pass", lambda: cluster.get(postgres)["state"] == "up")
+    Path(folder, "broken").touch()
+    # An agent changes the text of an unhealthy instance once a minute.
+    wait_until("both checks fail", lambda: "; " in cluster.get(postgres).get("health", {}).get("detail", ""), timeout=120)
+    cluster.call("PUT", to("hosts", "web-04", "drain"), {"reason": "a new kernel"})
+    wait_until("the host is lost", lambda: all(each["host"] != "web-07" for each in cluster.get("/v1/hosts")["hosts"]))
+
+
+@contextlib.contextmanager
+def subscribers(cluster: Cluster) -> Iterator[None]:
+    http = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    with contextlib.ExitStack() as watches:
+        for own, followed in FOLLOWS.items():
+            for number in range(CHANCE.randint(2, 6)):
+                query = f"subscriber={own}-{number + 1:02}&subscriber_app={own}&app=" + "&app=".join(followed)
+                watches.enter_context(http.open(f"{cluster.base('1')}/v1/watch?{query}"))
+        yield
+
+
 def counts(cluster: Cluster) -> dict[str, int]:
     return cluster.get(to("shard-sets", "poll"))["counts"]
 
@@ -129,9 +175,10 @@ def main(folder: Path) -> None:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     folder.mkdir(parents=True, exist_ok=True)
     items = sample_instances()
-    with running_cluster() as cluster, running_browser() as browser:
+    with running_cluster() as cluster, running_browser() as browser, tempfile.TemporaryDirectory() as scratch:
         fill(cluster, items)
         with heartbeats(cluster, [item for item in items if item["id"] != "notifications-09"]):
+            start_hosts(cluster, scratch)
             browser.driver.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", {"width": 1280, "height": 800, "deviceScaleFactor": 1, "mobile": False})
             base = cluster.base("1")
             browser.open(base)
@@ -145,6 +192,13 @@ def main(folder: Path) -> None:
             take(browser, folder, "app")
             browser.open(base, "apps", "payments", "payments-07")
             take(browser, folder, "instance")
+            browser.open(base, "hosts")
+            take(browser, folder, "hosts")
+            browser.open(base, "hosts", "db-03")
+            take(browser, folder, "host")
+            with subscribers(cluster):
+                browser.open(base, "subscribers")
+                take(browser, folder, "dependencies")
             browser.open(base, "ring", "cache")
             browser.find("main input[type=search]").send_keys("customer-1207")
             browser.until("the owner is shown", lambda: "Owned by" in browser.text(".found"))
