@@ -20,7 +20,9 @@ use crate::{Service, Settings};
 const CHANGES_AT_ONCE: u32 = 8;
 const CHANGE_EVERY: Duration = Duration::from_secs(30);
 
-/// Minimum time before a new text replaces that of an instance that is still not healthy.
+/// Minimum time before a new text replaces that of an instance that is still not healthy, if other
+/// checks fail now, and if the same ones do.
+const NAMES_EVERY: Duration = Duration::from_secs(1);
 const DETAIL_EVERY: Duration = Duration::from_secs(60);
 
 /// Shortest time of failing after which a service is removed, as in Consul.
@@ -63,8 +65,8 @@ pub(crate) struct Entry {
     /// The instance with the health that was last let through.
     record: Arc<Registration>,
     changed_at: Instant,
-    /// The ids of the checks that did not pass then.
-    failing: Vec<String>,
+    /// The ids of the checks that did not pass then, and whether each had a text.
+    failing: Vec<(String, bool)>,
     /// The time at which all of [`CHANGES_AT_ONCE`] are available again.
     rested_at: Instant,
 }
@@ -194,12 +196,9 @@ impl Host {
     }
 }
 
-fn failing(monitors: &BTreeMap<String, Monitor>) -> Vec<String> {
-    monitors
-        .iter()
-        .filter(|(_, it)| it.failing_since().is_some())
-        .map(|(id, _)| id.clone())
-        .collect()
+fn failing(monitors: &BTreeMap<String, Monitor>) -> Vec<(String, bool)> {
+    let failing = monitors.iter().filter(|(_, it)| it.failing_since().is_some());
+    failing.map(|(id, it)| (id.clone(), !it.health().detail.is_empty())).collect()
 }
 
 /// Returns the status of the worst check. The text has each check that does not pass, as `NAME: TEXT`,
@@ -237,8 +236,11 @@ impl Entry {
     /// Returns the time from which `health` may replace that of the record; `None` if it need not.
     fn change_due(&self, health: &Health) -> Option<Instant> {
         let known = &self.record.health;
-        let within_limit = self.rested_at.checked_sub(CHANGE_EVERY * (CHANGES_AT_ONCE - 1));
-        let within_limit = within_limit.unwrap_or(self.changed_at);
+        let with_left = |changes: u32| {
+            let spent = CHANGE_EVERY * (CHANGES_AT_ONCE - changes);
+            self.rested_at.checked_sub(spent).unwrap_or(self.changed_at)
+        };
+        let within_limit = with_left(1);
         match (known.status, health.status) {
             (HealthStatus::Healthy, HealthStatus::Healthy) => None,
             _ if known == health => None,
@@ -246,7 +248,10 @@ impl Entry {
             (was, is) if was != is || known.detail.is_empty() || self.forced.is_some() => {
                 Some(within_limit)
             }
-            _ if self.failing != failing(&self.monitors) => Some(within_limit),
+            // A text must not use up the changes that the service needs for its return.
+            _ if self.failing != failing(&self.monitors) => {
+                Some(with_left(CHANGES_AT_ONCE / 2).max(self.changed_at + NAMES_EVERY))
+            }
             _ => Some(within_limit.max(self.changed_at + DETAIL_EVERY)),
         }
     }

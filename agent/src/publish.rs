@@ -32,7 +32,7 @@ use crate::host::{Key, Wanted};
 use slot::{Slot, Writer};
 
 /// Time after which the instances of the session are compared with the cluster's even if none has
-/// come or gone, in milliseconds. It is random, so that the agents of a fleet do not ask together.
+/// changed, in milliseconds. It is random, so that the agents of a fleet do not ask together.
 const AUDIT_EVERY_MS: Range<u64> = 30_000..60_000;
 
 /// Shortest time between two such comparisons, and the time after one that has failed.
@@ -267,7 +267,7 @@ fn any_ms(range: Range<u64>) -> Duration {
     Duration::from_millis(fastrand::u64(range))
 }
 
-/// Reads a session whenever it gains or loses an instance, and at the latest after [`AUDIT_EVERY_MS`].
+/// Reads a session whenever one of its instances changes, and at the latest after [`AUDIT_EVERY_MS`].
 /// An error means that it has ended.
 fn listings(
     client: Client,

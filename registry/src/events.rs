@@ -506,10 +506,14 @@ impl Event {
     }
 
     /// Returns the session that the event affects: the session ends, gains or loses an instance, or
-    /// one of its lock requests changes.
+    /// one of its instances' records or lock requests changes.
     pub fn affected_session(&self) -> Option<SessionId> {
         match self {
-            Self::InstancePut { now, before: None, .. } => Some(now.instance.session),
+            Self::InstancePut { now, before, .. } => {
+                let is_new =
+                    before.as_ref().is_none_or(|it| it.instance.revision != now.instance.revision);
+                is_new.then_some(now.instance.session)
+            }
             Self::InstanceDeleted { last, .. } => Some(last.instance.session),
             Self::SessionEnded { session, .. } => Some(*session),
             Self::LockRequestPut { lock_request, .. }
@@ -756,7 +760,7 @@ pub struct EventFilter {
     pub lock_request: Option<(LockKey, LockOwner)>,
     /// Include only events with this [`Event::id`], such as that of an instance.
     pub id: Option<SmolStr>,
-    /// Include only events that attach something to this session, detach it, or end the session.
+    /// Include only events that attach something to this session, change or detach it, or end the session.
     pub session: Option<SessionId>,
     /// Include only events of apps, locks and elections with these names.
     pub readable: Readable,

@@ -83,11 +83,15 @@ impl Follower {
     }
 
     async fn tidy(&self) {
+        let mut own_app = self.own_app();
         loop {
             let until = Instant::now() + Duration::from_millis(fastrand::u64(LOOK_UP_EVERY_MS));
             while Instant::now() < until {
                 sleep(SHRINK_EVERY).await;
                 self.cache.shrink();
+                if std::mem::replace(&mut own_app, self.own_app()) != own_app {
+                    self.cache.regrouped.notify_one();
+                }
             }
             self.want_all();
         }
@@ -223,7 +227,24 @@ impl Follower {
 
     fn request(&self, apps: Vec<String>, from: Option<Revision>) -> WatchRequest {
         let (kinds, subscriber) = (vec!["instance".into()], Some(self.subscriber.clone()));
-        WatchRequest { apps, kinds, from, restart: true, subscriber, ..WatchRequest::default() }
+        let subscriber_app = self.own_app();
+        WatchRequest {
+            apps,
+            kinds,
+            from,
+            restart: true,
+            subscriber,
+            subscriber_app,
+            ..WatchRequest::default()
+        }
+    }
+
+    /// Returns the app of this host's services, if they have only one. Otherwise nothing tells who asks.
+    fn own_app(&self) -> Option<String> {
+        let wanted = self.cache.wanted.borrow();
+        let ((first, _), (last, _)) =
+            wanted.instances.keys().next().zip(wanted.instances.keys().next_back())?;
+        (first == last).then(|| first.clone())
     }
 
     /// Returns the instances of some apps, and their revision.

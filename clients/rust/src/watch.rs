@@ -66,6 +66,8 @@ pub struct WatchRequest {
     /// name comes from [`new_subscriber_id`](crate::new_subscriber_id). Such a watch leaves a node
     /// that is silent for 2 s, and reconnects if it was not read for 5 s.
     pub subscriber: Option<String>,
+    /// The app that the subscriber belongs to, if not [`Options::app`].
+    pub subscriber_app: Option<String>,
 }
 
 /// An item that [`Watch::next`] returns: an object, a change, or news about the watch itself.
@@ -421,7 +423,8 @@ impl WatchConnection {
                 .transpose()?,
             ..WatchParams::default()
         };
-        let own_app = self.client.options.app.as_ref().map(|app| name("subscriber_app", app));
+        let own_app = self.request.subscriber_app.as_ref().or(self.client.options.app.as_ref());
+        let own_app = own_app.map(|app| name("subscriber_app", app));
         let subscriber = SubscriberParams { subscriber_app: own_app.transpose()? };
         let call = Call::get("/v1/watch".into()).accept(NDJSON).on_new_connection();
         let call = call.params(&event_filter(apps, kinds, locks, elections)?)?.params(&options)?;

@@ -153,7 +153,7 @@ enum Topic {
     Everything,
     App(AppName),
     LockQueue(LockKey),
-    /// Events that affect this session: it ends, it gains or loses an instance, or one of its lock
+    /// Events that affect this session: it ends, it gains, changes or loses an instance, or one of its lock
     /// requests changes.
     Session(SessionId),
     /// One request for a lock or election.

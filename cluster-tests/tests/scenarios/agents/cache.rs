@@ -42,13 +42,14 @@ async fn an_agent_follows_an_app_from_the_first_question_until_nobody_asks() {
     let host = Host::start(&cluster, 1).await;
     Zone::new(&host.agent, dns::Settings::of(vec!["named".into()])).expect("a zone");
     assert_eq!([host.resolve("pay").await, host.resolve("cart").await], ["10.0.0.1"; 2]);
+    host.put("service/register", json!({"Name": "shop"})).await;
     sleep(2 * LEASE).await;
     for (app, count) in [("pay", 1), ("cart", 1), ("named", 1), ("other", 0)] {
         assert_eq!(subscribers(&cluster, app).await.len(), count, "{app}");
     }
     let follower = &subscribers(&cluster, "pay").await[0];
     assert!(follower["id"].as_str().is_some_and(|id| id.starts_with("host-1-")), "{follower}");
-    assert_eq!(follower["behind"], 0);
+    assert_eq!((&follower["behind"], &follower["app"]), (&json!(0), &json!("shop")));
     drain(&cluster, "pay").await;
     assert_eq!(host.resolve("pay").await, "NXDOMAIN");
 
