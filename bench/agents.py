@@ -18,7 +18,7 @@ import tempfile
 import time
 import urllib.request
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 APPS, INSTANCES, ASKED = 500, 100, 5
@@ -77,6 +77,15 @@ def ask(port: int, app: str, times: int = 1) -> float:
                 return time.monotonic() - began
 
 
+def until_ports_are_free() -> None:
+    """The nodes of `roster dev` end a little after it."""
+    for port in [first + number for first in (API_PORT, PEER_PORT) for number in range(3)]:
+        with suppress(OSError):
+            while True:
+                socket.create_connection(("127.0.0.1", port)).close()
+                time.sleep(0.1)
+
+
 def measure(roster: str, count: int, folder: Path, stack: ExitStack) -> dict[str, str]:
     def start(*arguments: str, log: Path = Path(os.devnull)) -> int:
         with log.open("w") as output:
@@ -85,8 +94,11 @@ def measure(roster: str, count: int, folder: Path, stack: ExitStack) -> dict[str
         return process.pid
 
     log = folder / "log"
-    start("dev", "--no-agent", f"--api-port={API_PORT}", f"--peer-port={PEER_PORT}", f"--data-dir={folder}/data", log=log)
+    stack.callback(until_ports_are_free)
+    dev = start("dev", "--no-agent", f"--api-port={API_PORT}", f"--peer-port={PEER_PORT}", f"--data-dir={folder}/data", log=log)
     while "Stop with Ctrl-C" not in log.read_text():
+        if os.waitid(os.P_PID, dev, os.WEXITED | os.WNOHANG | os.WNOWAIT):
+            raise SystemExit(log.read_text())
         time.sleep(0.1)
     nodes = [int(pid) for pid in re.findall(r"\(pid (\d+)\)", log.read_text())]
     for app in range(APPS):

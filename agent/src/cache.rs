@@ -20,7 +20,6 @@ use parking_lot::Mutex;
 use roster_client::Revision;
 use roster_registry::limits::SPELLED_BYTES_MAX;
 use roster_registry::names::AppName;
-use roster_wire::query::VALUES_MAX;
 use roster_wire::subscriber::LEASE;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
@@ -35,13 +34,13 @@ const IDLE_MAX: Duration = Duration::from_secs(10 * 60);
 /// Time for which it is believed that a name has no app.
 const ABSENT_FOR: Duration = Duration::from_secs(1);
 
-/// Longest wait for the nodes if nothing is known of a name, and if something older is.
-const FIRST_WAIT: Duration = Duration::from_secs(2);
+/// Longest wait for the first look-up of a name, which is enough to pass a silent node, and for a later one.
+const FIRST_WAIT: Duration = Duration::from_secs(3);
 const REFRESH_WAIT: Duration = Duration::from_millis(500);
 
-/// Maximum size of the apps' names in the query of the one watch, which has at most [`VALUES_MAX`] of
-/// them. As many names without an app are kept.
-const QUERY_BYTES_MAX: usize = 56 * 1024;
+/// Maximum number of apps, and of names without one. The least recently asked are dropped.
+const APPS_MAX: usize = 10_000;
+const ABSENT_MAX: usize = 1_000;
 
 pub(crate) struct Cache {
     state: Mutex<State>,
@@ -62,15 +61,18 @@ struct State {
     round: u64,
     /// The first round that knows all that this host has learned by other ways, see [`Cache::doubt`].
     floor: u64,
-    is_loading: bool,
+    /// While apps are loaded: a revision that they will have.
+    loading: Option<Revision>,
+    /// The oldest and the newest revision whose acknowledgement is owed.
+    owed: Option<(Revision, Revision)>,
     began_after: Revision,
 }
 
 /// A name, in any case.
 struct Entry {
     apps: BTreeMap<AppName, App>,
-    /// False if not even old data says which apps it has.
-    is_known: bool,
+    /// Whether the token may read it, by the last look-up that was answered.
+    is_readable: bool,
     is_pinned: bool,
     asked_at: Instant,
     /// The last time at which a client waited for its changes.
@@ -111,7 +113,7 @@ enum Stage {
     #[default]
     Kept,
     Loaded,
-    /// The present watch has it.
+    /// One of the present watches has it.
     Watched,
 }
 
@@ -165,11 +167,6 @@ fn key_of(name: &str) -> String {
     if name.len() <= SPELLED_BYTES_MAX { name.to_ascii_lowercase() } else { name.into() }
 }
 
-/// Returns the size of a name as a parameter of a query.
-fn query_bytes(name: &str) -> usize {
-    "&app=".len() + form_urlencoded::byte_serialize(name.as_bytes()).map(str::len).sum::<usize>()
-}
-
 impl Cache {
     pub fn new(
         kept: KeptCache,
@@ -178,9 +175,8 @@ impl Cache {
     ) -> Self {
         let entry = |(key, (changed, apps)): (String, (_, BTreeMap<_, _>))| {
             let app = |(name, instances)| (name, App { instances, ..App::default() });
-            let wanted_at = (!apps.is_empty()).then(Instant::now);
             let apps = apps.into_iter().map(app).collect();
-            (key, Entry { apps, is_known: true, wanted_at, changed, ..Entry::new() })
+            (key, Entry { apps, wanted_at: Some(Instant::now()), changed, ..Entry::new() })
         };
         let valid = kept.names.into_iter().filter(|(key, _)| AppName::check(key).is_ok());
         let (entries, began_after) = (valid.map(entry).collect(), kept.began_after);
@@ -191,7 +187,7 @@ impl Cache {
 
     pub fn to_keep(&self) -> KeptCache {
         let state = self.state.lock();
-        let known = state.entries.iter().filter(|(_, entry)| entry.is_known);
+        let known = state.entries.iter().filter(|(_, entry)| !entry.apps.is_empty());
         let names = known.map(|(key, entry)| (key.clone(), (entry.changed, entry.instances())));
         KeptCache { began_after: state.began_after, names: names.collect() }
     }
@@ -281,7 +277,8 @@ impl Cache {
                 Need::Followed => 1,
             },
         ));
-        let may_be_old = entry.is_known && need != Need::Consistent;
+        // That a name had no app says nothing about now.
+        let may_be_old = !entry.apps.is_empty() && need != Need::Consistent;
         let failure = last.filter(|it| it.number >= round).and_then(|it| it.failure.as_ref());
         if let Some(why) = failure.filter(|_| !may_be_old) {
             return Ok(Err(why.clone()));
@@ -295,20 +292,16 @@ impl Cache {
         if !is_verified || (is_behind && need != Need::Followed) {
             // All readers share the wait for a refresh, so that an outage delays only the first.
             let since = entry.wanted_at.or(last.map(|it| it.ended_at)).unwrap_or(now);
-            let until = if may_be_old { since + REFRESH_WAIT } else { asked_at + FIRST_WAIT };
-            if now < until {
+            let wait = if last.is_some() { REFRESH_WAIT } else { FIRST_WAIT };
+            let until = if may_be_old { since + wait } else { asked_at + FIRST_WAIT };
+            if now < until && failure.is_none() {
                 return Err(until);
             }
             if !may_be_old {
                 return Ok(Err(Unknown::Unreachable(format!("not within {FIRST_WAIT:?}"))));
             }
         }
-        let old_for = match entry.wanted_at {
-            Some(since) if entry.apps.is_empty() && (!is_verified || failure.is_some()) => {
-                Some(now - since)
-            }
-            _ => entry.apps.values().filter_map(|app| app.old_for(now)).max(),
-        };
+        let old_for = entry.apps.values().filter_map(|app| app.old_for(now)).max();
         let (wanted, progress) = (self.wanted.borrow(), self.progress.borrow());
         let own = Own {
             number: wanted.number,
@@ -332,15 +325,14 @@ impl Cache {
         let (mut state, now) = (self.state.lock(), Instant::now());
         let mut ranked = Vec::from_iter(&state.entries);
         ranked.sort_by_key(|(_, entry)| Reverse((entry.is_pinned, entry.asked_at)));
-        let (mut apps, mut bytes, mut absent, mut dropped) = (0, 0, 0, Vec::new());
+        let (mut apps, mut absent, mut dropped) = (0, 0, Vec::new());
         for (key, entry) in ranked {
             apps += entry.apps.len();
-            bytes += entry.apps.keys().map(|app| query_bytes(app.as_str())).sum::<usize>();
             absent += usize::from(entry.apps.is_empty());
             let is_too_much = if entry.apps.is_empty() {
-                absent > VALUES_MAX && entry.news.receiver_count() == 0
+                absent > ABSENT_MAX && !entry.is_awaited()
             } else {
-                apps > VALUES_MAX || bytes > QUERY_BYTES_MAX
+                apps > APPS_MAX
             };
             let is_idle = !entry.is_pinned
                 && entry.asked_at + IDLE_MAX <= now
@@ -375,7 +367,7 @@ impl Entry {
     fn new() -> Self {
         Self {
             apps: BTreeMap::new(),
-            is_known: false,
+            is_readable: false,
             is_pinned: false,
             asked_at: Instant::now(),
             awaited_at: None,
@@ -387,6 +379,10 @@ impl Entry {
             made_with: None,
             news: watch::Sender::new(()),
         }
+    }
+
+    fn is_awaited(&self) -> bool {
+        self.news.receiver_count() > 0
     }
 
     fn instances(&self) -> BTreeMap<AppName, Instances> {

@@ -265,8 +265,13 @@ impl Monitor {
         Self::start(check, tally, Duration::MAX, changed)
     }
 
-    /// Starts a check with its result from before a restart. A pass that is too old by now, as after a
-    /// reboot, does not count.
+    /// Starts a check without a result, and runs it at once.
+    pub fn probing_now(check: &Check, changed: &Arc<Notify>) -> Self {
+        let tally = Tally::new(Health::new(HealthStatus::Starting, ""), wall_ms());
+        Self::start(check, tally, Duration::ZERO, changed)
+    }
+
+    /// Starts a check with its result from before a restart. A pass that is too old by now does not count.
     pub fn resuming(last: LastResult, check: &Check, changed: &Arc<Notify>) -> Self {
         let LastResult { mut health, at_ms } = last;
         let counts_for =
@@ -279,13 +284,18 @@ impl Monitor {
         Self::start(check, Tally::new(health, at_ms), left, changed)
     }
 
-    /// A TTL check fails without a report `within` this time, if that is shorter than its TTL.
+    /// The first run or report is due `within` this time, if that is shorter than usual.
     fn start(check: &Check, tally: Tally, within: Duration, changed: &Arc<Notify>) -> Self {
         let verdict =
             Verdict { tally: Mutex::new(tally), reported: Notify::new(), changed: changed.clone() };
         let verdict = Arc::new(verdict);
         let task = tokio::spawn(verdict.clone().follow(check.clone(), within));
         Self { check: check.clone(), verdict, _task: AbortOnDropHandle::new(task) }
+    }
+
+    /// Returns whether the agent runs it.
+    pub fn is_probe(&self) -> bool {
+        self.check.ttl.is_none()
     }
 
     pub fn last_result(&self) -> LastResult {
@@ -314,7 +324,7 @@ impl Monitor {
 impl Verdict {
     async fn follow(self: Arc<Self>, check: Check, mut within: Duration) {
         match check.kind() {
-            Ok(Kind::Probe(probe)) => self.probe(&probe, &check).await,
+            Ok(Kind::Probe(probe)) => self.probe(&probe, &check, within).await,
             Ok(Kind::Ttl(ttl)) => loop {
                 let limit = ttl.min(std::mem::replace(&mut within, ttl));
                 if timeout(limit, self.reported.notified()).await.is_err() {
@@ -327,13 +337,13 @@ impl Verdict {
         }
     }
 
-    async fn probe(&self, probe: &Probe, check: &Check) {
+    async fn probe(&self, probe: &Probe, check: &Check, within: Duration) {
         let or = |given: Option<Span>, default| given.map_or(default, |Span(given)| given);
         let (interval, limit) = (or(check.interval, INTERVAL), or(check.timeout, TIMEOUT));
         let jitter = or(check.jitter, interval / JITTER_PARTS);
         let first = Instant::now();
         // The checks of a file start together, and should not run together.
-        sleep(jitter.min(STARTING_INTERVAL).mul_f64(fastrand::f64())).await;
+        sleep(jitter.min(STARTING_INTERVAL).mul_f64(fastrand::f64()).min(within)).await;
         loop {
             let began = Instant::now();
             // Boxed, so that a check takes little memory between its runs.

@@ -3,10 +3,11 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use axum::Router;
+use bytes::Bytes;
 use hyper::server::conn::http1;
 use hyper::service::{Service, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -35,6 +36,46 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum size of a request's head.
 const HEAD_BYTES_MAX: usize = 32 * 1024;
+
+/// Size of the different answers that may be on their way, beyond which only small ones are sent.
+const OUTBOX_BYTES_MAX: usize = 256 << 20;
+const SMALL_ANSWER_BYTES: usize = 128 << 10;
+
+/// The large answers that clients have not read yet. Equal ones take their memory once.
+#[derive(Default)]
+pub(crate) struct Outbox(Mutex<Vec<Weak<Bytes>>>);
+
+impl Outbox {
+    /// Returns the body to send; `None` if there is no room for it.
+    pub fn admit(&self, body: Bytes) -> Option<Bytes> {
+        if body.len() <= SMALL_ANSWER_BYTES {
+            return Some(body);
+        }
+        let mut known = self.0.lock();
+        known.retain(|it| it.strong_count() > 0);
+        let all = || known.iter().filter_map(Weak::upgrade);
+        if let Some(same) = all().find(|it| std::ptr::eq(&it[..], &body[..]) || **it == body) {
+            return Some(shared(same));
+        }
+        if all().map(|it| it.len()).sum::<usize>() >= OUTBOX_BYTES_MAX {
+            return None;
+        }
+        let body = Arc::new(body);
+        known.push(Arc::downgrade(&body));
+        Some(shared(body))
+    }
+}
+
+/// Returns bytes that keep this reference until the last of them is sent.
+fn shared(body: Arc<Bytes>) -> Bytes {
+    struct Owner(Arc<Bytes>);
+    impl AsRef<[u8]> for Owner {
+        fn as_ref(&self) -> &[u8] {
+            &self.0
+        }
+    }
+    Bytes::from_owner(Owner(body))
+}
 
 /// Lets costly steps run one at a time, with all other tasks in between.
 pub(crate) struct Turns(Semaphore);
@@ -132,4 +173,20 @@ pub(crate) async fn serve_http(
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT).max_buf_size(HEAD_BYTES_MAX);
     drop(http.serve_connection(TokioIo::new(socket), service).await);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unread_answers_take_bounded_memory_and_keep_no_equal_or_small_one_out() {
+        let (outbox, large) = (Outbox::default(), Bytes::from(vec![0; OUTBOX_BYTES_MAX]));
+        let unread = [outbox.admit(large.clone()), outbox.admit(large.clone())];
+        assert!(unread.iter().all(Option::is_some));
+        assert!(outbox.admit(large.slice(..SMALL_ANSWER_BYTES)).is_some());
+        assert!(outbox.admit(large.slice(..=SMALL_ANSWER_BYTES)).is_none());
+        drop(unread);
+        assert!(outbox.admit(large.slice(..=SMALL_ANSWER_BYTES)).is_some());
+    }
 }

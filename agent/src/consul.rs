@@ -18,7 +18,7 @@ use axum::response::{IntoResponse, Response};
 use http::header::{HOST, ORIGIN};
 use http::{HeaderMap, Method, StatusCode, Uri};
 
-use crate::connections::{Turns, accept, serve_http};
+use crate::connections::{Outbox, Turns, accept, serve_http};
 use crate::{Agent, AgentError, status};
 
 /// Maximum size of a request's body, as in Consul.
@@ -42,8 +42,9 @@ pub fn serve(agent: &Agent, address: SocketAddr) -> Result<SocketAddr, AgentErro
     let failed = |source| AgentError::Listen { callers: "Consul's clients", address, source };
     let listener = roster_world::listen(address).map_err(failed)?;
     let address = listener.local_addr().map_err(failed)?;
-    let turns = Arc::new(Turns::new());
-    let reads = reads::router(agent, turns.clone()).merge(relay::router(agent));
+    let (turns, outbox) = (Arc::new(Turns::new()), Arc::<Outbox>::default());
+    let reads =
+        reads::router(agent, turns.clone(), outbox.clone()).merge(relay::router(agent, outbox));
     let in_turn = from_fn(move |request: Request, next: Next| {
         let turns = turns.clone();
         async move {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use roster_client::{Health, HealthStatus, Registration};
 use roster_registry::limits::HEALTH_DETAIL_BYTES_MAX;
 use roster_wire::app::dns_label;
-use roster_wire::instance::id_on_host;
+use roster_wire::instance::{id_on_host, service_id};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -123,6 +123,21 @@ impl Host {
         self.services.get_mut(id).map(|entry| entry.forced = health).is_some()
     }
 
+    /// Returns whether the agent runs a check of the service that is this instance.
+    pub fn is_probed(&self, instance: &str) -> bool {
+        let entry = service_id(instance, &self.settings.name).and_then(|id| self.services.get(id));
+        entry.is_some_and(|it| it.monitors.values().any(Monitor::is_probe))
+    }
+
+    /// Lets the service that is this instance be starting until these checks have passed again.
+    pub fn probe_again(&mut self, instance: &str) {
+        let id = service_id(instance, &self.settings.name);
+        let Some(entry) = id.and_then(|id| self.services.get_mut(id)) else { return };
+        for monitor in entry.monitors.values_mut().filter(|it| it.is_probe()) {
+            *monitor = Monitor::probing_now(&monitor.check, &self.changed);
+        }
+    }
+
     /// Returns the service that has the check with this id.
     pub fn owner_of(&self, check: &str) -> Option<&Entry> {
         self.services.values().find(|entry| entry.monitors.contains_key(check))
@@ -161,9 +176,11 @@ impl Host {
         entries.filter(|it| it.origin == Origin::Port || it.forced.is_some()).map(stored).collect()
     }
 
-    /// Returns the last result of each check, by its id.
-    pub fn results(&self) -> BTreeMap<String, LastResult> {
+    /// Returns the last result of each check, by its id. The services of an agent that leaves may stop,
+    /// so the next one runs its checks before it believes them.
+    pub fn results(&self, is_leaving: bool) -> BTreeMap<String, LastResult> {
         let monitors = self.services.values().flat_map(|entry| &entry.monitors);
+        let monitors = monitors.filter(|(_, it)| !(is_leaving && it.is_probe()));
         monitors.map(|(id, monitor)| (id.clone(), monitor.last_result())).collect()
     }
 

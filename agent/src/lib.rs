@@ -27,9 +27,10 @@ mod service;
 pub mod status;
 mod store;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 pub use checks::Check;
@@ -120,6 +121,17 @@ struct State {
     session: Option<String>,
     /// By the id of the check.
     results: BTreeMap<String, LastResult>,
+    /// The [`boot_id`] at these results.
+    boot: String,
+    /// See [`Progress::refused`].
+    refused: BTreeSet<String>,
+}
+
+/// Returns a text that each reboot changes; an empty one on other systems than Linux.
+fn boot_id() -> &'static str {
+    static ID: LazyLock<String> =
+        LazyLock::new(|| fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default());
+    &ID
 }
 
 impl Agent {
@@ -135,15 +147,17 @@ impl Agent {
     ) -> Result<Self, AgentError> {
         service::validate_host(&settings).map_err(AgentError::Invalid)?;
         let store = Store::open(settings.data_dir.as_deref())?;
-        let (stored, State { session, results }) = (store.services()?, store.recall(STATE));
+        let (stored, State { session, mut results, boot, refused }) =
+            (store.services()?, store.recall(STATE));
+        results.retain(|_, _| boot == boot_id());
         let (changed, remember) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
         let mut host = Host::new(settings.clone(), changed.clone());
         host.restore(stored, services, results);
         let wanted = Wanted { number: 1, instances: host.instances() };
         let wanted = watch::Sender::new(Arc::new(wanted));
-        let (report, progress) = watch::channel(Progress::resuming(session));
+        let (report, progress) =
+            watch::channel(Progress { session, refused, ..Progress::default() });
         let cache = Arc::new(Cache::new(store.recall(CACHE), wanted.subscribe(), progress.clone()));
-        let publisher = Publisher::new(client.clone(), &settings, report, remember.clone());
         let agent = Self(Arc::new(Shared {
             client,
             settings,
@@ -159,8 +173,8 @@ impl Agent {
             leave: CancellationToken::new(),
             tasks: TaskTracker::new(),
         }));
-        let Shared { client, settings, cache, wanted, stop, leave, tasks, .. } = &*agent.0;
-        tasks.spawn(publisher.run(wanted.subscribe(), stop.clone(), leave.clone()));
+        let Shared { client, settings, cache, stop, tasks, .. } = &*agent.0;
+        tasks.spawn(Publisher::new(agent.clone(), report).run());
         let subscriber = new_subscriber_id_on(&settings.name);
         tasks.spawn(Follower::new(cache.clone(), client.clone(), subscriber).run(stop.clone()));
         agent.spawn(agent.clone().follow_checks());
@@ -259,8 +273,14 @@ impl Agent {
     }
 
     fn state(&self) -> State {
-        let session = self.0.progress.borrow().session.clone();
-        State { session, results: self.0.host.lock().results() }
+        let results = self.0.host.lock().results(self.0.leave.is_cancelled());
+        let Progress { session, refused, .. } = &*self.0.progress.borrow();
+        State {
+            session: session.clone(),
+            results,
+            boot: boot_id().into(),
+            refused: refused.clone(),
+        }
     }
 
     /// Changes the services, and passes the result on to the cluster and to the cache.

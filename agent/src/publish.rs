@@ -17,17 +17,16 @@ use roster_client::{
     Call, Client, Code, Error, Incarnation, KeptSession, Lease, Revision, SessionSettings, path,
     session_number,
 };
-use roster_registry::limits::{HEARTBEATS_PER_TTL, TTL_MS_DEFAULT};
+use roster_registry::limits::TTL_MS_DEFAULT;
 use roster_registry::names::SessionId;
 use roster_wire::host::HostBody;
 use roster_wire::instance::service_id;
 use roster_wire::query::PollParams;
 use roster_wire::session::SessionView;
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
-use tokio_util::sync::CancellationToken;
 
-use crate::Settings;
+use crate::Agent;
 use crate::host::{Key, Wanted};
 use slot::{Slot, Writer};
 
@@ -49,8 +48,11 @@ const CALLS_AT_ONCE: usize = 16;
 const TWIN_READ_EVERY: Duration = Duration::from_secs(5);
 
 /// Time for which a newcomer must be healthy before it replaces a process at its own address, whose
-/// answers its checks may have got. A program that cannot have its port has usually ended by then.
-const PROBATION: Duration = Duration::from_secs(3);
+/// answers its checks may have got. A program that cannot have its port has usually ended by then:
+/// gunicorn tries for 5 s. It is at most this part of the TTL, so that a dead predecessor is not evicted
+/// meanwhile.
+const PROBATION: Duration = Duration::from_secs(6);
+const PROBATION_PER_TTL: f64 = 0.4;
 
 /// The last [`Wanted`] that was tried. The maps are by the id of the service.
 #[derive(Debug, Default)]
@@ -63,31 +65,26 @@ pub(crate) struct Progress {
     /// The reason why the cluster may lack something.
     pub failure: Option<Error>,
     pub refusals: BTreeMap<String, Error>,
+    /// The same services, and during a failure those that were refused before, also by an earlier process.
+    pub refused: BTreeSet<String>,
     pub incarnations: BTreeMap<String, Incarnation>,
     /// The services whose id another process has.
     pub replaced: BTreeSet<String>,
 }
 
 impl Progress {
-    pub fn resuming(session: Option<String>) -> Self {
-        Self { session, ..Self::default() }
-    }
-
     pub fn session_number(&self) -> Option<SessionId> {
         session_number(self.session.as_ref()?).parse().ok()
     }
 }
 
 pub(crate) struct Publisher {
-    client: Client,
-    name: String,
+    agent: Agent,
     /// `resumes` is the last session.
     settings: SessionSettings,
     open: Option<Open>,
     slots: BTreeMap<Key, Slot>,
     progress: watch::Sender<Progress>,
-    /// Notified when there is another session.
-    opened: Arc<Notify>,
 }
 
 /// A session, and what the cluster has on it whenever that changes.
@@ -99,12 +96,8 @@ struct Open {
 }
 
 impl Publisher {
-    pub fn new(
-        client: Client,
-        host: &Settings,
-        progress: watch::Sender<Progress>,
-        opened: Arc<Notify>,
-    ) -> Self {
+    pub fn new(agent: Agent, progress: watch::Sender<Progress>) -> Self {
+        let host = &agent.0.settings;
         let settings = SessionSettings {
             name: format!("{} on {}", host.role, host.name),
             ttl: host.ttl,
@@ -116,19 +109,14 @@ impl Publisher {
             }),
             resumes: progress.borrow().session.clone(),
         };
-        let (name, slots) = (host.name.clone(), BTreeMap::new());
-        Self { client, name, settings, open: None, slots, progress, opened }
+        Self { agent, settings, open: None, slots: BTreeMap::new(), progress }
     }
 
-    /// Runs until `stop`, and then closes the session if the agent is to `leave`.
-    pub async fn run(
-        mut self,
-        wanted: watch::Receiver<Arc<Wanted>>,
-        stop: CancellationToken,
-        leave: CancellationToken,
-    ) {
-        stop.run_until_cancelled(self.follow(wanted)).await;
-        if let Some(Open { session, .. }) = self.open.filter(|_| leave.is_cancelled()) {
+    /// Runs until the agent stops, and then closes the session if it is to leave.
+    pub async fn run(mut self) {
+        let agent = self.agent.clone();
+        agent.0.stop.run_until_cancelled(self.follow(agent.0.wanted.subscribe())).await;
+        if let Some(Open { session, .. }) = self.open.filter(|_| agent.0.leave.is_cancelled()) {
             session.try_close().await;
         }
     }
@@ -153,13 +141,16 @@ impl Publisher {
             }
             was_failing = failure.is_some();
             self.report(&wanted, failure);
+            if self.probe_again() {
+                continue;
+            }
             let retry_after = any_ms(if is_unlisted { AUDIT_EVERY_MS } else { RETRY_AFTER_MS });
             let refused_until = self.slots.values().filter_map(Slot::retry_at).min();
             let retry_at = was_failing.then(|| Instant::now() + retry_after).or(refused_until);
             tokio::select! {
                 Ok(()) = changes.changed() => {}
                 () = sleep_until(retry_at.unwrap_or_else(Instant::now)), if retry_at.is_some() => {}
-                () = twin_changed(&self.client, &self.slots), if !was_failing => {
+                () = twin_changed(&self.agent.0.client, &self.slots), if !was_failing => {
                     self.slots.values_mut().for_each(Slot::doubt_twin);
                 }
                 listed = next_listing(self.open.as_mut()) => match listed {
@@ -168,6 +159,19 @@ impl Publisher {
                 },
             }
         }
+    }
+
+    /// Has the services checked again whose passes may have been those of a twin that has ended. Returns
+    /// whether there are any.
+    fn probe_again(&mut self) -> bool {
+        let mut has_any = false;
+        for ((_, id), slot) in &mut self.slots {
+            if slot.take_need_of_probe() {
+                self.agent.change(|host| host.probe_again(id));
+                has_any = true;
+            }
+        }
+        has_any
     }
 
     fn forget_session(&mut self, why: &Error) {
@@ -179,18 +183,18 @@ impl Publisher {
     /// Sends what the cluster lacks. Fails if that is worth another attempt soon.
     async fn publish(&mut self, wanted: &Wanted) -> Result<(), Error> {
         let ttl = self.settings.ttl.unwrap_or(Duration::from_millis(TTL_MS_DEFAULT));
-        // A dead predecessor must not be evicted meanwhile.
-        let probation = PROBATION.min(ttl / HEARTBEATS_PER_TTL as u32);
+        let probation = PROBATION.min(ttl.mul_f64(PROBATION_PER_TTL));
         for key in wanted.instances.keys() {
             if !self.slots.contains_key(key) {
                 self.slots.insert(key.clone(), Slot::default());
             }
         }
         for (key, slot) in &mut self.slots {
-            slot.want(wanted.instances.get(key), probation);
+            let is_probed = self.agent.0.host.lock().is_probed(&key.1);
+            slot.want(wanted.instances.get(key), is_probed, probation);
         }
         let session = self.session().await?;
-        let writer = Writer { client: &self.client, session: &session };
+        let writer = Writer { client: &self.agent.0.client, session: &session };
         // Those that have gone come last, so that a service which changes its id is never missing.
         for is_wanted in [true, false] {
             let due = self.slots.iter_mut().filter(|(_, slot)| slot.is_wanted() == is_wanted);
@@ -215,15 +219,15 @@ impl Publisher {
         if let Some(open) = &self.open {
             return Ok(open.session.id().into());
         }
-        let session = self.client.keep_session(&self.settings).await?;
+        let session = self.agent.0.client.keep_session(&self.settings).await?;
         let id = session.id().to_owned();
         if self.settings.resumes.replace(id.clone()).is_some_and(|earlier| earlier == id) {
             self.slots.values_mut().for_each(Slot::doubt);
         }
         self.progress.send_modify(|progress| progress.session = Some(id.clone()));
-        self.opened.notify_one();
+        self.agent.0.remember.notify_one();
         self.open = Some(Open {
-            listings: listings(self.client.clone(), id.clone()),
+            listings: listings(self.agent.0.client.clone(), id.clone()),
             session,
             is_unanswered: false,
         });
@@ -242,11 +246,15 @@ impl Publisher {
             ..Progress::default()
         };
         for ((_, id), slot) in self.slots.iter().filter(|(_, slot)| slot.is_wanted()) {
-            let Some(id) = service_id(id, &self.name) else { continue };
+            let Some(id) = service_id(id, &self.agent.0.settings.name) else { continue };
             progress.refusals.extend(slot.refusal().or(of_all).map(|why| (id.into(), why.clone())));
             progress.incarnations.extend(slot.incarnation.map(|it| (id.into(), it)));
             progress.replaced.extend(slot.twin_read_at().map(|_| id.into()));
         }
+        if failure.is_some() {
+            progress.refused.clone_from(&self.progress.borrow().refused);
+        }
+        progress.refused.extend(progress.refusals.keys().cloned());
         self.progress.send_replace(progress);
     }
 

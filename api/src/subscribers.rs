@@ -95,6 +95,11 @@ impl Subscriber {
         named.chain(self.follows.is_none().then_some(None))
     }
 
+    fn follows_all_of(&self, other: &Self) -> bool {
+        let others = other.follows.as_ref();
+        self.follows.as_ref().is_none_or(|own| others.is_some_and(|it| it.is_subset(own)))
+    }
+
     fn bytes(&self) -> usize {
         let apps = self.follows.iter().flatten().chain(&self.app);
         let id = self.id.as_ref().map_or(0, |id| id.as_str().len());
@@ -225,7 +230,7 @@ impl Subscribers {
     }
 
     /// Records a subscriber until some time after the subscription is dropped. It takes the place of
-    /// an equal one that is expected back.
+    /// an equal one that is expected back, unless that follows further apps: it may have several watches.
     pub(crate) fn subscribe(
         &self,
         subscriber: Subscriber,
@@ -236,8 +241,14 @@ impl Subscribers {
         let entry = Entry::new(subscriber, protocol, readable, progress.clone());
         let mut table = self.table();
         let identity = entry.subscriber.identity();
-        let earlier = table.numbers_of(&identity).find(|it| table.entries[it].absence.is_some());
-        earlier.into_iter().for_each(|number| table.remove(number));
+        let is_replaced = |number: &u64| {
+            let earlier = &table.entries[number];
+            earlier.absence.is_some() && entry.subscriber.follows_all_of(&earlier.subscriber)
+        };
+        // Several without a name may be equal.
+        let count = if entry.subscriber.id.is_some() { usize::MAX } else { 1 };
+        let replaced = Vec::from_iter(table.numbers_of(&identity).filter(is_replaced).take(count));
+        replaced.into_iter().for_each(|number| table.remove(number));
         let number = table.insert(entry);
         Subscription { subscribers: self.clone(), number, progress, answered: Revision(0) }
     }

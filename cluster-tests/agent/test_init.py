@@ -163,6 +163,18 @@ def test_nginx_stops_behind_a_script_that_sits_the_signal_out(
     assert running.wait(TIMEOUT) == 0
 
 
+def test_a_script_that_traps_sigterm_gets_sigint_alone(cluster: Cluster, programs: Programs) -> None:
+    recorder = programs.file("recorder.py", RECORDER)
+    script = f"{sys.executable} {recorder} & trap 'kill -s RTMAX $!' TERM INT; wait; until [ -e end ]; do sleep 0.01; done"
+    running = programs.start(*run(cluster, "--stop-timeout=10ms"), "bash", "-c", script)
+    master = programs.folder / "master"
+    wait_until("it runs", master.exists)
+    running.send_signal(signal.SIGINT)
+    assert wait_until("the script passes it on", master.read_text).split() == [str(int(signal.SIGRTMAX))]
+    programs.file("end", "")
+    assert running.wait(TIMEOUT) == 0
+
+
 def test_a_worker_that_outlives_its_master_is_asked_to_stop_and_then_killed(cluster: Cluster, programs: Programs) -> None:
     worker = programs.file("worker", "trap 'touch asked' TERM; echo $$ >pid; while :; do sleep 600 & wait; done")
     master = f"setsid sh {worker} & until [ -s pid ]; do sleep 0.01; done; exit 3"
@@ -196,6 +208,15 @@ def test_process_1_reaps_orphans_and_leaves_the_checks_their_exit_status(cluster
     """
     assert programs.start(*AS_PROCESS_1, *run(cluster, *check), "sh", "-c", script).wait(TIMEOUT) == 0
     assert "No child processes" not in (programs.folder / "0.log").read_text()
+
+
+@pytest.mark.parametrize("is_agent", [False, True], ids=["run", "agent"])
+def test_process_1_without_a_program_reaps_what_checks_leave(cluster: Cluster, programs: Programs, is_agent: bool) -> None:
+    check = "if [ -s pid ]; then [ -e /proc/$(cat pid) ] || touch reaped; else sleep 600 & echo $! >pid; fi"
+    file = programs.file("agent.toml", f'[[service]]\nname = "shop"\ncheck = [{{ command = ["sh", "-c", "{check}"], interval = "10ms" }}]')
+    agent = [os.environ["ROSTER"], "agent", f"--endpoint=127.0.0.1:{cluster.api['1']}", "--no-listen", f"--file={file}"]
+    programs.start(*AS_PROCESS_1, *(agent if is_agent else run(cluster, f"--check-command={check}", "--check-interval=10ms")))
+    wait_until("the orphan is gone", (programs.folder / "reaped").exists)
 
 
 def test_the_program_keeps_the_limit_of_open_files(cluster: Cluster, programs: Programs) -> None:

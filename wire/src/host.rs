@@ -119,6 +119,9 @@ pub struct AgentView {
     pub session: Text<SessionId>,
     /// The name of its session.
     pub name: String,
+    /// The token that opened its session. Any that may register can name any host.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub token: Option<String>,
     pub address: String,
     pub version: String,
     pub zone: String,
@@ -133,6 +136,7 @@ impl AgentView {
         Some(Self {
             session: Text(id),
             name: session.name().into(),
+            token: session.token.as_ref().map(ToString::to_string),
             address: host.address.to_string(),
             version: host.version.to_string(),
             zone: host.zone.to_string(),

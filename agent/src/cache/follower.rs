@@ -1,9 +1,10 @@
-//! Fills the cache, and keeps it up to date by one watch, however many apps it has.
+//! Fills the cache, and keeps it up to date by one watch for every 1,000 apps.
 //!
-//! A new app is *loaded* by the initial state of a short watch, and then the lasting one begins again
-//! with all apps. Both are the same subscriber, so drains wait for this agent from the first moment.
-//! Between the two, nothing is acknowledged (invariant S20).
+//! A new app is *loaded* by the initial state of a short watch, and then the lasting ones begin again
+//! with all apps. All are the same subscriber, so drains wait for this agent from the first moment. It
+//! acknowledges a revision only when every app has it, also those that are being loaded (invariant S20).
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::future::pending;
@@ -13,12 +14,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
+use futures::future::select_all;
+use parking_lot::Mutex;
 use roster_client::{
     Action, Call, Client, Error, Event, Instance, Item, Revision, Watch, WatchRequest,
 };
 use roster_registry::names::{AppName, InstanceId};
 use roster_wire::app::SpellingList;
 use roster_wire::consul::SETTLES_IN;
+use roster_wire::query::VALUES_MAX;
 use roster_wire::scalar::Millis;
 use roster_wire::subscriber::LEASE;
 use tokio::task::JoinSet;
@@ -26,14 +30,17 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::listing::Instances;
-use super::{
-    App, Cache, Entry, QUERY_BYTES_MAX, Round, Stage, State, Unknown, key_of, query_bytes,
-};
+use super::{App, Cache, Entry, Round, Stage, State, Unknown, key_of};
 use crate::FLUSH_TIMEOUT;
 
-/// Maximum number of names in a round. Each may have several apps, which must fit into one query.
-const NAMES_AT_ONCE: usize = 100;
-const NAME_BYTES_AT_ONCE: usize = QUERY_BYTES_MAX / 8;
+/// Maximum number of names in a round.
+const NAMES_AT_ONCE: usize = 400;
+
+/// Maximum size of the names in a query.
+const QUERY_BYTES_MAX: usize = 56 * 1024;
+
+/// Longer names are no DNS labels, and wait behind the others in a flood: few fit into a query.
+const LABEL_BYTES_MAX: usize = 63;
 
 /// This many rounds with a name that has no app may come in quick succession, and from then on one per
 /// [`MISS_EVERY`]. That bounds what random names cost the nodes.
@@ -58,6 +65,7 @@ pub(crate) struct Follower {
     cache: Arc<Cache>,
     client: Client,
     subscriber: String,
+    acks: Mutex<JoinSet<Result<(), Error>>>,
 }
 
 /// What a watch says, in whole revisions.
@@ -70,7 +78,7 @@ enum Update {
 
 impl Follower {
     pub fn new(cache: Arc<Cache>, client: Client, subscriber: String) -> Self {
-        Self { cache, client, subscriber }
+        Self { cache, client, subscriber, acks: Mutex::default() }
     }
 
     pub async fn run(self, stop: CancellationToken) {
@@ -123,7 +131,7 @@ impl Follower {
                 drop(self.round(&client.stale(), &unknown, false).await);
             }
             let has_missed = self.end_round(number, &keys, failure.as_ref());
-            self.cache.shrink();
+            self.acknowledge(&mut self.cache.state.lock());
             match (&failure, std::mem::replace(&mut was_failing, failure.is_some())) {
                 (Some(why), false) => {
                     tracing::warn!("the cache gets no news, and keeps trying: {why}");
@@ -147,7 +155,8 @@ impl Follower {
     async fn round(&self, client: &Client, keys: &[String], is_current: bool) -> Result<(), Error> {
         let call =
             keys.iter().fold(Call::get("/v1/spellings".into()), |it, key| it.query("app", key));
-        let SpellingList { mut names, began_after } = client.send(call).await?.json()?;
+        let answer = client.send(call).await?;
+        let SpellingList { mut names, began_after } = answer.json()?;
         let mut new = Vec::new();
         {
             let mut state = self.cache.state.lock();
@@ -157,25 +166,26 @@ impl Follower {
                     |app: &&String| state.app(app).is_none_or(|it| it.stage == Stage::Kept);
                 new.extend(apps.keys().filter(is_new).cloned());
             }
-            state.is_loading = !new.is_empty();
+            let at_least = answer.revision.filter(|_| is_current).unwrap_or_default();
+            state.loading = (!new.is_empty()).then_some(at_least);
         }
-        let loaded = self.load(client, new).await;
+        let loaded = self.load(client, &new).await;
         let mut state = self.cache.state.lock();
-        state.is_loading = false;
-        let (as_of, mut loaded) = loaded?;
+        state.loading = None;
+        let mut loaded = loaded?;
         if std::mem::replace(&mut state.began_after, began_after) != began_after {
             state.entries.values_mut().for_each(|entry| entry.touch(began_after));
         }
         for key in keys {
             let Some(entry) = state.entries.get_mut(key) else { continue };
             let found = names.remove(key);
-            let (count, is_known) = (entry.apps.len(), found.is_some());
-            let found = found.unwrap_or_default();
+            entry.is_readable = found.is_some();
+            let (count, found) = (entry.apps.len(), found.unwrap_or_default());
             entry.apps.retain(|app, _| found.contains_key(app.as_str()));
             let mut has_changed = entry.apps.len() != count;
             for (name, expected) in &found {
                 let Ok(name) = AppName::new(name) else { continue };
-                if let Some(instances) = loaded.remove(name.as_str()) {
+                if let Some((as_of, instances)) = loaded.remove(name.as_str()) {
                     let confirmed = is_current.then(Instant::now);
                     let app =
                         App { instances, stage: Stage::Loaded, as_of, confirmed, ..App::default() };
@@ -184,8 +194,6 @@ impl Follower {
                 }
                 entry.apps.entry(name).and_modify(|app| app.expected = *expected);
             }
-            // A node that is behind cannot say that there is no such app.
-            entry.is_known = is_known && (is_current || !entry.apps.is_empty());
             if has_changed {
                 entry.touch(found.into_values().max().unwrap_or_default());
                 self.cache.regroup();
@@ -200,7 +208,7 @@ impl Follower {
         for key in keys {
             let Some(entry) = state.entries.get_mut(key) else { continue };
             let failure = match failure {
-                None if entry.is_known => None,
+                None if entry.is_readable => None,
                 None => Some(Unknown::Refused(format!("it needs the grant \"read {key}\""))),
                 Some(why) if why.is_about_access() => Some(Unknown::Refused(why.to_string())),
                 Some(why) => Some(Unknown::Unreachable(why.to_string())),
@@ -212,10 +220,9 @@ impl Follower {
                     if !take(&mut entry.apps).is_empty() {
                         self.cache.regroup();
                     }
-                    (entry.is_known, entry.verified, entry.wanted_at) = (false, 0, None);
-                    entry.made_with = None;
+                    (entry.verified, entry.wanted_at, entry.made_with) = (0, None, None);
                 }
-                Some(Unknown::Unreachable(_)) if entry.is_known || entry.is_pinned => {}
+                Some(Unknown::Unreachable(_)) if !entry.apps.is_empty() || entry.is_pinned => {}
                 Some(Unknown::Unreachable(_)) => entry.wanted_at = None,
             }
             has_missed |= entry.apps.is_empty();
@@ -225,11 +232,11 @@ impl Follower {
         has_missed
     }
 
-    fn request(&self, apps: Vec<String>, from: Option<Revision>) -> WatchRequest {
+    fn request(&self, apps: &[String], from: Option<Revision>) -> WatchRequest {
         let (kinds, subscriber) = (vec!["instance".into()], Some(self.subscriber.clone()));
         let subscriber_app = self.own_app();
         WatchRequest {
-            apps,
+            apps: apps.into(),
             kinds,
             from,
             restart: true,
@@ -247,22 +254,26 @@ impl Follower {
         (first == last).then(|| first.clone())
     }
 
-    /// Returns the instances of some apps, and their revision.
+    /// Returns the instances of some apps, with their revisions.
     async fn load(
         &self,
         client: &Client,
-        apps: Vec<String>,
-    ) -> Result<(Revision, BTreeMap<String, Instances>), Error> {
-        if apps.is_empty() {
-            return Ok(Default::default());
-        }
-        let mut watch = client.watch(self.request(apps.clone(), None));
+        apps: &[String],
+    ) -> Result<BTreeMap<String, (Revision, Instances)>, Error> {
         let load = async {
-            loop {
-                if let Update::InitialState(revision, events) = next_update(&mut watch).await? {
-                    return Ok((revision, by_app(apps, &events)));
-                }
+            let mut loaded = BTreeMap::new();
+            for apps in in_queries(apps) {
+                let mut watch = client.watch(self.request(apps, None));
+                let (revision, events) = loop {
+                    if let Update::InitialState(at, events) = next_update(&mut watch).await? {
+                        break (at, events);
+                    }
+                };
+                loaded.extend(
+                    by_app(apps, &events).into_iter().map(|(app, it)| (app, (revision, it))),
+                );
             }
+            Ok(loaded)
         };
         let late = |_| Error::Background(format!("no list of instances within {LOAD_TIMEOUT:?}"));
         timeout(LOAD_TIMEOUT, load).await.map_err(late)?
@@ -270,10 +281,14 @@ impl Follower {
 
     /// Follows the apps that are loaded, and begins again whenever they are others.
     async fn watch(&self) {
-        let mut acks = JoinSet::new();
         loop {
             let follow = async {
-                let Err(why) = self.follow(&mut acks).await;
+                let apps = self.cache.state.lock().begin_watches();
+                if apps.is_empty() {
+                    return pending().await;
+                }
+                let watches = in_queries(&apps).map(|apps| self.follow(apps).boxed());
+                let Err(why) = select_all(watches).await.0;
                 if !why.is_retryable() {
                     // The look-up finds out which apps the token has lost.
                     self.want_all();
@@ -293,21 +308,18 @@ impl Follower {
         }
     }
 
-    async fn follow(&self, acks: &mut JoinSet<Result<(), Error>>) -> Result<Infallible, Error> {
-        let (apps, from) = self.cache.state.lock().begin_watch();
-        if apps.is_empty() {
-            return pending().await;
-        }
-        let mut watch = self.client.watch(self.request(apps.clone(), from));
+    async fn follow(&self, apps: &[String]) -> Result<Infallible, Error> {
+        let from = self.cache.state.lock().oldest_of(apps);
+        let mut watch = self.client.watch(self.request(apps, from));
         loop {
             let update = next_update(&mut watch).await?;
             let mut state = self.cache.state.lock();
             match update {
                 Update::InitialState(revision, events) => {
-                    for (app, instances) in by_app(apps.clone(), &events) {
+                    for (app, instances) in by_app(apps, &events) {
                         state.change(&app, revision, |known| *known = instances);
                     }
-                    state.confirm(revision);
+                    state.confirm(apps, revision);
                     drop(state);
                     self.cache.changed.notify_one();
                     // It may be another cluster.
@@ -322,18 +334,28 @@ impl Follower {
                     }
                     self.cache.changed.notify_one();
                 }
-                Update::Bookmark(revision) => state.confirm(revision),
-                // The node asks again if this fails or is left out. Changes must not wait for it.
+                Update::Bookmark(revision) => {
+                    state.confirm(apps, revision);
+                    self.acknowledge(&mut state);
+                }
                 Update::AckRequested(revision) => {
-                    let Some(settling) = state.may_acknowledge() else { continue };
-                    while acks.try_join_next().is_some() {}
-                    let (client, id) = (self.client.clone(), self.subscriber.clone());
-                    acks.spawn(async move {
-                        client.acknowledge_for_others(&id, revision, settling).await
-                    });
+                    state.confirm(apps, revision);
+                    let (oldest, newest) = state.owed.unwrap_or((revision, revision));
+                    state.owed = Some((oldest.min(revision), newest.max(revision)));
+                    self.acknowledge(&mut state);
                 }
             }
         }
+    }
+
+    /// Sends what is owed and due. The node asks again if that fails, and changes must not wait for it.
+    fn acknowledge(&self, state: &mut State) {
+        let Some(revision) = state.take_due() else { return };
+        let (client, id, settling) =
+            (self.client.clone(), self.subscriber.clone(), state.settling());
+        let mut acks = self.acks.lock();
+        while acks.try_join_next().is_some() {}
+        acks.spawn(async move { client.acknowledge_for_others(&id, revision, settling).await });
     }
 }
 
@@ -347,40 +369,45 @@ impl State {
     fn begin_round(&mut self) -> Option<(u64, Vec<String>)> {
         self.entries.values().find(|entry| entry.wanted_at.is_some())?;
         let is_due = |entry: &Entry| {
-            let is_awaited = entry.news.receiver_count() > 0;
             entry.wanted_at.is_some()
-                || if entry.apps.is_empty() { is_awaited } else { entry.verified < self.floor }
+                || if entry.apps.is_empty() {
+                    entry.is_awaited()
+                } else {
+                    entry.verified < self.floor
+                }
         };
         let mut due = Vec::from_iter(self.entries.iter().filter(|(_, entry)| is_due(entry)));
-        due.sort_by_key(|(_, it)| {
+        due.sort_by_key(|(key, it)| {
+            let is_doubtful = (!it.is_pinned && !it.is_awaited(), key.len() > LABEL_BYTES_MAX);
+            let as_new = it.apps.is_empty().then_some(is_doubtful);
             let last = it.last_round.as_ref().map(|round| round.number);
-            (it.wanted_at.is_none(), it.apps.is_empty(), last, it.wanted_at)
+            (it.wanted_at.is_none(), as_new, last, it.wanted_at)
         });
-        let mut bytes = 0;
-        let fitting = due.into_iter().take(NAMES_AT_ONCE).take_while(|(key, _)| {
-            bytes += query_bytes(key);
-            bytes <= NAME_BYTES_AT_ONCE
-        });
-        let keys = fitting.map(|(key, _)| key.clone()).collect();
+        let keys = Vec::from_iter(due.into_iter().take(NAMES_AT_ONCE).map(|(key, _)| key.clone()));
+        let keys = in_queries(&keys).next()?.into();
         self.round += 1;
         Some((self.round, keys))
     }
 
     fn unknown_of(&self, keys: &[String]) -> Vec<String> {
-        let is_unknown = |key: &&String| self.entries.get(*key).is_some_and(|it| !it.is_known);
+        let is_unknown =
+            |key: &&String| self.entries.get(*key).is_some_and(|it| it.apps.is_empty());
         keys.iter().filter(is_unknown).cloned().collect()
     }
 
-    /// Returns the apps of a new watch, and the revision from which none of them misses a change.
-    fn begin_watch(&mut self) -> (Vec<String>, Option<Revision>) {
+    /// Returns the apps of the new watches.
+    fn begin_watches(&mut self) -> Vec<String> {
         let all = self.entries.values_mut().flat_map(|entry| &mut entry.apps);
-        let (mut names, mut revisions) = (Vec::new(), Vec::new());
-        for (name, app) in all.filter(|(_, app)| app.stage != Stage::Kept) {
+        let watch = |(name, app): (&AppName, &mut App)| {
             app.stage = Stage::Watched;
-            names.push(name.to_string());
-            revisions.push(app.as_of);
-        }
-        (names, revisions.into_iter().min())
+            name.to_string()
+        };
+        all.filter(|(_, app)| app.stage != Stage::Kept).map(watch).collect()
+    }
+
+    /// Returns the revision from which none of these apps misses a change.
+    fn oldest_of(&self, apps: &[String]) -> Option<Revision> {
+        apps.iter().filter_map(|name| Some(self.app(name)?.as_of)).min()
     }
 
     /// Applies a revision to an app of the watch, unless it has that already.
@@ -393,30 +420,54 @@ impl State {
         entry.touch(revision);
     }
 
-    /// Notes that the watch has brought all changes up to a revision.
-    fn confirm(&mut self, revision: Revision) {
-        for entry in self.entries.values_mut() {
-            for app in entry.apps.values_mut().filter(|app| app.stage == Stage::Watched) {
-                if app.as_of < app.expected {
-                    entry.news.send_replace(());
-                }
-                (app.as_of, app.confirmed) = (app.as_of.max(revision), Some(Instant::now()));
+    /// Notes that the watch of these apps has brought all changes up to a revision.
+    fn confirm(&mut self, apps: &[String], revision: Revision) {
+        let now = Instant::now();
+        for name in apps {
+            let Some(entry) = self.entries.get_mut(&key_of(name)) else { continue };
+            let app = entry.apps.get_mut(name.as_str());
+            let Some(app) = app.filter(|app| app.stage == Stage::Watched) else { continue };
+            if app.as_of < app.expected {
+                entry.news.send_replace(());
             }
+            (app.as_of, app.confirmed) = (app.as_of.max(revision), Some(now));
         }
     }
 
-    /// Returns the apps for whose changes clients of Consul wait; `None` if the watch does not speak for
-    /// all apps.
-    fn may_acknowledge(&self) -> Option<BTreeMap<String, Millis>> {
-        let mut apps = self.entries.values().flat_map(|entry| entry.apps.values());
-        if self.is_loading || apps.any(|app| app.stage != Stage::Watched) {
+    /// Returns a revision that is owed and that all apps have.
+    fn take_due(&mut self) -> Option<Revision> {
+        let (oldest, newest) = self.owed?;
+        let apps = self.entries.values().flat_map(|entry| entry.apps.values());
+        let due = apps.map(|app| app.as_of).chain(self.loading).fold(newest, Revision::min);
+        if due < oldest {
             return None;
         }
-        let awaited =
-            self.entries.values().filter(|it| it.awaited_at.is_some_and(|at| at.elapsed() < LEASE));
-        let apps = awaited.flat_map(|entry| entry.apps.keys());
-        Some(apps.map(|app| (app.to_string(), SETTLES_IN.into())).collect())
+        self.owed = (due < newest).then_some((newest, newest));
+        Some(due)
     }
+
+    /// Returns the apps for whose changes clients of Consul wait; of too many, those that changed last.
+    fn settling(&self) -> BTreeMap<String, Millis> {
+        let is_polled = |it: &&Entry| it.awaited_at.is_some_and(|at| at.elapsed() < LEASE);
+        let mut polled = Vec::from_iter(self.entries.values().filter(is_polled));
+        polled.sort_by_key(|entry| Reverse(entry.changed));
+        let apps = polled.into_iter().flat_map(|entry| entry.apps.keys()).take(VALUES_MAX);
+        apps.map(|app| (app.to_string(), SETTLES_IN.into())).collect()
+    }
+}
+
+/// Splits names into parts that each fit into a query.
+fn in_queries(mut names: &[String]) -> impl Iterator<Item = &[String]> {
+    std::iter::from_fn(move || {
+        let mut bytes = 0;
+        let fitting = names.iter().take(VALUES_MAX).take_while(|name| {
+            let encoded = form_urlencoded::byte_serialize(name.as_bytes());
+            bytes += "&app=".len() + encoded.map(str::len).sum::<usize>();
+            bytes <= QUERY_BYTES_MAX
+        });
+        let count = fitting.count();
+        names.split_off(..count).filter(|part| !part.is_empty())
+    })
 }
 
 /// Not cancel safe.
@@ -446,8 +497,8 @@ async fn next_update(watch: &mut Watch) -> Result<Update, Error> {
 }
 
 /// Returns the instances of some apps by their initial state.
-fn by_app(apps: Vec<String>, events: &[Event]) -> BTreeMap<String, Instances> {
-    let mut apps = BTreeMap::from_iter(apps.into_iter().map(|app| (app, Instances::new())));
+fn by_app(apps: &[String], events: &[Event]) -> BTreeMap<String, Instances> {
+    let mut apps = BTreeMap::from_iter(apps.iter().map(|app| (app.clone(), Instances::new())));
     for event in events {
         if let Some(instances) = event.app.as_ref().and_then(|app| apps.get_mut(app)) {
             apply(instances, event);

@@ -96,7 +96,7 @@ impl Own {
         let is_own = |listed: &Listed| Some(listed.instance.session) == self.session;
         let may_precede = |id: &str, record: &Registration| {
             let service = service_id(id, &record.hostname).unwrap_or_default();
-            self.is_old && !progress.refusals.contains_key(service)
+            self.is_old && !progress.refused.contains(service)
         };
         for (app, instances) in apps {
             let Some(accepted) = instances.values().find(|it| is_own(it)).cloned() else {

@@ -15,28 +15,24 @@ use roster_wire::consul::{
     Form, INDEX, Indexes, KNOWN_LEADER, LAST_CONTACT, Query, Selection, Service,
 };
 use roster_wire::discovery::{Endpoint, Member};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 use super::{Refusal, bad_request};
 use crate::Agent;
 use crate::cache::{Listing, Need, Unknown, View};
-use crate::connections::Turns;
+use crate::connections::{Outbox, Turns};
 
-/// Maximum number of instances in the answers that are on their way, at about 1 KiB each. Further
-/// answers wait, unless they have at most [`SMALL_ANSWER`].
-const INSTANCES_ON_THEIR_WAY: usize = 200_000;
-const SMALL_ANSWER: usize = 100;
+/// An answer about more instances waits for its turn.
+const CHEAP_INSTANCES_MAX: usize = 100;
 
 struct Reads {
     agent: Agent,
     turns: Arc<Turns>,
-    room: Arc<Semaphore>,
+    outbox: Arc<Outbox>,
 }
 
-pub(super) fn router(agent: &Agent, turns: Arc<Turns>) -> Router {
-    let room = Arc::new(Semaphore::new(INSTANCES_ON_THEIR_WAY));
-    let reads = Arc::new(Reads { agent: agent.clone(), turns, room });
+pub(super) fn router(agent: &Agent, turns: Arc<Turns>, outbox: Arc<Outbox>) -> Router {
+    let reads = Arc::new(Reads { agent: agent.clone(), turns, outbox });
     let of_service = |form| {
         let reads = reads.clone();
         get(
@@ -54,8 +50,15 @@ pub(super) fn query(uri: &Uri) -> Result<Query, Refusal> {
     Query::parse(pairs.into_owned()).map_err(|(name, why)| bad_request(format!("{name} {why}")))
 }
 
-/// Returns the headers of a list. `old_for` is set while no node confirms it.
-pub(super) fn headers(index: Option<u64>, old_for: Option<Duration>) -> HeaderMap {
+/// Returns the answer with a list. `old_for` is set while no node confirms it.
+pub(super) fn answer(
+    outbox: &Outbox,
+    body: Bytes,
+    index: Option<u64>,
+    old_for: Option<Duration>,
+) -> Result<Response, Refusal> {
+    let full = "too many large answers are still unread; try again in some seconds\n";
+    let body = outbox.admit(body).ok_or_else(|| (StatusCode::TOO_MANY_REQUESTS, full.into()))?;
     let known_leader = if old_for.is_none() { "true" } else { "false" };
     let age_ms = old_for.map_or(0, |age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX).max(1));
     let mut headers = HeaderMap::from_iter([
@@ -64,7 +67,7 @@ pub(super) fn headers(index: Option<u64>, old_for: Option<Duration>) -> HeaderMa
         (LAST_CONTACT, age_ms.into()),
     ]);
     headers.extend(index.map(|index| (INDEX, index.into())));
-    headers
+    Ok((headers, body).into_response())
 }
 
 impl Reads {
@@ -73,39 +76,26 @@ impl Reads {
         let (query, cache) = (query(uri)?, &self.agent.0.cache);
         let need = if query.is_consistent { Need::Consistent } else { Need::Ordered };
         let until = Instant::now() + query.wait;
-        let view = match query.index {
+        let mut view = match query.index {
             0 => cache.get(name, need).await,
             known => cache.wait(name, need, |listing| index(listing) == known, until).await,
         };
+        let size = |view: &View| view.listing.apps.values().map(|it| it.len()).sum::<usize>();
+        if view.as_ref().is_ok_and(|view| size(view) > CHEAP_INSTANCES_MAX) {
+            self.turns.take().await;
+            // A drain may have been acknowledged meanwhile.
+            view = cache.get(name, Need::Followed).await;
+        }
         let View { listing, old_for } = view.map_err(|why| {
             let is_refused = matches!(why, Unknown::Refused(_));
             let status =
                 if is_refused { StatusCode::FORBIDDEN } else { StatusCode::INTERNAL_SERVER_ERROR };
             (status, format!("service {name:?}: {why}\n"))
         })?;
-        let count: usize = listing.apps.values().map(|instances| instances.len()).sum();
-        let mut room = None;
-        if count > SMALL_ANSWER {
-            let needed = count.min(INSTANCES_ON_THEIR_WAY) as u32;
-            room = self.room.clone().acquire_many_owned(needed).await.ok();
-            self.turns.take().await;
-        }
         let selection = query.selection.of(form);
         let body = listing
             .derived(&format!("{form:?} {selection:?}"), || encode(&listing, form, &selection));
-        let body = Bytes::from_owner(OnItsWay { body, _room: room });
-        Ok((headers(Some(index(&listing)), old_for), body).into_response())
-    }
-}
-
-struct OnItsWay {
-    body: Arc<Vec<u8>>,
-    _room: Option<OwnedSemaphorePermit>,
-}
-
-impl AsRef<[u8]> for OnItsWay {
-    fn as_ref(&self) -> &[u8] {
-        &self.body
+        answer(&self.outbox, Bytes::clone(&body), Some(index(&listing)), old_for)
     }
 }
 
@@ -113,7 +103,7 @@ fn index(listing: &Listing) -> u64 {
     Indexes::new(listing.began_after).index(listing.revision)
 }
 
-fn encode(listing: &Listing, form: Form, selection: &Selection) -> Vec<u8> {
+fn encode(listing: &Listing, form: Form, selection: &Selection) -> Bytes {
     let is_whole = listing.apps.values().filter(|instances| !instances.is_empty()).count() == 1;
     let mut list = Vec::new();
     for (app, instances) in &listing.apps {
@@ -126,5 +116,5 @@ fn encode(listing: &Listing, form: Form, selection: &Selection) -> Vec<u8> {
             }
         }
     }
-    [b"[", &list[..], b"]"].concat()
+    [b"[", &list[..], b"]"].concat().into()
 }

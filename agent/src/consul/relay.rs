@@ -1,14 +1,15 @@
 //! Reads about all services and about the cluster, which the nodes answer: the cache would have to
-//! follow every app for them. Equal blocking queries are one to the nodes. While no node answers, a
+//! follow every app for them. Equal queries at the same time are one to the nodes. While no node answers, a
 //! client gets the last answer to the same question.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use axum::Router;
 use axum::extract::{Path, State};
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use axum::routing::get;
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt, Shared, WeakShared};
@@ -18,12 +19,13 @@ use roster_client::{Call, Client, Error};
 use roster_wire::consul::{INDEX, KNOWN_LEADER, LAST_CONTACT, Query};
 use roster_world::wall_ms;
 use serde::{Deserialize, Serialize};
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
 use super::Refusal;
-use super::reads::{headers, query};
+use super::reads::{self, query};
 use crate::Agent;
+use crate::connections::Outbox;
 use crate::store::ANSWERS;
 
 const PATHS: [&str; 5] = [
@@ -44,10 +46,8 @@ const WAIT_MAX: Duration = Duration::from_secs(30);
 /// The wait of a blocking query while no node answers.
 const WAIT_WITHOUT_NODES: Duration = Duration::from_secs(2);
 
-/// Maximum number of different blocking queries at the nodes, beyond which they do not block, and of
-/// other requests, beyond which they wait.
+/// Maximum number of different blocking queries at the nodes, beyond which they do not block.
 const POLLS_MAX: usize = 32;
-const REQUESTS_MAX: usize = 4;
 
 type Asking = BoxFuture<'static, Result<Answer, Error>>;
 
@@ -62,7 +62,17 @@ struct Relay {
     changed: Arc<Notify>,
     /// The blocking queries at the nodes.
     polls: Mutex<BTreeMap<Question, WeakShared<Asking>>>,
-    requests: Semaphore,
+    /// The other requests, by their path and whether they are `consistent`.
+    requests: Mutex<BTreeMap<(&'static str, bool), Arc<Requests>>>,
+    outbox: Arc<Outbox>,
+}
+
+/// Equal requests, which go to the nodes one at a time.
+#[derive(Default)]
+struct Requests {
+    begun: AtomicU64,
+    /// The number and the answer of the last one.
+    last: tokio::sync::Mutex<Option<(u64, Result<Answer, Error>)>>,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -74,14 +84,15 @@ struct Answer {
     has_leader: bool,
 }
 
-pub(super) fn router(agent: &Agent) -> Router {
+pub(super) fn router(agent: &Agent, outbox: Arc<Outbox>) -> Router {
     let relay = Arc::new(Relay {
         agent: agent.clone(),
         client: agent.0.client.retrying_for(RETRY_TIMEOUT),
         kept: Mutex::new(agent.0.store.recall(ANSWERS)),
         changed: Arc::default(),
         polls: Mutex::default(),
-        requests: Semaphore::new(REQUESTS_MAX),
+        requests: Mutex::default(),
+        outbox,
     });
     let keeping = relay.clone();
     agent.keep(ANSWERS, relay.changed.clone(), move |_| keeping.kept.lock().clone());
@@ -112,7 +123,7 @@ async fn read(relay: Arc<Relay>, path: &'static str, uri: Uri) -> Result<Respons
     let wait = if wait.is_zero() { WAIT_MAX } else { wait.min(WAIT_MAX) };
     let kept = || relay.kept.lock().get(path).cloned();
     let answer = match relay.poll(path, index, is_consistent, wait) {
-        None => relay.clone().ask(path, None, is_consistent).await,
+        None => relay.request(path, is_consistent).await,
         Some((poll, true)) => poll.await,
         Some((mut poll, false)) => match timeout(wait, &mut poll).await {
             Ok(answer) => answer,
@@ -125,6 +136,10 @@ async fn read(relay: Arc<Relay>, path: &'static str, uri: Uri) -> Result<Respons
     let answer = match answer {
         Ok(answer) => answer,
         Err(Error::Refused(problem)) if problem.status < 500 && !problem.retryable => {
+            // What the token may no longer read is not given in an outage either.
+            if relay.kept.lock().remove(path).is_some() {
+                relay.changed.notify_one();
+            }
             // Consul's clients know 403 for every problem with a token.
             let status =
                 StatusCode::from_u16(if problem.status == 401 { 403 } else { problem.status });
@@ -144,7 +159,7 @@ async fn read(relay: Arc<Relay>, path: &'static str, uri: Uri) -> Result<Respons
         }
     };
     let age = Duration::from_millis(wall_ms().saturating_sub(answer.current_at_ms));
-    Ok((headers(answer.index, (!answer.has_leader).then_some(age)), answer.body).into_response())
+    reads::answer(&relay.outbox, answer.body, answer.index, (!answer.has_leader).then_some(age))
 }
 
 impl Relay {
@@ -170,6 +185,22 @@ impl Relay {
         Some((poll, true))
     }
 
+    /// Returns the answer to a request that has begun after this call, and so has all earlier writes.
+    async fn request(
+        self: &Arc<Self>,
+        path: &'static str,
+        is_consistent: bool,
+    ) -> Result<Answer, Error> {
+        let requests = self.requests.lock().entry((path, is_consistent)).or_default().clone();
+        let next = requests.begun.load(Ordering::Relaxed);
+        let mut last = requests.last.lock().await;
+        if let Some((_, answer)) = last.as_ref().filter(|(number, _)| *number >= next) {
+            return answer.clone();
+        }
+        let number = requests.begun.fetch_add(1, Ordering::Relaxed);
+        last.insert((number, self.clone().ask(path, None, is_consistent).await)).1.clone()
+    }
+
     /// No other parameter changes these answers. With `stale`, a query would stay at a node that is cut
     /// off; without a leader, it gets old data anyway.
     async fn ask(
@@ -185,10 +216,7 @@ impl Relay {
                     call.query("index", index).query("wait", format!("{}ms", wait.as_millis()));
                 self.client.poll(call, wait).await?
             }
-            None => {
-                let _place = self.requests.acquire().await;
-                self.client.poll(call, Duration::ZERO).await?
-            }
+            None => self.client.poll(call, Duration::ZERO).await?,
         };
         let header = |name| answer.headers.get(name).and_then(|value| value.to_str().ok());
         let number = |name| header(name).and_then(|text| text.parse::<u64>().ok());

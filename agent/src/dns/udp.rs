@@ -2,7 +2,7 @@
 //! choose by the route, and a resolver drops an answer from another address.
 
 use std::io::{self, IoSlice, IoSliceMut};
-use std::net::SocketAddr;
+use std::net::{Ipv6Addr, SocketAddr};
 use std::os::fd::AsRawFd;
 
 use nix::libc::{in_pktinfo, in6_pktinfo};
@@ -63,13 +63,18 @@ impl Udp {
                 let v4 = it.as_sockaddr_in().map(|it| SocketAddr::from(*it));
                 v4.or_else(|| it.as_sockaddr_in6().map(|it| SocketAddr::from(*it)))
             });
-            // The way back is left to the routes, or to the scope of the asker's address.
+            // The way back is left to the routes, unless the own address belongs to one link.
             let own = got.cmsgs()?.find_map(|message| match message {
                 ControlMessageOwned::Ipv4PacketInfo(it) => {
                     Some(Own::V4(in_pktinfo { ipi_ifindex: 0, ..it }))
                 }
                 ControlMessageOwned::Ipv6PacketInfo(it) => {
-                    Some(Own::V6(in6_pktinfo { ipi6_ifindex: 0, ..it }))
+                    let is_of_link = Ipv6Addr::from(it.ipi6_addr.s6_addr).is_unicast_link_local();
+                    Some(Own::V6(if is_of_link {
+                        it
+                    } else {
+                        in6_pktinfo { ipi6_ifindex: 0, ..it }
+                    }))
                 }
                 _ => None,
             });

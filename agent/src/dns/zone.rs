@@ -139,7 +139,7 @@ impl Zone {
     }
 
     /// Returns the answer to a packet; `None` if it is no query. Waits for the nodes if the cache lacks
-    /// the app, for up to 2 s.
+    /// the app, for up to 3 s.
     pub async fn answer(
         &self,
         packet: &[u8],

@@ -37,6 +37,9 @@ pub(super) struct Slot {
     pub incarnation: Option<Incarnation>,
     /// The time at which it has been healthy for long enough; `None` while it is not healthy.
     proven_at: Option<Instant>,
+    /// Whether a check calls its address, and whether this newcomer has seen a twin that answers there.
+    is_probed: bool,
+    has_shared_address: bool,
     /// A write without an answer may still arrive, until another one has changed the revision.
     is_in_doubt: bool,
     refused: Option<Refused>,
@@ -63,6 +66,13 @@ struct Live {
     is_silent: bool,
 }
 
+impl Live {
+    fn may_answer(&self) -> bool {
+        let status = self.record.health.status;
+        !self.is_silent && matches!(status, HealthStatus::Healthy | HealthStatus::Draining)
+    }
+}
+
 struct Refused {
     record: Arc<Registration>,
     why: Error,
@@ -79,12 +89,17 @@ enum Step {
 }
 
 impl Slot {
-    pub fn want(&mut self, wanted: Option<&Arc<Registration>>, probation: Duration) {
+    pub fn want(
+        &mut self,
+        wanted: Option<&Arc<Registration>>,
+        is_probed: bool,
+        probation: Duration,
+    ) {
         let is_healthy = wanted.is_some_and(|it| it.health.status == HealthStatus::Healthy);
         self.proven_at =
             is_healthy.then(|| self.proven_at.unwrap_or_else(|| Instant::now() + probation));
         self.refused.take_if(|it| wanted.is_none_or(|wanted| !are_alike(wanted, &it.record)));
-        self.wanted = wanted.cloned();
+        (self.wanted, self.is_probed) = (wanted.cloned(), is_probed);
     }
 
     pub fn is_wanted(&self) -> bool {
@@ -111,8 +126,17 @@ impl Slot {
 
     /// Returns the time from which a newcomer may replace its twin.
     pub fn probation_ends(&self) -> Option<Instant> {
-        let is_waiting = self.incarnation.is_none() && self.refused.is_none();
-        self.twin_read_at().and(self.proven_at).filter(|_| is_waiting)
+        self.twin_read_at().and(self.proven_at).filter(|at| Instant::now() < *at || self.is_due())
+    }
+
+    /// Returns true, once, if the twin whose answers its checks may have got has stopped answering.
+    pub fn take_need_of_probe(&mut self) -> bool {
+        let has_stopped = match &self.seen {
+            Seen::Absent => true,
+            Seen::Twin(twin) => !twin.may_answer() && !twin.is_silent,
+            Seen::Unknown | Seen::Own(_) => false,
+        };
+        has_stopped && std::mem::take(&mut self.has_shared_address)
     }
 
     pub fn doubt(&mut self) {
@@ -156,7 +180,9 @@ impl Slot {
             (Seen::Own(own), Some(wanted)) if self.is_in_doubt || *wanted != own.record => {
                 put(wanted, Some(own.revision))
             }
-            (Seen::Absent, Some(wanted)) if !is_refused => put(wanted, None),
+            (Seen::Absent, Some(wanted)) if !is_refused && !self.has_shared_address => {
+                put(wanted, None)
+            }
             (Seen::Twin(twin), Some(wanted)) if !is_refused && self.may_replace(twin, wanted) => {
                 put(wanted, Some(twin.revision))
             }
@@ -168,7 +194,11 @@ impl Slot {
         let Some(proven_at) = self.proven_at else { return twin.is_silent };
         let serves = twin.record.health.status == HealthStatus::Healthy && !twin.is_silent;
         let is_proven = !have_one_address(&twin.record, wanted) || proven_at <= Instant::now();
-        !serves || (self.incarnation.is_none() && is_proven)
+        if serves {
+            self.incarnation.is_none() && is_proven
+        } else {
+            twin.is_silent || !self.has_shared_address
+        }
     }
 
     /// Brings the cluster into line. Fails if that is worth another attempt soon. Cancel safe.
@@ -219,7 +249,11 @@ impl Slot {
             is_silent: instance.state == "suspect",
         };
         live.record.update(instance);
+        self.has_shared_address &= !is_own;
         if !is_own {
+            let is_here = self.wanted.as_ref().is_some_and(|it| have_one_address(it, &live.record));
+            self.has_shared_address |=
+                self.incarnation.is_none() && self.is_probed && is_here && live.may_answer();
             return Ok(Seen::Twin(live));
         }
         self.incarnation = Some(live.incarnation);
@@ -247,6 +281,7 @@ impl Slot {
             Ok(answer) => {
                 let Registered { incarnation, revision, .. } = answer.json()?;
                 (self.incarnation, self.is_in_doubt) = (Some(incarnation), false);
+                self.has_shared_address = false;
                 self.refused.take_if(|_| is_whole);
                 Ok(Seen::Own(Live {
                     record,

@@ -11,7 +11,11 @@ use rustix::process::Signal;
 
 use crate::connect::connection::{Connection, ConnectionOptions};
 use crate::show::output::{CommandError, print};
+use crate::supervise::family::reaping;
 use crate::supervise::shutdown::Signals;
+
+/// An address that only the default route has (RFC 5737).
+const FAR_AWAY: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), 9);
 
 #[derive(Debug, clap::Args)]
 pub struct AgentCommand {
@@ -121,7 +125,8 @@ impl HostOptions {
 }
 
 /// Returns the address from which this host reaches the nodes. One that other hosts can reach is
-/// preferred, since a node may run here, too.
+/// preferred, since a node may run here, too. Without a route to any, as while their name has no address, it
+/// is that of the default route.
 fn own_address(connection: &Connection) -> Option<IpAddr> {
     let towards = |node: SocketAddr| {
         let any: IpAddr = if node.is_ipv4() {
@@ -137,7 +142,8 @@ fn own_address(connection: &Connection) -> Option<IpAddr> {
     let nodes = nodes
         .iter()
         .filter_map(|node| node.trim_end_matches('/').rsplit('/').next()?.to_socket_addrs().ok());
-    nodes.flatten().filter_map(towards).min_by_key(|ip| (ip.is_loopback(), ip.is_ipv6()))
+    let own = nodes.flatten().filter_map(towards).min_by_key(|ip| (ip.is_loopback(), ip.is_ipv6()));
+    own.or_else(|| towards(FAR_AWAY))
 }
 
 impl AgentCommand {
@@ -153,7 +159,7 @@ impl AgentCommand {
         let listening = self.listen(&agent).await;
         let mut signal = Signal::HUP;
         while listening.is_ok() && signal == Signal::HUP {
-            signal = signals.next().await;
+            signal = reaping(signals.next()).await;
             self.file
                 .iter()
                 .filter(|_| signal == Signal::HUP)

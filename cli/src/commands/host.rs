@@ -130,10 +130,12 @@ fn describe(target: &Target, HostView { line, agents, instances }: HostView) -> 
         let reason = if it.reason.is_empty() { String::new() } else { format!(": {}", it.reason) };
         escaped(&format!("drained since {}{reason}", it.since))
     });
-    let mut of_agents = target.table(&["AGENT", "SESSION", "ADDRESS", "VERSION", "TTL", "STATE"]);
+    let mut of_agents =
+        target.table(&["AGENT", "SESSION", "TOKEN", "ADDRESS", "VERSION", "TTL", "STATE"]);
     for it in &agents {
         let state = if it.suspect { "suspect" } else { "up" };
-        of_agents.row(&[&it.name, &it.session, &it.address, &it.version, &it.ttl, &state]);
+        let token = dash_if_empty(it.token.as_deref().unwrap_or_default());
+        of_agents.row(&[&it.name, &it.session, &token, &it.address, &it.version, &it.ttl, &state]);
     }
     let mut of_instances = target.table(&["APP", "ID", ">PORT", "STATE", "HEALTH"]);
     for it in &instances {

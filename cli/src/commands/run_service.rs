@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep};
 use crate::commands::agent::HostOptions;
 use crate::commands::instance::key_and_value;
 use crate::show::output::CommandError;
+use crate::supervise::family::reaping;
 use crate::supervise::process::{Process, Reach, exit_with};
 use crate::supervise::program::check_command;
 use crate::supervise::shutdown::{Caught, DEBOUNCE, STOPS, Signals};
@@ -168,7 +169,7 @@ impl RunService {
                 return Err(refusal.into());
             }
             while ![Signal::TERM, Signal::INT, Signal::QUIT, Signal::HUP]
-                .contains(&signals.next().await)
+                .contains(&reaping(signals.next()).await)
             {}
             tokio::select! {
                 () = self.drain(agent, id) => {}

@@ -8,6 +8,7 @@ use rustix::process::{
     Pid, Signal, WaitId, WaitIdOptions, WaitOptions, WaitStatus, getpid, kill_process, waitid,
     waitpid,
 };
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 
 /// Maximum number of rounds in which `kill_descendants` kills the remaining descendants, and the
@@ -35,6 +36,21 @@ pub(crate) fn reap(command: Pid) -> Option<(Pid, WaitStatus)> {
     reaped.ok().flatten()
 }
 
+/// Runs `work`. As process 1, it meanwhile reaps what checks leave behind. Call it on the main thread.
+pub(crate) async fn reaping<T>(work: impl Future<Output = T>) -> T {
+    let reap_all = async {
+        let mut endings = getpid().is_init().then(|| signal(SignalKind::child()))?.ok()?;
+        loop {
+            while reap(getpid()).is_some() {}
+            endings.recv().await?;
+        }
+    };
+    tokio::select! {
+        done = work => done,
+        Some(never) = reap_all => never,
+    }
+}
+
 /// Returns the children of the calling thread that are not reaped yet; none on systems without /proc.
 pub(crate) fn own_children() -> Vec<Pid> {
     let look = WaitIdOptions::EXITED
@@ -45,12 +61,21 @@ pub(crate) fn own_children() -> Vec<Pid> {
 }
 
 /// Adds the shells that these processes have started, as npm does, and what shells run, at any depth.
-pub(crate) fn through_shells(pids: Vec<Pid>) -> Vec<Pid> {
+/// It does not go below a shell that `is_trusted`.
+pub(crate) fn through_shells(pids: Vec<Pid>, is_trusted: fn(Pid) -> bool) -> Vec<Pid> {
     let is_shell = |pid: Pid| {
         let program = fs::read_link(format!("/proc/{}/exe", pid.as_raw_nonzero()));
         program.is_ok_and(|program| SHELLS.iter().any(|shell| program.ends_with(shell)))
     };
-    with_descendants(pids, |parent, child| is_shell(parent) || is_shell(child))
+    with_descendants(
+        pids,
+        |parent, child| if is_shell(parent) { !is_trusted(parent) } else { is_shell(child) },
+    )
+}
+
+/// Returns whether a shell has a trap for SIGTERM. With one for `EXIT`, bash catches all that would end it.
+pub(crate) fn traps_term(shell: Pid) -> bool {
+    is_in_mask(shell, "SigCgt:", Signal::TERM) && !is_in_mask(shell, "SigCgt:", Signal::ALARM)
 }
 
 /// Returns the id of a process's group; `None` if the process has ended. The id is 0 if the group began
@@ -66,12 +91,16 @@ pub(crate) fn group_of(pid: Pid) -> Option<i32> {
 /// Returns true if a process ignores a signal, as it does SIGHUP under `nohup`. False where there is
 /// no /proc.
 pub(crate) fn ignores(pid: Pid, signal: Signal) -> bool {
+    is_in_mask(pid, "SigIgn:", signal)
+}
+
+fn is_in_mask(pid: Pid, field: &str, signal: Signal) -> bool {
     let status =
         fs::read_to_string(format!("/proc/{}/status", pid.as_raw_nonzero())).unwrap_or_default();
-    let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    // `SigIgn` is a hexadecimal bit mask. Its lowest bit stands for signal 1, SIGHUP.
-    let ignored = ignored.and_then(|all| u64::from_str_radix(all.trim(), 16).ok());
-    ignored.is_some_and(|all| (all >> (signal.as_raw() - 1)) & 1 == 1)
+    let mask = status.lines().find_map(|line| line.strip_prefix(field));
+    // It is hexadecimal. Its lowest bit stands for signal 1, SIGHUP.
+    let mask = mask.and_then(|all| u64::from_str_radix(all.trim(), 16).ok());
+    mask.is_some_and(|all| (all >> (signal.as_raw() - 1)) & 1 == 1)
 }
 
 /// Makes this process the parent of all descendants whose own parent ends, so that [`descendants`]

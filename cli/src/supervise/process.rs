@@ -16,7 +16,7 @@ use crate::show::output::{CommandError, note};
 use crate::supervise::child_guard::{Guard, killed_with_parent};
 use crate::supervise::family::{
     adopt_orphans, descendants, group_of, ignores, kill_descendants, own_children, reap,
-    through_shells, with_descendants,
+    through_shells, traps_term, with_descendants,
 };
 use crate::supervise::program::NOT_RUN;
 use crate::supervise::shutdown::{Caught, SIGNAL_OFFSET, STOPS, Signals};
@@ -35,7 +35,8 @@ pub(crate) fn exit_with(status: ExitStatus) -> Result<(), CommandError> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Reach {
     /// The command alone, so that a server can stop its workers in its own way. What a shell runs also
-    /// gets SIGINT and SIGQUIT: a shell expects these to come from a terminal, and only waits.
+    /// gets SIGINT and SIGQUIT: a shell expects these to come from a terminal, and only waits. One with a
+    /// trap for SIGTERM is trusted to stop its commands itself.
     Command,
     /// The command and what its shells run.
     Script,
@@ -214,7 +215,8 @@ impl Process {
     fn reached(&self, heads: Vec<Pid>, signal: Signal) -> Vec<Pid> {
         match self.reach {
             Reach::Command if signal != Signal::INT && signal != Signal::QUIT => heads,
-            Reach::Command | Reach::Script => through_shells(heads),
+            Reach::Command => through_shells(heads, traps_term),
+            Reach::Script => through_shells(heads, |_| false),
             Reach::All => with_descendants(heads, |_, _| true),
         }
     }

@@ -92,6 +92,7 @@ pub fn describe_expired(
         ttl_ms: session.ttl_ms(),
         heard: overdue.heard,
         by,
+        machine: session.host().map(|host| (host.name.clone(), host.address.to_string()).into()),
         instances_by_app: count_by_app(catalog, overdue.session),
         may_preserve: catalog.may_preserve(overdue.session),
     })
@@ -229,6 +230,7 @@ mod tests {
                         ttl_ms: TTL,
                         heard: overdue.heard,
                         by: LastContact::Registration,
+                        machine: None,
                         instances_by_app: vec![(app.clone(), 1)],
                         may_preserve: true,
                     })

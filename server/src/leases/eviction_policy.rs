@@ -15,7 +15,7 @@
 //!   lost: evicted within the configured time window, or expired now. Deregistered instances do not
 //!   count, nor those whose eviction an operator allowed. A loss of only a few sessions never
 //!   counts, whatever its percentage: one machine takes a third of an app with three instances
-//!   with it, and all the instances on the session of its agent.
+//!   with it, and all the instances of its agents, whose sessions count as one.
 //! - **By node.** The leader cannot reach a member. Clients that send their heartbeats to this
 //!   member may be alive, so sessions whose last heartbeat came through it are kept until one TTL
 //!   after it is back, even if they are a small share of their app.
@@ -60,13 +60,14 @@ mod unreachable_nodes;
 mod window;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 
 use fastrand::Rng;
 pub use roster_api::registry::SelfPreservationSettings;
 use roster_probes::limit;
 use roster_registry::command::{SelfPreservationEnd, SuspectChange};
 use roster_registry::eviction::{EvictionMode, Scope};
-use roster_registry::names::{AppName, NodeId, Revision, SessionId};
+use roster_registry::names::{AppName, HostName, NodeId, Revision, SessionId};
 
 use queue::{EvictionQueue, Group};
 use rate_limit::Bucket;
@@ -112,6 +113,9 @@ pub enum LastContact {
     NoneYet,
 }
 
+/// The name and the address of a host.
+pub type Machine = Arc<(HostName, String)>;
+
 /// Expired session: its deadline passed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExpiredSession {
@@ -123,6 +127,8 @@ pub struct ExpiredSession {
     pub ttl_ms: u64,
     pub heard: u64,
     pub by: LastContact,
+    /// The machine of its agent, if it has one.
+    pub machine: Option<Machine>,
     /// Number of the session's instances by app.
     pub instances_by_app: Vec<(AppName, u64)>,
     /// False if self-preservation is off for the session, see
@@ -191,28 +197,65 @@ struct ScopeInSelfPreservation {
     is_hidden: bool,
 }
 
-/// What one app, or the whole registry, has lost. The instances tell how much is at stake, and the
-/// sessions how many clients have fallen silent.
+/// What one app, or the whole registry, has lost.
 #[derive(Clone, Debug)]
 struct Lost {
     instances: Losses,
+    /// Those without a machine, and those of each machine that has lost any.
     sessions: Losses,
+    machines: BTreeMap<Machine, Losses>,
+    window_ms: u64,
+}
+
+/// The instances tell how much is at stake, and the sessions how many clients have fallen silent. Those
+/// of one machine count as one.
+#[derive(Clone, Copy)]
+enum Unit {
+    Instances,
+    Sessions,
 }
 
 impl Lost {
     fn new(window_ms: u64) -> Self {
-        Self { instances: Losses::new(window_ms), sessions: Losses::new(window_ms) }
+        let [instances, sessions] = [window_ms; 2].map(Losses::new);
+        Self { instances, sessions, machines: BTreeMap::new(), window_ms }
     }
 
     /// Counts a session with this number of instances.
-    fn count(&mut self, instances: u64, count: impl Fn(&mut Losses, u64)) {
+    fn count(
+        &mut self,
+        machine: Option<&Machine>,
+        instances: u64,
+        count: impl Fn(&mut Losses, u64),
+    ) {
         count(&mut self.instances, instances);
-        count(&mut self.sessions, instances.min(1));
+        let Some(machine) = machine else { return count(&mut self.sessions, instances.min(1)) };
+        let of_machine =
+            self.machines.entry(machine.clone()).or_insert_with(|| Losses::new(self.window_ms));
+        count(of_machine, instances);
+        if of_machine.is_empty() {
+            self.machines.remove(machine);
+        }
+    }
+
+    /// Returns a figure of its losses in a unit.
+    fn get(&self, unit: Unit, figure: fn(&Losses) -> u64) -> u64 {
+        match unit {
+            Unit::Instances => figure(&self.instances),
+            Unit::Sessions => figure(&self.sessions) + self.machines.len() as u64,
+        }
     }
 
     fn pass(&mut self, now: u64) {
         self.instances.removed.pass(now);
         self.sessions.removed.pass(now);
+    }
+
+    fn forget_machines(&mut self, now: u64) {
+        self.machines.retain(|_, losses| {
+            losses.removed.pass(now);
+            !losses.is_empty()
+        });
     }
 }
 
@@ -499,11 +542,11 @@ impl EvictionPolicy {
         if !expired.may_preserve {
             return;
         }
-        self.of_all.count(expired.instances(), &count);
+        self.of_all.count(expired.machine.as_ref(), expired.instances(), &count);
         let window_ms = self.settings.window_ms;
         let mut update = |app: Option<&AppName>, instances| {
             let lost = self.of_apps.entry(app.cloned()).or_insert_with(|| Lost::new(window_ms));
-            lost.count(instances, &count);
+            lost.count(expired.machine.as_ref(), instances, &count);
         };
         if expired.instances_by_app.is_empty() {
             update(None, 1);
@@ -532,8 +575,10 @@ impl EvictionPolicy {
     /// towards self-preservation.
     fn pass(&mut self, now: u64) {
         self.small_losses.pass(now);
+        self.of_all.forget_machines(now);
         self.of_apps.retain(|_, lost| {
             lost.pass(now);
+            lost.forget_machines(now);
             !lost.instances.is_empty()
         });
     }
@@ -565,9 +610,9 @@ impl EvictionPolicy {
         if self.is_eviction_allowed(scope) {
             return false;
         }
-        let is_many = self.lost(scope, |lost| &lost.sessions) > self.min_sessions(scope);
+        let is_many = self.lost(scope, Unit::Sessions) > self.min_sessions(scope);
         let is_exceeded = |percent: u64| {
-            self.lost(scope, |lost| &lost.instances) * 100 > percent * self.total(scope, sizes)
+            self.lost(scope, Unit::Instances) * 100 > percent * self.total(scope, sizes)
         };
         is_many && self.threshold_percent(scope).is_none_or(is_exceeded)
     }
@@ -608,8 +653,8 @@ impl EvictionPolicy {
         if self.is_eviction_allowed(scope) {
             return Some(SelfPreservationEnd::Released);
         }
-        let (lost, weight) = (self.lost(scope, |lost| &lost.instances), self.weight(scope));
-        let is_many = self.lost(scope, |lost| &lost.sessions) > self.min_sessions(scope) / 2;
+        let (lost, weight) = (self.lost(scope, Unit::Instances), self.weight(scope));
+        let is_many = self.lost(scope, Unit::Sessions) > self.min_sessions(scope) / 2;
         let total = self.total(scope, sizes);
         let percent = self.threshold_percent(scope).unwrap_or(0);
         let back_and_empty = self.is_back_and_empty(scope);
@@ -651,10 +696,12 @@ impl EvictionPolicy {
     /// Returns the size of the loss that decides whether self-preservation starts. For an app or
     /// the whole registry, it counts what is expired or was recently evicted, in a `unit`. For a node,
     /// it counts the silent sessions that are blamed on the node's outage.
-    fn lost(&self, scope: &Scope, unit: fn(&Lost) -> &Losses) -> u64 {
+    fn lost(&self, scope: &Scope, unit: Unit) -> u64 {
         match scope {
-            Scope::All => unit(&self.of_all).lost().saturating_sub(self.expired_and_allowed(unit)),
-            Scope::App(app) => self.losses(app).map_or(0, |lost| unit(lost).lost()),
+            Scope::All => {
+                self.of_all.get(unit, Losses::lost).saturating_sub(self.expired_and_allowed(unit))
+            }
+            Scope::App(app) => self.losses(app).map_or(0, |lost| lost.get(unit, Losses::lost)),
             Scope::Node(node) => self.faults.get(node).map_or(0, |fault| match fault.back {
                 Some(_) => fault.sessions,
                 None if fault.sessions == 0 => 0,
@@ -752,7 +799,10 @@ impl EvictionPolicy {
         let own = group.app.clone().map(Scope::App);
         let by_node = group.fault_of.map(Scope::Node);
         let is_single = || {
-            let lost = self.of_apps.get(&group.app).map_or(0, |lost| lost.sessions.lost());
+            let lost = self
+                .of_apps
+                .get(&group.app)
+                .map_or(0, |lost| lost.get(Unit::Sessions, Losses::lost));
             lost <= self.settings.min_sessions
                 && self.small_losses.sum() < self.settings.min_sessions_of_all()
         };
@@ -851,7 +901,10 @@ impl EvictionPolicy {
     /// recently.
     fn is_single(&self, pending: &PendingEviction) -> bool {
         let is_small = |app: Option<&AppName>| {
-            let lost = self.of_apps.get(&app.cloned()).map_or(0, |lost| lost.sessions.lost());
+            let lost = self
+                .of_apps
+                .get(&app.cloned())
+                .map_or(0, |lost| lost.get(Unit::Sessions, Losses::lost));
             lost <= self.settings.min_sessions
         };
         pending.expired.apps().all(is_small)

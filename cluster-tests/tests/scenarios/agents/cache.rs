@@ -14,7 +14,8 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::dns::cluster_with;
-use super::{Host, RECOVERS_WITHIN, lasting, node_with_tokens, put_token, settings};
+use super::{Host, RECOVERS_WITHIN, lasting, node_with_tokens, put_token, service, settings};
+use crate::three_nodes;
 
 const SERVFAIL: &str = "Server Failure";
 
@@ -82,6 +83,52 @@ async fn a_drain_that_meets_the_first_question_is_complete_only_when_the_agent_h
 }
 
 #[apply(simulated)]
+async fn a_second_question_does_not_hide_the_first_from_a_drain() {
+    let cluster = cluster_of(&["pay", "cart"]).await;
+    let host = Host::start(&cluster, 1).await;
+    sleep(LEASE).await;
+    for app in ["pay", "cart"] {
+        host.resolve(app).await;
+        sleep(Duration::from_millis(5)).await;
+    }
+    drain(&cluster, "pay").await;
+    assert_eq!(host.resolve("pay").await, "NXDOMAIN");
+}
+
+#[apply(simulated)]
+async fn more_apps_than_fit_into_one_watch_are_all_followed() {
+    let apps = Vec::from_iter((0..900).map(|number| format!("{number:063}")));
+    let cluster = cluster_of(&Vec::from_iter(apps.iter().map(String::as_str))).await;
+    let host = Host::start(&cluster, 1).await;
+    join_all(apps.iter().map(|app| host.resolve(app))).await;
+    sleep(LEASE).await;
+    assert_eq!(host.metric("cache_apps").await, 900);
+    for app in [&apps[0], &apps[899]] {
+        assert!(drain(&cluster, app).await < LEASE);
+        assert_eq!(host.resolve(app).await, "NXDOMAIN");
+    }
+}
+
+#[apply(simulated)]
+async fn an_agent_that_restarts_beside_a_frozen_node_asks_the_others_before_it_answers() {
+    let cluster = three_nodes().start().await;
+    let (leader, followers) = cluster.leader_and_followers().await;
+    let endpoints = cluster.endpoints(followers[0] as usize - 1);
+    let (client, record) = (cluster.client(), json!({"ip": "10.0.0.1", "persistent": true}));
+    for app in ["pay", "cart"] {
+        client.at(leader).put(&instance(app, "a"), &record).await.expect("registered");
+    }
+    let host = Host::with(&endpoints, None, lasting(1), Vec::new());
+    assert_eq!(host.resolve("pay").await, "10.0.0.1");
+    host.agent.stop_for_restart().await;
+    client.at(leader).delete(&instance("pay", "a")).await.expect("removed");
+    cluster.pause(followers[0]);
+    let host = Host::with(&endpoints, None, lasting(1), Vec::new());
+    let answers = tokio::join!(host.resolve("pay"), host.resolve("cart"));
+    assert_eq!(answers, ("NXDOMAIN".into(), "10.0.0.1".into()));
+}
+
+#[apply(simulated)]
 async fn an_agent_that_restarts_without_nodes_answers_what_it_knew_and_denies_nothing() {
     let mut cluster = cluster_of(&["pay", "cart"]).await;
     let start = |cluster: &Cluster| Host::with(&cluster.endpoints(0), None, lasting(1), Vec::new());
@@ -92,6 +139,9 @@ async fn an_agent_that_restarts_without_nodes_answers_what_it_knew_and_denies_no
     };
     let known = (host.passing().await, services(&host).await);
     cluster.kill_all();
+    sleep(LEASE).await;
+    let unknown = host.port.at(0).get("/v1/health/service/none").await;
+    assert_eq!(unknown.expect_err("it may have instances by now").status(), Some(500));
     host.agent.stop_for_restart().await;
 
     let host = start(&cluster);
@@ -150,6 +200,19 @@ async fn equal_blocking_queries_are_one_to_the_nodes_and_a_drain_lets_their_clie
 }
 
 #[apply(simulated)]
+async fn a_revoked_token_gets_no_old_list_in_an_outage() {
+    let mut cluster = node_with_tokens().await;
+    let token = put_token(&cluster, json!({"grants": ["read pay"]})).await;
+    let host = Host::with(&format!("http://{}", cluster.api(1)), token, settings(1), Vec::new());
+    let status = async || host.port.at(0).get("/v1/health/state/any").await.err()?.status();
+    assert_eq!(status().await, None);
+    cluster.client().at(1).delete("/v1/tokens/hosts").await.expect("revoked");
+    assert_eq!(status().await, Some(403));
+    cluster.kill_all();
+    assert_eq!(status().await, Some(500));
+}
+
+#[apply(simulated)]
 async fn a_blocking_query_sees_an_app_appear_in_any_spelling() {
     let cluster = cluster_of(&["other"]).await;
     let host = Host::start(&cluster, 1).await;
@@ -163,6 +226,26 @@ async fn a_blocking_query_sees_an_app_appear_in_any_spelling() {
     };
     let (answer, ()) = tokio::join!(at.get(&query), register);
     assert_eq!(answer.expect("a list").json()[0]["Service"]["Service"], "Orders");
+}
+
+#[apply(simulated)]
+async fn what_the_cluster_has_refused_stays_out_after_a_restart_without_nodes() {
+    let mut cluster = node_with_tokens().await;
+    let token = put_token(&cluster, json!({"grants": ["join pay"]})).await;
+    let pay = |last: u8| {
+        service(json!({"name": "pay", "id": last.to_string(), "ip": format!("10.0.0.{last}")}))
+    };
+    let endpoint = format!("http://{}", cluster.api(1));
+    let host = Host::with(&endpoint, token.clone(), lasting(1), vec![pay(1)]);
+    host.until_resolves_to(&[1]).await;
+    put_token(&cluster, json!({"grants": ["join pay"], "quotas": {"bytes": 1}})).await;
+    host.agent.set_services(vec![pay(1), pay(2)]);
+    assert!(host.agent.flush("2").await.is_some(), "it is refused");
+    cluster.kill_all();
+    host.agent.stop_for_restart().await;
+    let host = Host::with(&endpoint, token, lasting(1), vec![pay(1), pay(2), pay(3)]);
+    holds_throughout("DNS lacks it", RECOVERS_WITHIN, async || host.resolves_to(&[1, 3]).await)
+        .await;
 }
 
 #[apply(simulated)]

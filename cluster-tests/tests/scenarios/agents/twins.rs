@@ -1,6 +1,7 @@
 //! Agents keep the rules of incarnations, and those of any other client.
 
 use std::fs;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use cluster_tests::client::instance;
@@ -11,6 +12,8 @@ use reqwest::Method;
 use roster_agent::{Service, Settings};
 use roster_wire::subscriber::LEASE;
 use serde_json::{Value, json};
+use simulator::MAIN_HOST;
+use simulator::network::address;
 use tokio::time::sleep;
 
 use super::{
@@ -25,6 +28,12 @@ const AT_ONCE: Duration = Duration::from_secs(1);
 fn pay(id: &str, is_healthy: bool) -> Service {
     let check = json!({"ttl": "1h", "starts_healthy": is_healthy});
     service(json!({"name": "pay", "id": id, "port": 80, "check": [check]}))
+}
+
+/// Returns a service whose port is checked, but seldom once it has passed.
+fn probed(port: SocketAddr) -> Service {
+    let check = json!({"tcp": port.to_string(), "interval": "1h", "jitter": "10ms"});
+    service(json!({"name": "pay", "port": 80, "check": [check]}))
 }
 
 /// Starts an agent with the name `host-1`, at the address with this number.
@@ -55,7 +64,7 @@ async fn a_newcomer_that_is_not_healthy_or_ends_at_once_leaves_the_healthy_one_a
     until_up_at(&cluster, AT_ONCE, 1).await;
     let before = changes(&cluster).await;
     // The second is healthy only because its check reaches the first.
-    for (at, is_healthy, runs_for) in [(2, false, AUDITS_WITHIN), (1, true, AT_ONCE)] {
+    for (at, is_healthy, runs_for) in [(2, false, AUDITS_WITHIN), (1, true, 5 * AT_ONCE)] {
         let newcomer = twin(&cluster, at, is_healthy);
         sleep(runs_for).await;
         newcomer.agent.drain("pay", "pay", LEASE).await.expect("there is nothing to wait for");
@@ -76,6 +85,51 @@ async fn an_old_process_that_drains_and_stops_leaves_its_successor_alone() {
     assert!(old.agent.drain("pay", "pay", LEASE).await.expect("an answer").complete);
     old.agent.stop().await;
     assert_eq!(changes(&cluster).await, before);
+}
+
+#[apply(simulated)]
+async fn a_newcomer_does_not_take_the_answers_of_a_process_that_stops_for_its_own() {
+    let cluster = three_nodes().nodes(1).start().await;
+    let old_program = roster_world::listen(address(MAIN_HOST, 0)).expect("a port");
+    let port = old_program.local_addr().expect("an address");
+    let start = || Host::with(&cluster.endpoints(0), None, settings(1), vec![probed(port)]);
+    let old = start();
+    until_listed(&cluster, AT_ONCE, &["pay@host-1 up"]).await;
+    let _new = start();
+    sleep(2 * AT_ONCE).await;
+    old.agent.drain("pay", "pay", 2 * LEASE).await.expect("drained");
+    sleep(2 * LEASE).await;
+    until_listed(&cluster, Duration::ZERO, &["pay@host-1 draining"]).await;
+    drop(old_program);
+    old.agent.stop().await;
+    until_listed(&cluster, AT_ONCE, &["pay@host-1 starting"]).await;
+    let _new_program = roster_world::listen(port).expect("the port is free");
+    until_listed(&cluster, 2 * AT_ONCE, &["pay@host-1 up"]).await;
+}
+
+#[apply(simulated)]
+async fn an_agent_believes_no_pass_from_before_it_has_left_or_the_host_has_rebooted() {
+    let cluster = three_nodes().nodes(1).start().await;
+    let program = roster_world::listen(address(MAIN_HOST, 0)).expect("a port");
+    let file = vec![probed(program.local_addr().expect("an address")), pay("ttl", false)];
+    let start = || Host::with(&cluster.endpoints(0), None, lasting(1), file.clone());
+    let host = start();
+    host.put("check/pass/service:ttl", Value::Null).await;
+    until_listed(&cluster, AT_ONCE, &["pay@host-1 up", "ttl@host-1 up"]).await;
+    host.agent.stop().await;
+    drop(program);
+    let host = start();
+    until_listed(&cluster, AT_ONCE, &["pay@host-1 starting", "ttl@host-1 up"]).await;
+
+    host.agent.stop_for_restart().await;
+    let Ok(boot) = fs::read("/proc/sys/kernel/random/boot_id") else { return };
+    let path = simulator::folder().join("host-1/state.msgpack");
+    let mut state = fs::read(&path).expect("a file");
+    let at = state.windows(boot.len()).position(|it| it == boot).expect("it names the boot");
+    state[at] = b'x';
+    fs::write(&path, state).expect("written");
+    let _host = start();
+    until_listed(&cluster, AT_ONCE, &["pay@host-1 starting", "ttl@host-1 starting"]).await;
 }
 
 #[apply(simulated)]

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use roster_registry::eviction::{EvictionMode, Scope};
 use roster_registry::names::AppName;
 
-use super::{EvictionPolicy, Losses, Lost};
+use super::{EvictionPolicy, Unit};
 
 impl EvictionPolicy {
     /// Replaces all overrides, the operators' orders to allow or suspend evictions.
@@ -38,9 +38,9 @@ impl EvictionPolicy {
 
     /// Returns how much has expired, in a `unit`, in apps whose evictions an operator allowed. These
     /// losses do not count towards the threshold for registry-wide self-preservation.
-    pub(super) fn expired_and_allowed(&self, unit: fn(&Lost) -> &Losses) -> u64 {
+    pub(super) fn expired_and_allowed(&self, unit: Unit) -> u64 {
         let allowed = self.overrides.iter().filter(|(_, mode)| **mode == EvictionMode::Allow);
         let tallies = allowed.filter_map(|(scope, _)| self.losses(scope.app()?));
-        tallies.map(|lost| unit(lost).overdue).sum()
+        tallies.map(|lost| lost.get(unit, |losses| losses.overdue)).sum()
     }
 }

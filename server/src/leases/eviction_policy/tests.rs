@@ -26,6 +26,8 @@ struct World {
     turns: Vec<(u64, Transition)>,
     marked: BTreeSet<SessionId>,
     last_session: u64,
+    /// That of the sessions that expire next.
+    machine: Option<Machine>,
 }
 
 impl InstanceCounts for BTreeMap<AppName, u64> {
@@ -64,6 +66,7 @@ impl World {
             turns: Vec::new(),
             marked: BTreeSet::new(),
             last_session: 0,
+            machine: None,
         }
     }
 
@@ -102,6 +105,7 @@ impl World {
             ttl_ms: TTL,
             heard,
             by,
+            machine: self.machine.clone(),
             instances_by_app,
             may_preserve,
         };
@@ -488,6 +492,23 @@ fn one_host_is_evicted_at_once_however_many_instances_it_has_but_not_many_hosts(
 }
 
 #[test]
+fn the_sessions_of_one_machine_count_as_one_for_a_window() {
+    let mut world = World::new(&[("pay", 100)]);
+    let mut stop_machines = |numbers: std::ops::Range<u8>, sessions, then_ms| {
+        for number in numbers {
+            let name = HostName::new("localhost").expect("a name");
+            world.machine = Some(Arc::new((name, format!("10.0.0.{number}"))));
+            world.stop("pay", sessions);
+        }
+        world.pass(then_ms);
+        (world.evicted.len(), world.preserved_scopes())
+    };
+    assert_eq!(stop_machines(0..1, 60, 2 * MINUTE), (60, vec![]));
+    assert_eq!(stop_machines(1..11, 3, 100), (90, vec![]));
+    assert_eq!(stop_machines(11..12, 3, 100), (90, vec![about(Some("pay"))]));
+}
+
+#[test]
 fn what_an_earlier_leader_has_evicted_has_not_recovered() {
     let mut world = World::new(&[("pay", 100)]);
     world.self_preservation.resume(Scope::All, Loss { expired: 0, peak: 200, total: 300 }, 0);
@@ -506,6 +527,7 @@ fn a_new_leader_continues_self_preservation_and_keeps_the_suspects() {
         ttl_ms: TTL,
         heard: 0,
         by: LastContact::NoneYet,
+        machine: None,
         instances_by_app: vec![(app("pay"), 1)],
         may_preserve: true,
     };
