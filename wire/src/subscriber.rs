@@ -138,8 +138,8 @@ pub struct AckBody {
     pub revision: Integer<u64>,
     /// The apps whose changes it passes on to clients that cannot acknowledge, each with the time that
     /// these need to act. An app's `settle` takes the place of that time.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub settling: BTreeMap<String, Millis>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub settling: Option<BTreeMap<String, Option<Millis>>>,
 }
 
 /// The answer to a subscriber that acknowledges a revision, or leaves.

@@ -121,11 +121,13 @@ async fn acknowledge(
     content: Content,
 ) -> HandlerResult {
     let AckBody { revision, settling } = content.json()?;
+    let settling = settling.unwrap_or_default();
     if settling.len() > VALUES_MAX {
         return Err(Invalid::new("settling", format!("must have at most {VALUES_MAX} apps")).into());
     }
     let relayed = settling.into_iter().filter(|(app, _)| AppName::check(app).is_ok());
-    let relayed = relayed.map(|(app, time)| (app, Millis(time.0.min(SETTLE_MS_MAX)).duration()));
+    let relayed = relayed
+        .filter_map(|(app, time)| Some((app, Millis(time?.0.min(SETTLE_MS_MAX)).duration())));
     record(&api, id, Revision(revision.0), relayed.collect()).await
 }
 

@@ -312,20 +312,21 @@ async fn a_long_poll_returns_at_once_for_an_earlier_deletion() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_long_poll_of_a_session_returns_when_an_instance_leaves_or_it_ends() {
+async fn a_long_poll_of_a_session_returns_when_an_instance_changes_or_leaves_or_it_ends() {
     let server = Server::new();
     server.call("POST /v1/sessions", r#"{"ttl":"30s"}"#).await;
     register(&server, "pay", "a", r#"{"session":"1"}"#).await;
-    let again = async { register(&server, "pay", "a", r#"{"session":"1","zone":"b"}"#).await };
+    let other = async |id| register(&server, "pay", id, BODY).await;
+    let change = async { register(&server, "pay", "a", r#"{"session":"1","zone":"b"}"#).await };
+    assert_eq!(polled(&server, "/v1/sessions/1?index=2", other("b"), change).await, (200, 4));
     let leave = async {
         server.call("DELETE /v1/apps/pay/instances/a", "").await;
     };
-    assert_eq!(polled(&server, "/v1/sessions/1?index=2", again, leave).await, (200, 4));
-    let other = async { register(&server, "pay", "b", BODY).await };
+    assert_eq!(polled(&server, "/v1/sessions/1?index=4", other("c"), leave).await, (200, 6));
     let end = async {
         server.call("DELETE /v1/sessions/1", "").await;
     };
-    assert_eq!(polled(&server, "/v1/sessions/1?index=4", other, end).await, (404, 6));
+    assert_eq!(polled(&server, "/v1/sessions/1?index=6", other("d"), end).await, (404, 8));
 }
 
 #[tokio::test(start_paused = true)]

@@ -107,6 +107,8 @@ impl Client {
         settling: BTreeMap<String, Millis>,
     ) -> Result<(), Error> {
         let call = Call::put(path(&["v1", "subscribers", subscriber])?);
+        let times = settling.into_iter().map(|(app, time)| (app, Some(time)));
+        let settling = Some(BTreeMap::from_iter(times)).filter(|it| !it.is_empty());
         self.send(call.json(&AckBody { revision: Integer(revision.0), settling })?).await.map(drop)
     }
 

@@ -299,6 +299,7 @@ async fn a_new_and_a_restored_cluster_get_what_the_agents_have_now() {
         // By now, an instance that only the backup has brought would have expired.
         sleep(2 * RECOVERS_WITHIN).await;
         until_listed(&cluster, Duration::ZERO, &["pay@host-1 up", "pay@host-2 unhealthy"]).await;
+        one.until_resolves_to(&[1]).await;
         cluster
             .client()
             .at(1)
