@@ -77,7 +77,7 @@ struct Machine {
     probe: Probe,
 }
 
-#[derive(Clone, Default)]
+#[derive(Clone, Debug, Default)]
 struct Program {
     is_broken: bool,
     is_removed: bool,
@@ -104,6 +104,7 @@ impl Agents {
             });
             machine.spawn(host, "services", Machine::run_services);
             spawn_local(probe.apart(&format!("faults of {host}"), machine.clone().suffer()));
+            spawn_local(probe.apart(&format!("changes of {host}"), machine.clone().churn()));
             spawn_local(machine.clone().check_departures());
             machine
         };
@@ -314,18 +315,12 @@ impl Machine {
                 return self.is_calm.set(true);
             }
             let span = any([any_ms(0..=2_000), any_ms(0..=2_000), any_ms(0..=14_000)]);
-            let what = any([
-                "break", "change", "restart", "restart", "kill", "freeze", "cut", "twin", "twin",
-                "drain",
-            ]);
+            let what =
+                any(["restart", "restart", "kill", "freeze", "cut", "twin", "twin", "drain"]);
             log(format!("{}: {what}, {span:?}", self.name()));
             let is_noticed = ["kill", "freeze"].contains(&what) && span > UNNOTICED;
             self.present_since.set(self.present_since.get().filter(|_| !is_noticed));
             match what {
-                "break" => self.change("fickle", |it| it.is_broken = !it.is_broken),
-                "change" => self.change("changing", |it| {
-                    (it.version, it.is_removed) = (it.version + 1, fastrand::bool());
-                }),
                 "restart" => {
                     self.restarts.set(true);
                     while agent.exit_code().is_none() {
@@ -357,11 +352,23 @@ impl Machine {
         }
     }
 
-    fn change(&self, id: &'static str, change: impl FnOnce(&mut Program)) {
-        let mut services = self.services.borrow_mut();
-        let program = services.entry(id).or_default();
-        change(program);
-        program.was_unfit = Some(now());
+    /// Lets services fail, return and change, whatever happens to the agent.
+    async fn churn(self: Rc<Self>) {
+        loop {
+            sleep(any_ms(0..=6_000)).await;
+            if !self.has_faults.get() {
+                return;
+            }
+            let (id, mut services) = (any(["fickle", "changing"]), self.services.borrow_mut());
+            let it = services.entry(id).or_default();
+            if id == "fickle" {
+                it.is_broken = !it.is_broken;
+            } else {
+                (it.version, it.is_removed) = (it.version + 1, fastrand::bool());
+            }
+            it.was_unfit = Some(now());
+            log(format!("{}: {id} is now {it:?}", self.name()));
+        }
     }
 
     /// Runs a second agent with the name of this host and one of its services. That is healthy elsewhere,
