@@ -221,9 +221,7 @@ impl Publisher {
         }
         let session = self.agent.0.client.keep_session(&self.settings).await?;
         let id = session.id().to_owned();
-        if self.settings.resumes.replace(id.clone()).is_some_and(|earlier| earlier == id) {
-            self.slots.values_mut().for_each(Slot::doubt);
-        }
+        self.settings.resumes = Some(id.clone());
         self.progress.send_modify(|progress| progress.session = Some(id.clone()));
         self.agent.0.remember.notify_one();
         self.open = Some(Open {

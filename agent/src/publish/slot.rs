@@ -50,10 +50,10 @@ pub(super) struct Slot {
 /// What the cluster has under the id.
 #[derive(Default)]
 enum Seen {
-    /// Also a guess, which the precondition of a write checks.
+    /// A write's precondition would not do instead of a read: to that, a restored instance is absent.
     #[default]
-    Absent,
     Unknown,
+    Absent,
     Own(Live),
     Twin(Live),
 }
@@ -139,7 +139,7 @@ impl Slot {
         has_stopped && std::mem::take(&mut self.has_shared_address)
     }
 
-    pub fn doubt(&mut self) {
+    fn doubt(&mut self) {
         self.seen = Seen::Unknown;
     }
 
@@ -151,7 +151,7 @@ impl Slot {
 
     /// Takes the news that the session has ended with its instances.
     pub fn forget(&mut self) {
-        (self.seen, self.refused) = (Seen::Absent, None);
+        (self.seen, self.refused) = (Seen::Unknown, None);
     }
 
     /// Takes the news that the session had the instance with this revision, or lacked it, `as_of` another.

@@ -423,7 +423,7 @@ impl Machine {
     }
 
     fn may_depart(&self, id: &str, departure: &Departure) -> bool {
-        let Departure { from, to, is_eviction, was_restored, .. } = departure;
+        let Departure { from, to, is_eviction, .. } = departure;
         let is_of = |session: &Option<String>, role| {
             session.as_ref().is_some_and(|it| it.starts_with(role))
         };
@@ -438,7 +438,6 @@ impl Machine {
             || was_unfit
             || was_away
             || !is_of(from, "agent")
-            || (*was_restored && is_of(to, BYSTANDER))
             || (*is_eviction && !self.checker.reaches_majority(self.host))
     }
 }

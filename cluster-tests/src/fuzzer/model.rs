@@ -394,7 +394,7 @@ impl Model {
 
     // Instances.
 
-    pub fn is_restored(&self, instance: &Instance) -> bool {
+    fn is_restored(&self, instance: &Instance) -> bool {
         instance.incarnation == self.began_after
     }
 

@@ -15,7 +15,6 @@ pub struct Departure {
     pub to: Option<String>,
     pub still_serves: bool,
     pub is_eviction: bool,
-    pub was_restored: bool,
 }
 
 impl Checker {
@@ -49,7 +48,6 @@ impl Checker {
                         to: session_name(new, key),
                         still_serves: serves(new),
                         is_eviction: matches!(new.write, Write::Evict { .. }),
-                        was_restored: old.model.is_restored(was),
                     });
                 }
             }

@@ -195,7 +195,7 @@ async fn health_gets_through_while_a_quota_keeps_the_record_out() {
 }
 
 #[apply(simulated)]
-async fn a_restored_cluster_loses_the_services_that_an_agent_has_given_up() {
+async fn a_restored_cluster_loses_what_an_agent_has_given_up_and_keeps_the_rest_from_a_newcomer() {
     let mut cluster = three_nodes().nodes(1).start().await;
     let settings = Settings { ttl: Some(Duration::from_secs(3_600)), ..settings(1) };
     let host =
@@ -212,4 +212,7 @@ async fn a_restored_cluster_loses_the_services_that_an_agent_has_given_up() {
     cluster.start(1, &["--restore", &backup.display().to_string()]);
     cluster.ready().await;
     until_listed(&cluster, RECOVERS_WITHIN, &["pay@host-1 up"]).await;
+    let before = changes(&cluster).await;
+    let _newcomer = twin(&cluster, 2, false);
+    assert_eq!(changes(&cluster).await, before);
 }
