@@ -137,8 +137,9 @@ pub struct AckBody {
     #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub revision: Integer<u64>,
     /// The apps whose changes it passes on to clients that cannot acknowledge, each with the time that
-    /// these need to act. An app's `settle` takes the place of that time.
+    /// these need to act, such as `1s`. An app's `settle` takes the place of that time.
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<BTreeMap<String, Option<String>>>))]
     pub settling: Option<BTreeMap<String, Option<Millis>>>,
 }
 
