@@ -95,7 +95,9 @@ def measure(roster: str, count: int, folder: Path, stack: ExitStack) -> dict[str
 
     log = folder / "log"
     stack.callback(until_ports_are_free)
-    dev = start("dev", "--no-agent", f"--api-port={API_PORT}", f"--peer-port={PEER_PORT}", f"--data-dir={folder}/data", log=log)
+    # Older builds lack the option.
+    no_agent = ["--no-agent"] * (b"--no-agent" in subprocess.check_output([roster, "dev", "--help"]))
+    dev = start("dev", *no_agent, f"--api-port={API_PORT}", f"--peer-port={PEER_PORT}", f"--data-dir={folder}/data", log=log)
     while "Stop with Ctrl-C" not in log.read_text():
         if os.waitid(os.P_PID, dev, os.WEXITED | os.WNOHANG | os.WNOWAIT):
             raise SystemExit(log.read_text())
