@@ -103,7 +103,6 @@ const INSTANCE_COLUMNS = [
 const AGENT_COLUMNS = [
   { head: 'Session', kind: 'wide', cell: (agent) => sessionLink(agent.session, agent.name) },
   { head: 'State', cell: (agent) => state(agent.suspect ? 'suspect' : 'up') },
-  { head: 'Token', kind: 'minor wide-only', cell: (agent) => name(agent.token ?? '') },
   { head: 'Address', cell: (agent) => name(agent.address) },
   { head: 'Zone', kind: 'minor wide-only', cell: (agent) => name(agent.zone) },
   { head: 'Version', kind: 'minor', cell: (agent) => name(agent.version) },
