@@ -49,6 +49,8 @@ pub(crate) struct Cache {
     regrouped: Notify,
     /// Notified when there is something new to keep.
     pub changed: Arc<Notify>,
+    /// Wakes all that wait when a watch has left its node. A long poll would notice such a failure later.
+    pub moved: Notify,
     wanted: watch::Receiver<Arc<Wanted>>,
     progress: watch::Receiver<Progress>,
 }
@@ -181,8 +183,8 @@ impl Cache {
         let valid = kept.names.into_iter().filter(|(key, _)| AppName::check(key).is_ok());
         let (entries, began_after) = (valid.map(entry).collect(), kept.began_after);
         let state = Mutex::new(State { entries, began_after, floor: 1, ..State::default() });
-        let (wants, regrouped, changed) = Default::default();
-        Self { state, wants, regrouped, changed, wanted, progress }
+        let (wants, regrouped, changed, moved) = Default::default();
+        Self { state, wants, regrouped, changed, moved, wanted, progress }
     }
 
     pub fn to_keep(&self) -> KeptCache {
@@ -205,6 +207,38 @@ impl Cache {
     pub fn doubt(&self) {
         let mut state = self.state.lock();
         state.floor = state.round + 1;
+    }
+
+    /// Waits until all apps have what was noted by [`Self::doubt`], for a client that is about to read
+    /// them. Returns false if that takes longer than a lease.
+    pub async fn catch_up(&self) -> bool {
+        let (now, mut keys) = (Instant::now(), Vec::new());
+        let round = {
+            let mut state = self.state.lock();
+            for (key, entry) in state.entries.iter_mut().filter(|(_, it)| !it.apps.is_empty()) {
+                (entry.wanted_at, entry.awaited_at) = (entry.wanted_at.or(Some(now)), Some(now));
+                keys.push(key.clone());
+            }
+            state.floor
+        };
+        self.wants.notify_one();
+        let news_if_lagging = |key| {
+            let mut state = self.state.lock();
+            let entry = state.entries.get_mut(key).filter(|it| !it.apps.is_empty())?;
+            if entry.verified < round {
+                entry.wanted_at.get_or_insert(now);
+                self.wants.notify_one();
+            }
+            (entry.verified < round || entry.is_behind()).then(|| entry.news.subscribe())
+        };
+        for key in &keys {
+            while let Some(mut news) = news_if_lagging(key) {
+                if timeout_at(now + LEASE, news.changed()).await.is_err() {
+                    return false;
+                }
+            }
+        }
+        true
     }
 
     /// Returns the apps of a name in lower case, if that takes no wait.
@@ -288,8 +322,7 @@ impl Cache {
             entry.wanted_at = Some(now);
             self.wants.notify_one();
         }
-        let is_behind = entry.apps.values().any(|app| app.as_of < app.expected);
-        if !is_verified || (is_behind && need != Need::Followed) {
+        if !is_verified || (entry.is_behind() && need != Need::Followed) {
             // All readers share the wait for a refresh, so that an outage delays only the first.
             let since = entry.wanted_at.or(last.map(|it| it.ended_at)).unwrap_or(now);
             let wait = if last.is_some() { REFRESH_WAIT } else { FIRST_WAIT };
@@ -379,6 +412,10 @@ impl Entry {
             made_with: None,
             news: watch::Sender::new(()),
         }
+    }
+
+    fn is_behind(&self) -> bool {
+        self.apps.values().any(|app| app.as_of < app.expected)
     }
 
     fn is_awaited(&self) -> bool {

@@ -74,6 +74,7 @@ enum Update {
     Changes(Revision, Vec<Event>),
     Bookmark(Revision),
     AckRequested(Revision),
+    Interrupted,
 }
 
 impl Follower {
@@ -334,6 +335,7 @@ impl Follower {
                     }
                     self.cache.changed.notify_one();
                 }
+                Update::Interrupted => self.cache.moved.notify_waiters(),
                 Update::Bookmark(revision) => {
                     state.confirm(apps, revision);
                     self.acknowledge(&mut state);
@@ -491,6 +493,7 @@ async fn next_update(watch: &mut Watch) -> Result<Update, Error> {
             }
             Item::Bookmark { revision, .. } => Update::Bookmark(revision),
             Item::AckRequested { revision, .. } => Update::AckRequested(revision),
+            Item::Interrupted { .. } => Update::Interrupted,
             _ => continue,
         });
     }

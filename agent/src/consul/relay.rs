@@ -20,7 +20,7 @@ use roster_wire::consul::{INDEX, KNOWN_LEADER, LAST_CONTACT, Query};
 use roster_world::wall_ms;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::Refusal;
 use super::reads::{self, query};
@@ -212,9 +212,16 @@ impl Relay {
         let call = Call::get(path.into()).query("consistent", is_consistent);
         let answer = match blocks {
             Some((index, wait)) => {
-                let call =
-                    call.query("index", index).query("wait", format!("{}ms", wait.as_millis()));
-                self.client.poll(call, wait).await?
+                let until = Instant::now() + wait;
+                loop {
+                    let left = until.saturating_duration_since(Instant::now());
+                    let wait = format!("{}ms", left.as_millis().max(1));
+                    let call = call.clone().query("index", index).query("wait", wait);
+                    tokio::select! {
+                        answer = self.client.poll(call, left) => break answer?,
+                        () = self.agent.0.cache.moved.notified() => {}
+                    }
+                }
             }
             None => self.client.poll(call, Duration::ZERO).await?,
         };
@@ -226,8 +233,12 @@ impl Relay {
             has_leader: header(KNOWN_LEADER) != Some("false"),
             body: answer.body.clone(),
         };
-        // Traefik waits here for any change, and then reads each service once.
+        // Traefik waits here for any change, and then reads each service once. It would keep an old list.
         self.agent.0.cache.doubt();
+        let wakes = blocks.is_some_and(|(index, _)| Some(index) != answer.index);
+        if wakes && !self.agent.0.cache.catch_up().await {
+            return Err(Error::Background("the cache has not got the change yet".into()));
+        }
         if self
             .kept
             .lock()

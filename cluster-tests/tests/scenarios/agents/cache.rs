@@ -7,6 +7,7 @@ use cluster_tests::cluster::Cluster;
 use cluster_tests::wait::{holds_throughout, until};
 use cluster_tests::{apply, simulated};
 use futures::future::join_all;
+use reqwest::Method;
 use roster_agent::dns::{self, Zone};
 use roster_wire::consul::SETTLES_IN;
 use roster_wire::subscriber::LEASE;
@@ -197,6 +198,40 @@ async fn equal_blocking_queries_are_one_to_the_nodes_and_a_drain_lets_their_clie
 
     cluster.client().at(1).register("all", "a", "1m").await.expect("registered");
     tokio::join!(block_on("/v1/health/state/any"), change(1, "all"));
+}
+
+#[apply(simulated)]
+async fn a_client_that_any_change_wakes_then_reads_it_also_if_the_cache_gets_it_late() {
+    let cluster = node_with_tokens().await;
+    let (client, record) =
+        (cluster.client(), json!({"ip": "10.0.0.1", "port": 80, "persistent": true}));
+    client.at(1).put(&instance("pay", "a"), &record).await.expect("registered");
+    let token = put_token(&cluster, json!({"grants": ["read pay"]})).await;
+    let host =
+        Host::with(&format!("http://{}", cluster.api(1)), token.clone(), settings(1), Vec::new());
+    let port = host.port.with_timeout(RECOVERS_WITHIN);
+    let any = async |index: &str| {
+        let list = port.at(0).get(&format!("/v1/health/state/any?index={index}")).await;
+        list.expect("a list").consul_index.expect("an index")
+    };
+    let index = any("0").await;
+    let as_traefik = async {
+        while any(&index).await == index {}
+        host.passing().await
+    };
+    let change = async {
+        sleep(LEASE).await;
+        host.passing().await;
+        // The app is loaded, and its lasting watch has not begun. Another one takes its place.
+        let own = client.with_token(token.clone());
+        let watch = own.at(1).begin(own.at(1).request(Method::GET, "/v1/watch")).await;
+        let _watch = watch.expect("it begins");
+        put_token(&cluster, json!({"grants": ["read pay"], "quotas": {"watches": 1}})).await;
+        client.at(1).put(&instance("pay", "b"), &record).await.expect("registered");
+        sleep(LEASE).await;
+    };
+    let (read, ()) = tokio::join!(as_traefik, change);
+    assert_eq!(read.as_array().map(Vec::len), Some(2));
 }
 
 #[apply(simulated)]
