@@ -540,9 +540,11 @@ pub(super) fn quoted_after(text: &str, before: &str) -> Option<String> {
 fn last_name(path: &serde_path_to_error::Path) -> Option<String> {
     let mut name = None;
     for segment in path.iter() {
-        if let serde_path_to_error::Segment::Map { key } = segment {
+        if let serde_path_to_error::Segment::Map { key } = segment
+            && !key.is_empty()
+        {
             name = Some(key.clone());
-            if ["metadata", "scaling"].contains(&key.as_str()) {
+            if ["metadata", "scaling", "settling"].contains(&key.as_str()) {
                 break;
             }
         }
