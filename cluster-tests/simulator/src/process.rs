@@ -200,13 +200,18 @@ impl Drop for Executor {
     fn drop(&mut self) {
         with(|simulation| simulation.current = self.process);
         let Some((tasks, runtime)) = self.tasks.take() else { return };
+        let lines = with(|simulation| simulation.trace.lines.len());
         roster_world::enter(self.world.clone(), || {
             let entered = runtime.enter();
             drop(tasks);
             drop(entered);
             drop(runtime);
         });
-        // Destructors may have opened connections.
-        with(|simulation| simulation.network.close_all_of(self.process));
+        with(|simulation| {
+            // Destructors may have opened connections.
+            simulation.network.close_all_of(self.process);
+            // tokio drops tasks in an order that depends on their ids, which all threads share.
+            simulation.trace.lines.truncate(lines);
+        });
     }
 }

@@ -65,6 +65,28 @@ fn a_killed_process_closes_its_connections_and_refuses_new_ones() {
 }
 
 #[test]
+fn a_killed_process_has_no_last_words() {
+    struct LastWords;
+    impl Drop for LastWords {
+        fn drop(&mut self) {
+            simulator::log("farewell");
+        }
+    }
+    let run = simulator::run(1, || async {
+        let process = simulator::spawn(SERVER, "talker", || async {
+            let _words = LastWords;
+            simulator::log("hello");
+            std::future::pending().await
+        });
+        sleep(SECOND).await;
+        process.kill();
+        sleep(SECOND).await;
+    });
+    let words = run.trace.lines.iter().filter_map(|line| line.split(' ').next_back());
+    assert_eq!(Vec::from_iter(words), ["hello"]);
+}
+
+#[test]
 fn a_power_failure_is_noticed_only_when_the_host_is_back() {
     passes(|| async {
         let server = echo_server().await;
