@@ -54,6 +54,10 @@ const TWIN_READ_EVERY: Duration = Duration::from_secs(5);
 const PROBATION: Duration = Duration::from_secs(6);
 const PROBATION_PER_TTL: f64 = 0.4;
 
+/// What is wrong while the lease is not safe. The client goes on in both cases, and does not tell which.
+pub(crate) const UNACKNOWLEDGED: &str =
+    "no heartbeat is acknowledged: no node answers, or the token is no longer valid";
+
 /// The last [`Wanted`] that was tried. The maps are by the id of the service.
 #[derive(Debug, Default)]
 pub(crate) struct Progress {
@@ -310,9 +314,9 @@ async fn read_session(
 async fn next_listing(open: Option<&mut Open>) -> Result<(Revision, SessionView), Error> {
     let Some(Open { session, listings, is_unanswered }) = open else { return pending().await };
     let mut on_status = |status| match (status, replace(is_unanswered, status == Unacknowledged)) {
-        (Unacknowledged, false) => tracing::warn!(
-            "no node answers the heartbeats, so the services of this host may be evicted"
-        ),
+        (Unacknowledged, false) => {
+            tracing::warn!("{UNACKNOWLEDGED}; the services of this host may be evicted")
+        }
         (Acknowledged, true) => tracing::info!("the heartbeats are answered again"),
         (Unacknowledged, true) | (Acknowledged, false) => {}
     };

@@ -18,6 +18,7 @@ use prometheus_client::registry::Registry;
 use roster_client::{Code, HealthStatus};
 
 use crate::connections::{accept, serve_http};
+use crate::publish::UNACKNOWLEDGED;
 use crate::{Agent, AgentError};
 
 const CONNECTIONS_MAX: u64 = 64;
@@ -66,7 +67,7 @@ fn in_touch(agent: &Agent) -> Result<(), String> {
         (Some(why), _) => return Err(format!("cannot register: {why}")),
         (None, None) => return Err("no node has answered yet".into()),
         (None, Some(lease)) if !lease.is_safe() => {
-            return Err("no node answers the heartbeats".into());
+            return Err(UNACKNOWLEDGED.into());
         }
         (None, Some(_)) => {}
     }
