@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 import pytest
 
-from cluster import Cluster, free_ports, wait_until
+from cluster import TIMEOUT, Cluster, free_ports, wait_until
 from conftest import Agent, Programs, fetch
 
 NAME = "pay.service.roster"
@@ -120,3 +120,15 @@ def test_a_thousand_instances_arrive_by_tcp_after_a_truncated_answer(cluster: Cl
     agent = programs.agent("edge")
     wait_until("dig gets all", lambda: agent.dig(NAME) == ips)
     assert by_go(agent) == ips
+
+
+def test_an_agent_has_the_address_of_its_default_route_and_answers_at_a_link_local_one(programs: Programs) -> None:
+    # In this network namespace, no route leads to the node.
+    script = """
+        ip link set lo up && ip address add 10.9.0.5/24 dev lo && ip route add default dev lo &&
+            ip address add fe80::1/64 dev lo nodad || exit
+        "$ROSTER" agent --endpoint='[2001:db8::1]:7400' --hostname=edge --dns='[::]:8600' --dns-app='*' &
+        until dig @fe80::1%lo -p 8600 roster SOA | grep NOERROR; do sleep 0.1; done
+    """
+    assert programs.start("unshare", "--map-root-user", "--net", "sh", "-c", script).wait(TIMEOUT) == 0
+    assert "this host is edge at 10.9.0.5" in (programs.folder / "0.log").read_text()

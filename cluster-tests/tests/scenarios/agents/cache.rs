@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use cluster_tests::client::instance;
 use cluster_tests::cluster::Cluster;
+use cluster_tests::metrics::Metrics;
 use cluster_tests::wait::{holds_throughout, until};
 use cluster_tests::{apply, simulated};
 use futures::future::join_all;
@@ -198,6 +199,17 @@ async fn equal_blocking_queries_are_one_to_the_nodes_and_a_drain_lets_their_clie
 
     cluster.client().at(1).register("all", "a", "1m").await.expect("registered");
     tokio::join!(block_on("/v1/health/state/any"), change(1, "all"));
+}
+
+#[apply(simulated)]
+async fn equal_lists_at_the_same_time_share_a_request_to_the_nodes() {
+    let cluster = cluster_of(&["pay"]).await;
+    let (host, path) = (Host::start(&cluster, 1).await, "/v1/catalog/services");
+    let lists = join_all((0..20).map(async |_| host.port.at(0).get(path).await)).await;
+    assert!(lists.into_iter().all(|list| list.expect("a list").json()["pay"].is_array()));
+    let metrics = Metrics::of(&cluster.client().at(1)).await.expect("metrics");
+    // The first request may lack a write that came before the other lists.
+    assert_eq!(metrics.sum("roster_http_requests_total", &[("route", path)]), Some(2.0));
 }
 
 #[apply(simulated)]
