@@ -126,9 +126,9 @@ def test_an_agent_has_the_address_of_its_default_route_and_answers_at_a_link_loc
     # In this network namespace, no route leads to the node.
     script = """
         ip link set lo up && ip address add 10.9.0.5/24 dev lo && ip route add default dev lo &&
-            ip address add fe80::1/64 dev lo nodad || exit
+            ip address add fe80::1/64 dev lo nodad && ip address add fd00::5/128 dev lo nodad || exit
         "$ROSTER" agent --endpoint='[2001:db8::1]:7400' --hostname=edge --dns='[::]:8600' --dns-app='*' &
-        until dig @fe80::1%lo -p 8600 roster SOA | grep NOERROR; do sleep 0.1; done
+        until dig -b fd00::5 @fe80::1%lo -p 8600 roster SOA | grep NOERROR; do sleep 0.1; done
     """
     assert programs.start("unshare", "--map-root-user", "--net", "sh", "-c", script).wait(TIMEOUT) == 0
     assert "this host is edge at 10.9.0.5" in (programs.folder / "0.log").read_text()
