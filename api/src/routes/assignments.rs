@@ -299,9 +299,14 @@ async fn worker(
     if let Some(poll) = poll {
         let version = api.read(&name, reading).await?;
         let set = known(&version, &name)?;
-        is_current(&version.catalog, set, &worker, incarnation)?;
         let app = set.record.config.workers.clone();
-        let known = |version: &Version, index| worker_changed(version, &name, &worker, index);
+        // The epoch does not show that a worker out of service was replaced by another such.
+        let known = |version: &Version, index| {
+            let is_replaced = is_current(&version.catalog, set, &worker, incarnation).is_err();
+            is_replaced
+                .then_some(Revision(u64::MAX))
+                .or(worker_changed(version, &name, &worker, index))
+        };
         let matters = |event: &_| changes_worker(event, &name);
         let interest = in_app(&app, [Kind::Worker, Kind::Instance], Some(worker.as_str()));
         api.await_change(poll, interest, matters, known).await?;

@@ -2,6 +2,7 @@
 
 use std::pin::pin;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use crate::support::Server;
 use futures::future::join;
@@ -10,6 +11,7 @@ use roster_api::registry::{Store, Unavailable};
 use roster_registry::command::{Command, EncodedCommand, Suspect, SuspectChange};
 use roster_registry::names::InstanceKey;
 use serde_json::{Value, json};
+use tokio::time::Instant;
 
 const SET: &str = "/v1/shard-sets/main";
 const JSON: (&str, &str) = ("content-type", "application/json");
@@ -769,6 +771,19 @@ async fn a_worker_whose_id_was_taken_over_sees_no_shards_of_its_successor() {
     for reply in [polling.await, server.get(&view).await, server.get(&poll).await] {
         assert_eq!(reply.problem(), (409, "stale-incarnation".into()));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_poll_of_a_replaced_worker_ends_at_once_also_if_it_was_out_of_service() {
+    let server = set_of(1, 2).await;
+    let (register, starting) =
+        ("PUT /v1/apps/fetchers/instances/f2?takeover=true", r#"{"health":{"status":"starting"}}"#);
+    let first = server.call(register, starting).await.json()["incarnation"].clone();
+    server.call(register, starting).await;
+    let poll = format!("{SET}/workers/f2?incarnation={first}&wait=10m&index={first}");
+    let began = Instant::now();
+    assert_eq!(server.get(&poll).await.problem(), (409, "stale-incarnation".into()));
+    assert_eq!(began.elapsed(), Duration::ZERO);
 }
 
 #[tokio::test(start_paused = true)]
