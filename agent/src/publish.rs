@@ -315,7 +315,7 @@ async fn next_listing(open: Option<&mut Open>) -> Result<(Revision, SessionView)
     let Some(Open { session, listings, is_unanswered }) = open else { return pending().await };
     let mut on_status = |status| match (status, replace(is_unanswered, status == Unacknowledged)) {
         (Unacknowledged, false) => {
-            tracing::warn!("{UNACKNOWLEDGED}; the services of this host may be evicted")
+            tracing::warn!("{UNACKNOWLEDGED}; the services of this host may be evicted");
         }
         (Acknowledged, true) => tracing::info!("the heartbeats are answered again"),
         (Unacknowledged, true) | (Acknowledged, false) => {}
