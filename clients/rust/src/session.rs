@@ -134,7 +134,9 @@ impl Client {
         };
         let end = tokio::select! {
             answer = request(session.id()) => match answer {
-                Ok(answer) => return Ok((session, answer)),
+                Ok(answer) if session.lease.is_safe() => return Ok((session, answer)),
+                // The answer has waited while this process stood still.
+                Ok(_) => session.why_lost().into(),
                 Err(error) => error.into(),
             },
             lost = session.loss_reason() => lost.into(),
@@ -189,6 +191,10 @@ impl KeptSession {
     /// that no heartbeat was acknowledged in time.
     pub async fn loss_reason(&self) -> Error {
         self.lease_lost().await;
+        self.why_lost()
+    }
+
+    fn why_lost(&self) -> Error {
         let unacknowledged = || Error::Unacknowledged { session: session_number(&self.id).into() };
         self.ended.get().cloned().unwrap_or_else(unacknowledged)
     }

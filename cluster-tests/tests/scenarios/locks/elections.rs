@@ -9,7 +9,7 @@ use cluster_tests::watch::{Event, Form, Line, Stream};
 use cluster_tests::{apply, simulated};
 use roster_client::{Client, Error, SessionSettings};
 use simulator::{Exit, Host, Process};
-use tokio::time::{sleep, timeout};
+use tokio::time::{advance, sleep, timeout};
 
 use crate::three_nodes;
 
@@ -124,5 +124,22 @@ async fn next_revision_events(stream: &mut Stream) -> Vec<Event> {
                 panic!("{line:?}")
             }
         }
+    }
+}
+
+#[apply(simulated)]
+async fn a_victory_that_is_read_after_the_lease_is_an_error() {
+    let cluster = three_nodes().nodes(1).start().await;
+    let (client, ttl) =
+        (Client::new(&cluster.endpoints(0)).expect("a client"), Duration::from_secs(2));
+    let session = SessionSettings { ttl: Some(ttl), ..Default::default() };
+    // Chance decides whether the answer or the end of the lease is noticed first.
+    for _ in 0..16 {
+        let win_and_stand_still = async |_: &str| {
+            advance(ttl).await;
+            Ok(())
+        };
+        let held = client.keep_session_for(&session, pending::<Error>(), win_and_stand_still).await;
+        assert!(matches!(held, Err(Error::Unacknowledged { .. })), "{held:?}");
     }
 }
