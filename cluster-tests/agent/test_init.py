@@ -26,6 +26,15 @@ with open("master" if os.fork() else "worker", "w", buffering=1) as file:
         print(signal.sigwaitinfo(signal.valid_signals()).si_signo, file=file)
 """
 
+# A worker that notes SIGTERM, and goes on. It is no shell, whose child can lose a signal to the trap just after its fork.
+STUBBORN = """
+import os, pathlib, signal
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+pathlib.Path("pid").write_text(str(os.getpid()))
+while signal.sigwait([signal.SIGTERM]):
+    pathlib.Path("asked").touch()
+"""
+
 # A call of /slow lasts until the file `finish` exists.
 SHOP = """
 import os, time
@@ -176,8 +185,7 @@ def test_a_script_that_traps_sigterm_gets_sigint_alone(cluster: Cluster, program
 
 
 def test_a_worker_that_outlives_its_master_is_asked_to_stop_and_then_killed(cluster: Cluster, programs: Programs) -> None:
-    worker = programs.file("worker", "trap 'touch asked' TERM; echo $$ >pid; while :; do sleep 600 & wait; done")
-    master = f"setsid sh {worker} & until [ -s pid ]; do sleep 0.01; done; exit 3"
+    master = f"setsid {sys.executable} {programs.file('worker.py', STUBBORN)} & until [ -s pid ]; do sleep 0.01; done; exit 3"
     patient = programs.start(*run(cluster, "--stop-timeout=1h"), "sh", "-c", master)
     wait_until("the worker is asked to stop", (programs.folder / "asked").exists)
     os.kill(pid_in(programs, "pid"), signal.SIGKILL)
