@@ -299,8 +299,9 @@ async fn worker(
     if let Some(poll) = poll {
         let version = api.read(&name, reading).await?;
         let set = known(&version, &name)?;
+        is_current(&version.catalog, set, &worker, incarnation)?;
         let app = set.record.config.workers.clone();
-        // The epoch does not show that a worker out of service was replaced by another such.
+        // The epoch does not show that a worker out of service was replaced since by another such.
         let known = |version: &Version, index| {
             let is_replaced = is_current(&version.catalog, set, &worker, incarnation).is_err();
             is_replaced

@@ -779,10 +779,16 @@ async fn the_poll_of_a_replaced_worker_ends_at_once_also_if_it_was_out_of_servic
     let (register, starting) =
         ("PUT /v1/apps/fetchers/instances/f2?takeover=true", r#"{"health":{"status":"starting"}}"#);
     let first = server.call(register, starting).await.json()["incarnation"].clone();
-    server.call(register, starting).await;
-    let poll = format!("{SET}/workers/f2?incarnation={first}&wait=10m&index={first}");
+    let poll = |index| format!("{SET}/workers/f2?incarnation={first}&wait=10m&index={index}");
     let began = Instant::now();
-    assert_eq!(server.get(&poll).await.problem(), (409, "stale-incarnation".into()));
+
+    // It is replaced between the poll's first look and its wait.
+    let takeover = server.registry.commands.lock().last().cloned();
+    *server.registry.after_next_read.lock() = takeover;
+    assert_eq!(server.get(&poll(&first)).await.problem(), (409, "stale-incarnation".into()));
+
+    let ahead = json!(server.registry.version().revision().0 + 1);
+    assert_eq!(server.get(&poll(&ahead)).await.problem(), (409, "stale-incarnation".into()));
     assert_eq!(began.elapsed(), Duration::ZERO);
 }
 

@@ -77,6 +77,8 @@ pub struct SingleNode {
     pub lacks_state: AtomicBool,
     /// If set, another entry is applied right after each read, as may happen on a busy node.
     pub busy_writer: AtomicBool,
+    /// A command that is applied just after the next read has taken its state.
+    pub after_next_read: Mutex<Option<Command>>,
     /// Revision of the state that the last read returned.
     pub read_at: Mutex<Option<Revision>>,
     pub ago_ms: AtomicU64,
@@ -297,6 +299,10 @@ impl Store for SingleNode {
         }
         let version = self.version();
         *self.read_at.lock() = Some(version.revision());
+        let racing = self.after_next_read.lock().take();
+        if let Some(command) = racing {
+            self.propose(command, None).await?;
+        }
         if self.busy_writer.load(Ordering::Relaxed) {
             let (app, policy) = ("busy".parse().expect("a name"), AppPolicy::default());
             self.propose(Command::PutApp(PutApp { app, policy, condition: Condition::Any }), None)
