@@ -199,6 +199,11 @@ impl Cache {
         let mut state = self.state.lock();
         let entry = state.entries.entry(key_of(name)).or_insert_with(Entry::new);
         entry.is_pinned = true;
+        self.want(entry);
+    }
+
+    /// Has a name looked up.
+    fn want(&self, entry: &mut Entry) {
         entry.wanted_at.get_or_insert_with(Instant::now);
         self.wants.notify_one();
     }
@@ -216,18 +221,18 @@ impl Cache {
         let round = {
             let mut state = self.state.lock();
             for (key, entry) in state.entries.iter_mut().filter(|(_, it)| !it.apps.is_empty()) {
-                (entry.wanted_at, entry.awaited_at) = (entry.wanted_at.or(Some(now)), Some(now));
+                entry.awaited_at = Some(now);
+                self.want(entry);
                 keys.push(key.clone());
             }
             state.floor
         };
-        self.wants.notify_one();
         let news_if_lagging = |key| {
             let mut state = self.state.lock();
             let entry = state.entries.get_mut(key).filter(|it| !it.apps.is_empty())?;
+            // A round that had begun before takes the wish with it.
             if entry.verified < round {
-                entry.wanted_at.get_or_insert(now);
-                self.wants.notify_one();
+                self.want(entry);
             }
             (entry.verified < round || entry.is_behind()).then(|| entry.news.subscribe())
         };
