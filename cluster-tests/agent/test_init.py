@@ -26,9 +26,10 @@ with open("master" if os.fork() else "worker", "w", buffering=1) as file:
         print(signal.sigwaitinfo(signal.valid_signals()).si_signo, file=file)
 """
 
-# A worker that notes SIGTERM, and goes on. It is no shell, whose child can lose a signal to the trap just after its fork.
+# A worker with a child, which notes SIGTERM and goes on. It is no shell, whose child can lose a signal to the trap just after its fork.
 STUBBORN = """
-import os, pathlib, signal
+import os, pathlib, signal, subprocess
+subprocess.Popen(["sleep", "2h"])
 signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
 pathlib.Path("pid").write_text(str(os.getpid()))
 while signal.sigwait([signal.SIGTERM]):
@@ -188,6 +189,7 @@ def test_a_worker_that_outlives_its_master_is_asked_to_stop_and_then_killed(clus
     master = f"setsid {sys.executable} {programs.file('worker.py', STUBBORN)} & until [ -s pid ]; do sleep 0.01; done; exit 3"
     patient = programs.start(*run(cluster, "--stop-timeout=1h"), "sh", "-c", master)
     wait_until("the worker is asked to stop", (programs.folder / "asked").exists)
+    # Its child is an orphan now, and ends only if it is asked too.
     os.kill(pid_in(programs, "pid"), signal.SIGKILL)
     assert patient.wait(TIMEOUT) == 3
 
