@@ -94,7 +94,7 @@ func (c *Client) Follow(ctx context.Context, app string) (*Instances, error) {
 }
 
 // List returns the instances in the order of their ids, and a channel that is closed at the next change.
-// To call one, use [Instances.Choose]. Their metadata and payloads must not be changed.
+// To call one, use [Instances.Choose]. Their metadata, tags and payloads must not be changed.
 func (i *Instances) List() (instances []Instance, changed <-chan struct{}) {
 	list := i.list.Load()
 	for _, member := range list.members {

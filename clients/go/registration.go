@@ -30,6 +30,7 @@ type Instance struct {
 	// Weight is its share of calls, keys and shards, 1 (the default) to 1,024.
 	Weight   int               `json:"weight,omitempty"`
 	Metadata map[string]string `json:"metadata,omitempty"`
+	Tags     []string          `json:"tags,omitempty"`
 	Payload  []byte            `json:"payload,omitempty"`
 	// Health is nil for a healthy instance.
 	Health *Health `json:"health,omitempty"`

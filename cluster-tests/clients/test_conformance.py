@@ -208,12 +208,13 @@ def test_a_twin_that_registers_only_if_absent_is_refused(language: str, cluster:
 
 def test_an_instance_that_was_removed_returns_with_the_changes_of_others(language: str, cluster: Cluster, programs: Programs) -> None:
     service = programs.driver(language, endpoints(cluster)).do("register pay a 80")
-    cluster.call("PATCH", "/v1/apps/pay/instances/a", {"weight": 7})
+    cluster.call("PATCH", "/v1/apps/pay/instances/a", {"weight": 7, "tags": ["b", "a"]})
     # One heartbeat may be on its way. The second tells of the change, and the client has read it before the third.
     for _ in range(3):
         until_heartbeat(cluster)
     cluster.call("DELETE", "/v1/apps/pay/instances/a")
-    assert wait_until("it is back", lambda: record(cluster, "pay", "a"))["weight"] == 7
+    back = wait_until("it is back", lambda: record(cluster, "pay", "a"))
+    assert (back["weight"], back["tags"]) == (7, ["b", "a"])
 
     wait_until("it knows its new incarnation", lambda: service.ask("drain 0") in ("true 0", "false 0"))
     cluster.call("DELETE", "/v1/apps/pay/instances/a")

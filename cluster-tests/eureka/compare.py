@@ -205,6 +205,8 @@ def compare(eureka_port, roster_port, seed):
     calls, eureka, done = Calls(seed), (eureka_port, "/eureka/"), []
     for _ in range(CALLS):
         method, path, record = calls.next()
+        # A parameter that Eureka does not know, as jQuery adds one against caches.
+        path += calls.random.choice(["", "", "&_=1" if "?" in path else "?_=1"]) if "/metadata" not in path else ""
         form = calls.random.choice(["json", "xml"])
         # Netflix's own packaging has this API at /eureka/v2/, and Spring's at /eureka/.
         roster = (roster_port, calls.random.choice(["/eureka/", "/eureka/v2/"]))

@@ -95,7 +95,8 @@ commands! {
     /// Registers an instance. If its id is registered already, either updates that instance in
     /// place, or ends it and begins a new registration (a new incarnation).
     Register -> Registered,
-    /// Changes metadata, weight, payload or health of a live instance. Does not count as a heartbeat.
+    /// Changes metadata, tags, weight, payload or health of a live instance. Does not count as a
+    /// heartbeat.
     Patch -> Incarnation,
     /// Removes an instance and its shard.
     Deregister -> Incarnation,
@@ -325,6 +326,8 @@ pub struct Patch {
     pub metadata: MetadataPatch,
     pub weight: Option<u16>,
     pub payload: Option<serde_bytes::ByteBuf>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tags: Option<Vec<SmolStr>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub health: Option<Health>,
     pub condition: Condition,

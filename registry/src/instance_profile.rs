@@ -29,8 +29,8 @@ const SHAPES_MAX: usize = 16;
 /// instance has changed, and then counts for no quota.
 const SHAPE_BYTES_MAX: usize = 1024;
 
-/// Memory of an alias without its text, in bytes.
-const ALIAS_BYTES: usize = 24;
+/// Memory of an alias or a tag without its text, in bytes.
+const ITEM_BYTES: usize = 24;
 
 /// The description of an instance. Texts have at most `TEXT_BYTES_MAX` bytes, checked by the API.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -51,6 +51,8 @@ pub struct Profile {
     /// Further names by which clients of other systems find the instance. Each needs a grant like
     /// the name of its app.
     pub aliases: Vec<SmolStr>,
+    /// Labels without a value, as they were given: in their order, and with duplicates.
+    pub tags: Vec<SmolStr>,
 }
 
 /// A [`Profile`] that takes little memory. Immutable.
@@ -72,6 +74,7 @@ struct Rare {
     payload: Box<[u8]>,
     health: Health,
     aliases: Box<[SmolStr]>,
+    tags: Box<[SmolStr]>,
 }
 
 impl PackedProfile {
@@ -125,6 +128,11 @@ impl PackedProfile {
         self.rare.as_ref().map_or(&[], |rare| &rare.aliases)
     }
 
+    /// See [`Profile::tags`].
+    pub fn tags(&self) -> &[SmolStr] {
+        self.rare.as_ref().map_or(&[], |rare| &rare.tags)
+    }
+
     pub fn health(&self) -> &Health {
         static HEALTHY: Health =
             Health { status: HealthStatus::Healthy, detail: SmolStr::new_static("") };
@@ -155,13 +163,15 @@ impl PackedProfile {
             payload: self.payload().into(),
             health: self.health().clone(),
             aliases: self.aliases().into(),
+            tags: self.tags().into(),
         }
     }
 
     /// Returns the approximate size in bytes, including the texts shared with other profiles.
     pub fn memory_bytes(&self) -> usize {
-        let aliases: usize = self.aliases().iter().map(|alias| ALIAS_BYTES + alias.len()).sum();
-        let rare = self.payload().len() + self.health().detail.len() + aliases;
+        let items = self.aliases().iter().chain(self.tags());
+        let items: usize = items.map(|item| ITEM_BYTES + item.len()).sum();
+        let rare = self.payload().len() + self.health().detail.len() + items;
         self.shape.0.len() + self.own.len() + rare
     }
 
@@ -191,6 +201,7 @@ pub struct Fields<'a, M> {
     pub payload: &'a [u8],
     pub health: Health,
     pub aliases: &'a [SmolStr],
+    pub tags: &'a [SmolStr],
 }
 
 impl<'a, M: Iterator<Item = (&'a str, &'a str)> + Clone> From<Fields<'a, M>> for PackedProfile {
@@ -206,6 +217,7 @@ impl<'a, M: Iterator<Item = (&'a str, &'a str)> + Clone> From<Fields<'a, M>> for
             payload,
             health,
             aliases,
+            tags,
         } = fields;
         let (mut entries, mut keys, mut values) = (0, 0, 0);
         for (key, value) in metadata.clone() {
@@ -226,7 +238,8 @@ impl<'a, M: Iterator<Item = (&'a str, &'a str)> + Clone> From<Fields<'a, M>> for
             shape.text(key);
             own.text(value);
         }
-        let rare = Rare { payload: payload.into(), health, aliases: aliases.into() };
+        let rare =
+            Rare { payload: payload.into(), health, aliases: aliases.into(), tags: tags.into() };
         Self::of(Arc::new(Shape(shape.0.into())), own.0, rare)
     }
 }
@@ -244,6 +257,7 @@ impl From<&Profile> for PackedProfile {
             payload: &profile.payload,
             health: profile.health.clone(),
             aliases: &profile.aliases,
+            tags: &profile.tags,
         })
     }
 }
@@ -428,8 +442,9 @@ mod tests {
         let health =
             proptest::option::of(health.prop_map(|(status, text)| Health::new(status, text)));
         let aliases = prop::collection::vec("[A-Z]{1,4}".prop_map(SmolStr::from), 0..2);
-        (texts, any::<u32>(), any::<u16>(), metadata, payload, health, aliases).prop_map(
-            |((ip, hostname, version, zone), port, weight, metadata, payload, health, aliases)| {
+        let lists = (aliases, prop::collection::vec(text(), 0..2));
+        (texts, any::<u32>(), any::<u16>(), metadata, payload, health, lists).prop_map(
+            |((ip, hostname, version, zone), port, weight, metadata, payload, health, lists)| {
                 Profile {
                     ip,
                     port,
@@ -439,7 +454,8 @@ mod tests {
                     weight,
                     metadata: Arc::new(metadata),
                     payload,
-                    aliases,
+                    aliases: lists.0,
+                    tags: lists.1,
                     health: health.unwrap_or_default(),
                 }
             },

@@ -18,6 +18,10 @@ pub const METADATA_BYTES_MAX: usize = 16 * 1024;
 /// over them.
 pub const METADATA_ENTRIES_MAX: usize = 256;
 
+/// Maximum number and total size of an instance's tags, for the same reasons as those of its metadata.
+pub const TAGS_MAX: usize = 256;
+pub const TAGS_BYTES_MAX: usize = 16 * 1024;
+
 /// Maximum size of an instance's payload after base64 decoding.
 pub const PAYLOAD_BYTES_MAX: usize = 64 * 1024;
 

@@ -760,6 +760,11 @@ fn hash_of_instance(key: &InstanceKey, value: &Instance) -> u64 {
             write_text(bytes, &health.detail);
         }
         profile.aliases().iter().for_each(|alias| write_text(bytes, alias));
+        for tag in profile.tags() {
+            // No alias is empty, so a tag does not hash like one.
+            write_text(bytes, "");
+            write_text(bytes, tag);
+        }
     })
 }
 

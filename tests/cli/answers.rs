@@ -87,6 +87,7 @@ pub fn instance(fields: Value) -> Value {
         zone: "".into(),
         weight: 1,
         metadata: Metadata::default(),
+        tags: Vec::new(),
         payload: Base64::default(),
         state: "up".into(),
         overridden: None,

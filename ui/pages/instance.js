@@ -109,6 +109,7 @@ function showRecord(record, onChange) {
       figure('Incarnation', showRevision(record.incarnation)),
       figure('Session', link(route('sessions', record.session), showRevision(record.session))),
       figure('Revision', showRevision(record.revision))),
+    record.tags ? el('dl', { class: 'pairs' }, el('dt', null, 'Tags'), el('dd', null, record.tags.map(tag => el('div', null, name(tag, { class: 'whole' }))))) : null,
     metadata.length > 0
       ? el('dl', { class: 'pairs' }, metadata.map(([key, value]) => [el('dt', null, name(key)), el('dd', null, name(value, { class: 'whole' }))]))
       : el('p', { class: 'quiet' }, 'No metadata.'),

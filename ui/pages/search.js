@@ -68,7 +68,7 @@ export async function open({ query, root, signal }) {
   if (!may('read')) return root.replaceChildren(empty(`The search covers all apps, and is possible ${onlyWith('read')}.`));
   const table = sortedTable({
     caption: 'Search results', columns: COLUMNS, key: (hit) => `${hit.kind}\n${hit.to}`,
-    emptyText: 'Nothing found. The search covers the names of apps, hosts, shard sets, locks and elections, and the names, addresses, versions, zones and metadata of instances.',
+    emptyText: 'Nothing found. The search covers the names of apps, hosts, shard sets, locks and elections, and the names, addresses, versions, zones, metadata and tags of instances.',
   });
   const progress = el('p', { class: 'quiet', role: 'status' }, 'Searching …');
   const more = button('Find more', () => search(), { hidden: true });

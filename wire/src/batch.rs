@@ -10,7 +10,7 @@ use crate::metadata::Metadata;
 use crate::scalar::{Integer, Millis};
 
 #[cfg(feature = "openapi")]
-use crate::schemas::{Address, Name, Payload, Port, SessionText, ShortText, Weight};
+use crate::schemas::{Address, Name, Payload, Port, SessionText, ShortText, Tags, Weight};
 
 /// Up to 5,000 registrations and deregistrations. An invalid item does not affect the others.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -78,6 +78,9 @@ pub struct ItemBody {
     #[cfg_attr(feature = "openapi", schema(value_type = Option<BTreeMap<String, Option<String>>>))]
     pub metadata: Option<Metadata>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Tags>))]
+    pub tags: Option<Vec<SmolStr>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<Payload>))]
     pub payload: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -111,6 +114,7 @@ impl ItemBody {
             zone: None,
             weight: None,
             metadata: None,
+            tags: None,
             payload: None,
             ttl: None,
             session: None,

@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use roster_registry::catalog::{Catalog, Instance, Override, State};
 use roster_registry::command::OverrideState;
 use roster_registry::health::{Health, HealthStatus};
-use roster_registry::limits::{HEARTBEATS_PER_TTL, TTL_MS_MAX, TTL_MS_PERSISTENT};
+use roster_registry::limits::{
+    HEARTBEATS_PER_TTL, TAGS_BYTES_MAX, TAGS_MAX, TTL_MS_MAX, TTL_MS_PERSISTENT,
+};
 use roster_registry::names::{AppName, Incarnation, InstanceId, InstanceKey, Revision, SessionId};
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
@@ -17,7 +19,7 @@ use crate::subscriber::DrainView;
 #[cfg(feature = "openapi")]
 use crate::schemas::{
     Address, Expires, HealthDetail, HealthWord, InstanceState, MetadataText, Payload, Port,
-    ReasonText, SessionText, ShortText, Weight,
+    ReasonText, SessionText, ShortText, Tags, Weight,
 };
 
 /// The full record of an instance, for its registration.
@@ -52,6 +54,9 @@ pub struct InstanceBody {
     #[cfg_attr(feature = "openapi", schema(value_type = Option<BTreeMap<String, Option<String>>>))]
     pub metadata: Option<Metadata>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Tags>))]
+    pub tags: Option<Vec<SmolStr>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<Payload>))]
     pub payload: Option<String>,
     /// TTL of the instance. If left out, the instance gets the default TTL of its app. Cannot be
@@ -70,6 +75,20 @@ pub struct InstanceBody {
     /// `ttl` or `session`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub persistent: Option<bool>,
+}
+
+/// Checks the tags of an instance against the limits.
+///
+/// # Errors
+/// The limit that they exceed, as the end of a sentence that begins with their name.
+pub fn check_tags(tags: &[impl AsRef<str>]) -> Result<(), String> {
+    let (count, bytes) = (tags.len(), tags.iter().map(|tag| tag.as_ref().len()).sum::<usize>());
+    if count > TAGS_MAX || bytes > TAGS_BYTES_MAX {
+        return Err(format!(
+            "are {count} in {bytes} bytes; the limit is {TAGS_MAX} in {TAGS_BYTES_MAX} bytes"
+        ));
+    }
+    Ok(())
 }
 
 /// What an instance says about its own ability to serve. Only a healthy one gets calls, keys of a
@@ -108,6 +127,10 @@ pub struct PatchBody {
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<BTreeMap<String, Option<String>>>))]
     pub metadata: Option<Option<BTreeMap<SmolStr, Option<SmolStr>>>>,
+    /// Replaces all tags. Null removes them.
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Tags>))]
+    pub tags: Option<Option<Vec<SmolStr>>>,
     /// Null resets the weight to 1.
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<Weight>))]
@@ -191,6 +214,10 @@ pub struct InstanceView {
     pub weight: u16,
     #[cfg_attr(feature = "openapi", schema(value_type = MetadataText))]
     pub metadata: Metadata,
+    /// Absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Tags))]
+    pub tags: Vec<SmolStr>,
     pub payload: Base64,
     #[cfg_attr(feature = "openapi", schema(value_type = InstanceState))]
     pub state: SmolStr,
@@ -248,6 +275,7 @@ impl InstanceView {
             zone: profile.zone().into(),
             weight: profile.weight(),
             metadata: profile.metadata().collect(),
+            tags: profile.tags().into(),
             payload: Base64(profile.payload().into()),
             state: state.as_str().into(),
             overridden: None,

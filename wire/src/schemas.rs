@@ -6,8 +6,8 @@ use roster_registry::health::HealthStatus;
 use roster_registry::limits::{
     CAMPAIGN_VALUE_BYTES_MAX, HEALTH_DETAIL_BYTES_MAX, ID_BYTES_MAX, OWNER_BYTES_MAX,
     PAYLOAD_BYTES_MAX, REASON_BYTES_MAX, RING_KEY_BYTES_MAX, RING_KEYS_MAX, RING_REPLICAS_MAX,
-    RING_SEED_MAX, SHARD_COPIES_MAX, SHARD_ID_BYTES_MAX, TEXT_BYTES_MAX, TOKEN_NAME_BYTES_MAX,
-    WEIGHT_MAX,
+    RING_SEED_MAX, SHARD_COPIES_MAX, SHARD_ID_BYTES_MAX, TAGS_MAX, TEXT_BYTES_MAX,
+    TOKEN_NAME_BYTES_MAX, WEIGHT_MAX,
 };
 use utoipa::openapi::schema::{ArrayBuilder, ObjectBuilder, Type};
 use utoipa::openapi::{RefOr, Schema};
@@ -117,6 +117,8 @@ described! {
     Weight = integer(1, WEIGHT_MAX.into()).examples([1]);
     /// Metadata: strings by key, at most 16 KiB of keys and values together.
     MetadataText = ObjectBuilder::new().additional_properties(Some(Schema::from(text().build())));
+    /// Labels without a value, at most 16 KiB together. Their order and duplicates are kept.
+    Tags = ArrayBuilder::new().items(text()).max_items(Some(TAGS_MAX));
     /// Up to 64 KiB of arbitrary bytes, as base64 with padding.
     Payload = text_up_to(PAYLOAD_BYTES_MAX.div_ceil(3) * 4)
         .pattern(Some(BASE64))

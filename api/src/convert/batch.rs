@@ -108,6 +108,7 @@ fn into_item(body: ItemBody, session_ids: SessionIds) -> Result<BatchItem, ApiEr
                 zone: body.zone,
                 weight: body.weight,
                 metadata: body.metadata,
+                tags: body.tags,
                 payload: body.payload,
                 ttl: body.ttl,
                 session: body.session,

@@ -11,7 +11,7 @@ use roster_registry::instance_profile::{Fields, PackedProfile};
 use roster_registry::limits::{HEALTH_DETAIL_BYTES_MAX, PAYLOAD_BYTES_MAX, TTL_MS_PERSISTENT};
 use roster_registry::names::{Incarnation, InstanceKey, Revision};
 use roster_wire::instance::{
-    HealthBody, InstanceBody, InstanceView, OverrideBody, PatchBody, RegisteredView,
+    HealthBody, InstanceBody, InstanceView, OverrideBody, PatchBody, RegisteredView, check_tags,
     heartbeat_interval,
 };
 use roster_wire::metadata::Metadata;
@@ -68,6 +68,8 @@ fn packed(body: &InstanceBody) -> Result<PackedProfile, Invalid> {
     let no_metadata = Metadata::default();
     let metadata = body.metadata.as_ref().unwrap_or(&no_metadata);
     metadata_within(metadata.iter())?;
+    let tags = body.tags.as_deref().unwrap_or_default();
+    tags_within(tags)?;
     Ok(PackedProfile::from(Fields {
         ip: address(text(&body.ip))?,
         port: body.port.unwrap_or_default().0.into(),
@@ -77,6 +79,7 @@ fn packed(body: &InstanceBody) -> Result<PackedProfile, Invalid> {
         weight: weight(body.weight)?,
         metadata: metadata.iter(),
         aliases: &[],
+        tags,
         payload: &payload(body.payload.as_deref().unwrap_or_default())?,
         health: body.health.clone().map(health).transpose()?.unwrap_or_default(),
     }))
@@ -94,6 +97,10 @@ pub(crate) fn health(body: HealthBody) -> Result<Health, Invalid> {
 
 fn text(text: &Option<SmolStr>) -> &str {
     text.as_deref().unwrap_or_default()
+}
+
+fn tags_within(tags: &[SmolStr]) -> Result<(), Invalid> {
+    check_tags(tags).map_err(|why| Invalid::new("tags", why))
 }
 
 fn payload(text: &str) -> Result<Vec<u8>, Invalid> {
@@ -118,6 +125,8 @@ pub(crate) fn patch(
     };
     let entries = metadata.entries.iter();
     metadata_within(entries.map(|(k, v)| (k.as_str(), v.as_deref().unwrap_or_default())))?;
+    let tags = body.tags.map(Option::unwrap_or_default);
+    tags_within(tags.as_deref().unwrap_or_default())?;
     Ok(Patch {
         key,
         incarnation,
@@ -127,6 +136,7 @@ pub(crate) fn patch(
             .payload
             .map(|to| payload(&to.unwrap_or_default()).map(serde_bytes::ByteBuf::from))
             .transpose()?,
+        tags,
         health: None,
         condition,
     })

@@ -32,12 +32,28 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for Query<T> {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
-        let mut groups = Groups::of(counted_query(parts)?);
-        let params = T::deserialize(&mut groups)
-            .map_err(|error| groups.explain(&error, |alone| T::deserialize(alone).err()))?;
+        let (params, groups) = read(parts)?;
         groups.check_rest()?;
         Ok(Self(params))
     }
+}
+
+/// Like [`Query`], but ignores other parameters, as the servers of some other protocols do.
+pub struct LenientQuery<T>(pub T);
+
+impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for LenientQuery<T> {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
+        read(parts).map(|(params, _)| Self(params))
+    }
+}
+
+fn read<T: DeserializeOwned>(parts: &Parts) -> Result<(T, Groups<'_>), ApiError> {
+    let mut groups = Groups::of(counted_query(parts)?);
+    let params = T::deserialize(&mut groups)
+        .map_err(|error| groups.explain(&error, |alone| T::deserialize(alone).err()))?;
+    Ok((params, groups))
 }
 
 /// Returns the value of [`BINARY_PARAMETER`], of which a [`Query`] has only the valid UTF-8.

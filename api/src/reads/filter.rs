@@ -80,7 +80,8 @@ fn found(text: &str, app: &AppName, id: &InstanceId, instance: &Instance) -> boo
         profile.version(),
     ];
     let metadata = profile.metadata().flat_map(|(key, value)| [key, value]);
-    own.into_iter().chain(metadata).any(|hay| contains_folded(hay, text))
+    let tags = profile.tags().iter().map(|tag| tag.as_str());
+    own.into_iter().chain(metadata).chain(tags).any(|hay| contains_folded(hay, text))
 }
 
 /// Returns true if `hay` contains the lower-case `needle`, ignoring case.
@@ -114,6 +115,7 @@ mod tests {
                 zone: "a".into(),
                 weight: 5,
                 metadata: Arc::new(metadata),
+                tags: vec!["primary".into(), "v1.2".into()],
                 ..Profile::default()
             }
             .into(),
@@ -136,6 +138,15 @@ mod tests {
                 assert_eq!(matched(Some(filter), None), Ok(expected), "{filter}");
             }
         }
+    }
+
+    #[test]
+    fn a_filter_selects_by_any_of_the_tags() {
+        assert_selected(
+            &["tag", "tag=primary,tag=v1.2", "tag in (v1.2,v2)", "tag!=replica", "!metadata.tag"],
+            &["!tag", "tag=Primary", "tag!=v1.2", "tag notin (primary,v2)", "primary"],
+        );
+        assert_eq!(matched(None, Some("PRIM")), Ok(true));
     }
 
     #[test]

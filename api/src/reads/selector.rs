@@ -48,6 +48,8 @@ enum Key {
     Zone,
     Weight,
     State,
+    /// Has the value of each tag.
+    Tag,
     Metadata(String),
 }
 
@@ -63,6 +65,7 @@ impl Key {
             "zone" => Self::Zone,
             "weight" => Self::Weight,
             "state" => Self::State,
+            "tag" => Self::Tag,
             _ => Self::Metadata(word.strip_prefix("metadata.").unwrap_or(word).to_owned()),
         }
     }
@@ -92,6 +95,9 @@ impl Selector {
     ) -> bool {
         let (profile, mut digits) = (&instance.profile, itoa::Buffer::new());
         self.0.iter().all(|Requirement { key, values, is_negated }| {
+            let is_wanted = |value: &str| {
+                values.as_ref().is_none_or(|values| values.iter().any(|one| one == value))
+            };
             let value = match key {
                 Key::App => Some(app.as_str()),
                 Key::Id => Some(id.as_str()),
@@ -102,14 +108,14 @@ impl Selector {
                 Key::Zone => if_set(profile.zone()),
                 Key::Weight => Some(digits.format(profile.weight())),
                 Key::State => Some(state),
+                Key::Tag => {
+                    profile.tags().iter().map(|tag| tag.as_str()).find(|tag| is_wanted(tag))
+                }
                 Key::Metadata(key) => {
                     profile.metadata().find_map(|(name, value)| (name == key).then_some(value))
                 }
             };
-            let is_met = value.is_some_and(|value| {
-                values.as_ref().is_none_or(|values| values.iter().any(|one| one == value))
-            });
-            is_met != *is_negated
+            value.is_some_and(is_wanted) != *is_negated
         })
     }
 }

@@ -178,7 +178,7 @@ async fn fetch_last_heartbeats(
     api.registry.last_heard(sessions).await.map_err(ApiError::of_read)
 }
 
-/// Changes metadata, weight or payload by a JSON merge patch. Does not count as a heartbeat.
+/// Changes metadata, tags, weight or payload by a JSON merge patch. Does not count as a heartbeat.
 #[cfg_attr(feature = "openapi", utoipa::path(
     patch,
     path = "/v1/apps/{app}/instances/{id}",
@@ -268,6 +268,7 @@ async fn set_health(
         metadata: MetadataPatch::default(),
         weight: None,
         payload: None,
+        tags: None,
         health: Some(health),
         condition: Condition::Any,
     };

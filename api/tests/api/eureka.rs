@@ -254,12 +254,11 @@ async fn a_client_on_amazon_registers_in_xml_without_id_and_lease_and_adds_metad
 async fn parameters_that_cannot_be_honoured_are_refused() {
     let server = server();
     register(&server, "PAY", &instance("a", "UP")).await;
-    assert_eq!(listed(&server, "/eureka/apps?regions=").await.2, ["a UP ADDED"]);
+    assert_eq!(listed(&server, "/eureka/apps?regions=&_=1").await.2, ["a UP ADDED"]);
     for (line, code) in [
         ("GET /eureka/apps?regions=us-east-1", "invalid-regions"),
         ("GET /eureka/apps/delta?regions=us-east-1", "invalid-regions"),
         ("GET /eureka/vips/pay?regions=us-east-1", "invalid-regions"),
-        ("GET /eureka/apps/PAY?status=UP", "unknown-field"),
         ("PUT /eureka/apps/PAY/a?lastDirtyTimestamp=now", "invalid-lastDirtyTimestamp"),
         ("PUT /eureka/apps/PAY/a/status?value=SLEEPY", "invalid-value"),
         ("PUT /eureka/apps/PAY/a/metadata?eureka.override=UP", "invalid-metadata"),

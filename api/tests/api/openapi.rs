@@ -89,10 +89,10 @@ async fn operations_accept_exactly_the_described_query_parameters() {
     let document = Document::get();
     let all: BTreeSet<_> = document.operations().flat_map(names).collect();
     for operation in document.operations() {
-        // Skip the operations that ignore unknown parameters: the APIs that imitate Sentinel
-        // and Consul, Eureka's metadata, the static files, and `/livez`.
-        let takes_any = ["sentinel", "consul", "dashboard"].contains(&tag(&operation))
-            || ["livez", "readOpenApi", "eurekaMetadata"].contains(&operation.id());
+        // Skip the operations that ignore unknown parameters: the APIs that imitate Sentinel,
+        // Consul and Eureka, the static files, and `/livez`.
+        let takes_any = ["sentinel", "consul", "eureka", "dashboard"].contains(&tag(&operation))
+            || ["livez", "readOpenApi"].contains(&operation.id());
         if takes_any {
             continue;
         }

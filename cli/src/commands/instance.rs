@@ -60,7 +60,7 @@ enum InstanceCommand {
     ///
     /// The file for --file has one JSON object per line, such as
     /// {"app":"pay","id":"a","ip":"10.0.0.1","port":8080,"ttl":"30s"}. Only app and id are
-    /// required. Further fields are hostname, version, zone, weight, metadata and session. If lines
+    /// required. Further fields are hostname, version, zone, weight, metadata, tags and session. If lines
     /// are refused, their line numbers are reported and the exit code is 4; the other lines are
     /// still registered.
     #[command(
@@ -80,7 +80,7 @@ enum InstanceCommand {
     /// Send one heartbeat, which restarts an instance's TTL; fails if it is not registered
     #[command(after_help = "Example: roster instance heartbeat pay 10.0.0.1:8719")]
     Heartbeat(Heartbeat),
-    /// Change the weight or metadata of an instance
+    /// Change the weight, metadata or tags of an instance
     #[command(after_help = "Example: roster instance update pay a --weight 2 --metadata build=48")]
     Update(Update),
     /// Report whether an instance can serve, as its health check would
@@ -158,10 +158,10 @@ struct List {
     /// App whose instances are shown [default: all apps]
     app: Option<String>,
     /// Only instances that match this label selector, such as 'zone=a,version in (1,2),!canary'. Keys:
-    /// app, id, ip, port, hostname, version, zone, weight, state, and those of the metadata
+    /// app, id, ip, port, hostname, version, zone, weight, state, tag, and those of the metadata
     #[arg(long, value_name = "SELECTOR")]
     filter: Option<String>,
-    /// Only instances with this text in their id, address or metadata
+    /// Only instances with this text in their id, address, metadata or tags
     #[arg(short, long = "search", value_name = "TEXT")]
     q: Option<String>,
     /// Only instances in these states, separated by commas: up, starting, unhealthy, draining,
@@ -197,7 +197,7 @@ struct Heartbeat {
 }
 
 #[derive(Debug, clap::Args)]
-#[group(id = "changes", required = true, multiple = true, args = ["weight", "metadata", "remove_metadata"])]
+#[group(id = "changes", required = true, multiple = true, args = ["weight", "metadata", "remove_metadata", "tags", "no_tags"])]
 struct Update {
     #[command(flatten)]
     which: InstanceRef,
@@ -210,6 +210,12 @@ struct Update {
     /// Remove a metadata entry; can be repeated
     #[arg(long, value_name = "KEY")]
     remove_metadata: Vec<String>,
+    /// Replace all tags by this one; can be repeated
+    #[arg(long = "tag", value_name = "TAG")]
+    tags: Vec<String>,
+    /// Remove all tags
+    #[arg(long, conflicts_with = "tags")]
+    no_tags: bool,
     #[command(flatten)]
     target: Target,
 }
@@ -522,7 +528,7 @@ impl Show {
         source(&self.target, call).show_object(self.follow, request).await
     }
 
-    /// Shows the instance's row, its metadata, its health, and any drain or maintenance that an operator set.
+    /// Shows the instance's row, its metadata, tags and health, and any drain or maintenance that an operator set.
     async fn describe(&self, client: &Client, call: Call) -> Result<(), CommandError> {
         let instance: InstanceView = client.send(call).await?.json()?;
         let mut table = self.target.table(&COLUMNS);
@@ -531,6 +537,11 @@ impl Show {
         if instance.metadata.iter().next().is_some() {
             let mut table = self.target.table(&["METADATA", "VALUE"]);
             instance.metadata.iter().for_each(|(key, value)| table.row(&[&key, &value]));
+            text += &format!("\n\n{}", table.text());
+        }
+        if !instance.tags.is_empty() {
+            let mut table = self.target.table(&["TAG"]);
+            instance.tags.iter().for_each(|tag| table.row(&[tag]));
             text += &format!("\n\n{}", table.text());
         }
         if let Some(health) = instance.health.clone().map(roster_client::Health::from) {
@@ -570,6 +581,8 @@ impl Update {
         let patch = PatchBody {
             metadata: (!metadata.is_empty()).then_some(Some(metadata)),
             weight: self.weight.map(|weight| Some(Integer(weight.into()))),
+            tags: (self.no_tags || !self.tags.is_empty())
+                .then(|| Some(self.tags.iter().map(Into::into).collect())),
             payload: None,
         };
         let call = Call::patch(self.which.path(&[])?).json(&patch)?;

@@ -38,6 +38,9 @@ pub struct RunService {
     /// Metadata entry; can be repeated
     #[arg(long, value_name = "KEY=VALUE", value_parser = key_and_value)]
     metadata: Vec<(String, String)>,
+    /// Tag, by which DNS and Consul's clients select; can be repeated
+    #[arg(long = "tag", value_name = "TAG")]
+    tags: Vec<String>,
     /// Before SIGTERM is passed on, wait at most this long until all subscribers of the app know that
     /// the service is draining; 0s for no wait. The default leaves the program 3 of the 10 s after which
     /// Docker kills it
@@ -137,6 +140,7 @@ impl RunService {
             version: self.version.clone(),
             weight: self.weight,
             metadata: self.metadata.iter().cloned().collect(),
+            tags: self.tags.clone(),
             checks: self.checks.checks(),
             ..Service::default()
         };

@@ -27,7 +27,7 @@ pub struct Watch {
     #[arg(long, value_name = "KIND")]
     kind: Vec<String>,
     /// Only instances that match this label selector, such as 'zone=a,version in (1,2),!canary'. Keys:
-    /// app, id, ip, port, hostname, version, zone, weight, state, and those of the metadata. An
+    /// app, id, ip, port, hostname, version, zone, weight, state, tag, and those of the metadata. An
     /// instance that stops matching is shown as deleted. Implies --kind instance
     #[arg(long, value_name = "SELECTOR")]
     filter: Option<String>,

@@ -37,6 +37,8 @@ pub struct Registration {
     pub weight: Option<u16>,
     /// Labels; all keys and values together at most 16 KiB.
     pub metadata: BTreeMap<String, String>,
+    /// Labels without a value, at most 256 in 16 KiB. Their order is kept.
+    pub tags: Vec<String>,
     /// Opaque data for clients, at most 64 KiB.
     pub payload: Vec<u8>,
     /// Healthy by default. [`Client::set_health`] changes it later.
@@ -100,6 +102,7 @@ impl Registration {
             zone: Some(self.zone.as_str().into()),
             weight: self.weight.map(|weight| Integer(weight.into())),
             metadata: Some(self.metadata.iter().collect()),
+            tags: (!self.tags.is_empty()).then(|| self.tags.iter().map(Into::into).collect()),
             payload: Some(Base64(self.payload.clone()).to_string()),
             ttl: self.ttl.map(Millis::from),
             session: self.session.as_deref().map(Into::into),
@@ -120,6 +123,7 @@ impl Registration {
             zone: record.zone.into(),
             weight: Some(record.weight),
             metadata: record.metadata.iter().map(|(k, v)| (k.into(), v.into())).collect(),
+            tags: record.tags.into_iter().map(Into::into).collect(),
             payload: record.payload.0,
             health: record.health.map(Health::from).unwrap_or_default(),
             ..std::mem::take(self)

@@ -37,18 +37,6 @@ pub(crate) struct DirtyParams {
     pub last_dirty_timestamp: Option<u64>,
 }
 
-/// What clients add to their heartbeats. Eureka heeds it only in requests from its other servers.
-#[derive(Default, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
-#[serde(default)]
-#[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
-pub(crate) struct IgnoredParams {
-    /// Has no effect, as in Eureka.
-    pub status: Option<String>,
-    /// Has no effect, as in Eureka.
-    pub overriddenstatus: Option<String>,
-}
-
 /// The status that overrides the one which an instance reports for itself.
 #[derive(Default, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]

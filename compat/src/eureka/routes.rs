@@ -19,7 +19,7 @@ use roster_api::error::{ApiError, Code, Invalid, decided};
 use roster_api::http::access::Subject;
 use roster_api::http::answer::Answer;
 use roster_api::http::extract::{App, Content, Id, Key, LINEARIZABLE_READ};
-use roster_api::http::query::{Query, form_pairs};
+use roster_api::http::query::{LenientQuery, form_pairs};
 use roster_api::reads::background;
 use roster_api::reads::lists::ListCache;
 use roster_api::reads::shared_answers::{Compression, Question};
@@ -52,9 +52,7 @@ use crate::eureka::messages::{
     Registration, STATUSES, Standing, dirty_ms, instance, is_plain_key, payload_dirtied, read_xml,
     status, status_named, vips, write_xml,
 };
-use crate::eureka::query::{
-    DirtyParams, EndOverrideParams, IgnoredParams, OverrideParams, RegionsParams,
-};
+use crate::eureka::query::{DirtyParams, EndOverrideParams, OverrideParams, RegionsParams};
 use crate::eureka::vips::{FIELDS, is_shown};
 use crate::sentinel::messages::is_machine;
 
@@ -448,7 +446,7 @@ async fn list(
     Eureka(api): Eureka,
     format: Format,
     compression: Compression,
-    Query(params): Query<RegionsParams>,
+    LenientQuery(params): LenientQuery<RegionsParams>,
 ) -> Result<Answer, ApiError> {
     refuse_regions(params)?;
     let apps = Apps::readable(&api)?;
@@ -483,7 +481,7 @@ async fn vip(
     App(name): App,
     format: Format,
     compression: Compression,
-    Query(params): Query<RegionsParams>,
+    LenientQuery(params): LenientQuery<RegionsParams>,
 ) -> Result<Answer, ApiError> {
     refuse_regions(params)?;
     with_vip(api, format, compression, "vipAddress", name).await
@@ -508,7 +506,7 @@ async fn secure_vip(
     App(name): App,
     format: Format,
     compression: Compression,
-    Query(params): Query<RegionsParams>,
+    LenientQuery(params): LenientQuery<RegionsParams>,
 ) -> Result<Answer, ApiError> {
     refuse_regions(params)?;
     with_vip(api, format, compression, "secureVipAddress", name).await
@@ -563,7 +561,7 @@ async fn with_vip(
 async fn delta(
     Eureka(api): Eureka,
     format: Format,
-    Query(params): Query<RegionsParams>,
+    LenientQuery(params): LenientQuery<RegionsParams>,
 ) -> Result<Answer, ApiError> {
     refuse_regions(params)?;
     if !api.registry.readable()?.is_all() {
@@ -696,7 +694,6 @@ async fn app(
     App(name): App,
     format: Format,
     compression: Compression,
-    _: Query<()>,
 ) -> Result<Answer, ApiError> {
     let name = upper(name)?;
     let version = api.read_even_without_leader(Subject::from(&name)).await?;
@@ -726,12 +723,7 @@ async fn app(
         Refused::<{ READ | UNKNOWN_ROUTE | UNKNOWN_APP | UNKNOWN_INSTANCE }>,
     ),
 ))]
-async fn read(
-    Eureka(api): Eureka,
-    Key(key): Key,
-    format: Format,
-    _: Query<()>,
-) -> Result<Answer, ApiError> {
+async fn read(Eureka(api): Eureka, Key(key): Key, format: Format) -> Result<Answer, ApiError> {
     let key = upper_key(key)?;
     let version = api.read_even_without_leader(Subject::from(&key)).await?;
     let live = version.catalog.instance(&key);
@@ -752,12 +744,7 @@ async fn read(
         Refused::<{ READ | UNKNOWN_ROUTE | UNKNOWN_INSTANCE }>,
     ),
 ))]
-async fn find(
-    Eureka(api): Eureka,
-    Id(id): Id,
-    format: Format,
-    _: Query<()>,
-) -> Result<Answer, ApiError> {
+async fn find(Eureka(api): Eureka, Id(id): Id, format: Format) -> Result<Answer, ApiError> {
     let apps = Apps::readable(&api)?;
     let version = api.read_even_without_leader(apps.subject()).await?;
     let catalog = &version.catalog;
@@ -814,7 +801,6 @@ async fn change(
 async fn register(
     Eureka(api): Eureka,
     App(name): App,
-    _: Query<()>,
     headers: HeaderMap,
     content: Content,
 ) -> Result<Answer, ApiError> {
@@ -852,7 +838,7 @@ async fn register(
     path = "/eureka/apps/{app}/{id}",
     operation_id = "eurekaHeartbeat",
     tag = "eureka",
-    params(Key, DirtyParams, IgnoredParams),
+    params(Key, DirtyParams),
     responses(
         (status = 200, description = "The instance was renewed."),
         Refused::<{ WRITE | UNKNOWN_ROUTE | UNKNOWN_APP | UNKNOWN_INSTANCE | UNKNOWN_SESSION | STALE_INCARNATION }>,
@@ -861,7 +847,7 @@ async fn register(
 async fn heartbeat(
     Eureka(api): Eureka,
     Key(key): Key,
-    Query((dirty, _)): Query<(DirtyParams, IgnoredParams)>,
+    LenientQuery(dirty): LenientQuery<DirtyParams>,
 ) -> Result<Answer, ApiError> {
     let (key, sent_ms) = (upper_key(key)?, dirty.last_dirty_timestamp);
     let target = HeartbeatTarget::Instance { key: key.clone(), incarnation: None };
@@ -896,7 +882,7 @@ async fn heartbeat(
         Refused::<{ WRITE | UNKNOWN_ROUTE | UNKNOWN_APP | UNKNOWN_INSTANCE }>,
     ),
 ))]
-async fn deregister(Eureka(api): Eureka, Key(key): Key, _: Query<()>) -> Result<Answer, ApiError> {
+async fn deregister(Eureka(api): Eureka, Key(key): Key) -> Result<Answer, ApiError> {
     let command = Deregister {
         key: upper_key(key)?,
         incarnation: None,
@@ -925,7 +911,7 @@ async fn deregister(Eureka(api): Eureka, Key(key): Key, _: Query<()>) -> Result<
 async fn override_status(
     Eureka(api): Eureka,
     Key(key): Key,
-    Query((params, dirty)): Query<(OverrideParams, DirtyParams)>,
+    LenientQuery((params, dirty)): LenientQuery<(OverrideParams, DirtyParams)>,
 ) -> Result<Answer, ApiError> {
     let sent_ms = dirty.last_dirty_timestamp;
     let status = status_value(&params.value)?;
@@ -951,7 +937,7 @@ async fn override_status(
 async fn clear_override(
     Eureka(api): Eureka,
     Key(key): Key,
-    Query((params, dirty)): Query<(EndOverrideParams, DirtyParams)>,
+    LenientQuery((params, dirty)): LenientQuery<(EndOverrideParams, DirtyParams)>,
 ) -> Result<Answer, ApiError> {
     let sent_ms = dirty.last_dirty_timestamp;
     let status = status_value(params.value.as_deref().unwrap_or("UNKNOWN"))?;
@@ -981,6 +967,7 @@ async fn set_standing(
             metadata: after.patch(),
             weight: None,
             payload: sent_ms.and_then(|sent| payload_dirtied(live, sent)).map(Into::into),
+            tags: None,
             health: Some(after.health()),
             condition,
         })))
@@ -1017,6 +1004,7 @@ async fn put_metadata(Eureka(api): Eureka, Key(key): Key, uri: Uri) -> Result<An
         metadata,
         weight: None,
         payload: None,
+        tags: None,
         health: None,
         condition: Condition::Any,
     };

@@ -49,6 +49,11 @@ impl Serialize for Labels<'_> {
         ] {
             labels.serialize_entry(name, value)?;
         }
+        if !profile.tags().is_empty() {
+            // With a comma at each end, as for Consul, a rule finds a tag at any place.
+            let tags = format_args!(",{},", profile.tags().join(","));
+            labels.serialize_entry("__meta_roster_tags", &tags)?;
+        }
         // Several metadata keys can map to the same label name. Collecting them into a map removes
         // the duplicates.
         let metadata: BTreeMap<_, _> =

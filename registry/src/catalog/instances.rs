@@ -192,6 +192,9 @@ impl Catalog {
         if let Some(payload) = &c.payload {
             profile.payload = payload.to_vec();
         }
+        if let Some(tags) = &c.tags {
+            profile.tags.clone_from(tags);
+        }
         if let Some(health) = &c.health {
             profile.health = health.clone();
         }

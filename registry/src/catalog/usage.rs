@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 use roster_probes::sometimes;
+use smol_str::SmolStr;
 
 use super::{App, CachedResponse, Catalog, Document, Instance, Override, Session, ShardSet};
 use crate::access::Level;
@@ -379,8 +380,12 @@ impl Catalog {
 fn enlarges(patch: &Patch, live: &Instance) -> bool {
     let profile = &live.profile;
     let mut entries = patch.metadata.entries.iter();
+    let bytes = |tags: &[SmolStr]| tags.iter().map(SmolStr::len).sum::<usize>();
+    let are_larger =
+        |tags: &[SmolStr]| tags.len() > profile.tags().len() || bytes(tags) > bytes(profile.tags());
     entries.any(|(key, value)| {
         value.as_ref().map(|value| value.len()) > profile.metadata().get(key).map(str::len)
     }) || patch.payload.as_ref().is_some_and(|payload| payload.len() > profile.payload().len())
+        || patch.tags.as_deref().is_some_and(are_larger)
         || patch.weight.is_some_and(|weight| weight > profile.weight())
 }

@@ -1,6 +1,6 @@
 //! Serialization of a [`PackedProfile`], the compact form of an instance's address, metadata and
 //! other data. The encoding is a tuple of the profile's two packed strings and its payload, exactly
-//! as in memory, then its health and its aliases unless they are the default. Decoding validates the
+//! as in memory, then its health, aliases and tags unless they are the default. Decoding validates the
 //! strings, and ignores extra tuple elements that a newer version of Roster may add.
 
 use std::cell::RefCell;
@@ -24,10 +24,14 @@ impl Serialize for PackedProfile {
         let [shape, own] = self.texts();
         let payload = Bytes::new(self.payload());
         let Health { status, detail } = self.health();
-        match (self.reported_health(), self.aliases()) {
-            (None, []) => (shape, own, payload).serialize(serializer),
-            (Some(_), []) => (shape, own, payload, (status, detail)).serialize(serializer),
-            (_, aliases) => (shape, own, payload, (status, detail), aliases).serialize(serializer),
+        let health = (status, detail);
+        match (self.reported_health(), self.aliases(), self.tags()) {
+            (None, [], []) => (shape, own, payload).serialize(serializer),
+            (Some(_), [], []) => (shape, own, payload, health).serialize(serializer),
+            (_, aliases, []) => (shape, own, payload, health, aliases).serialize(serializer),
+            (_, aliases, tags) => {
+                (shape, own, payload, health, aliases, tags).serialize(serializer)
+            }
         }
     }
 }
@@ -54,12 +58,13 @@ impl<'de> Visitor<'de> for Parts {
         let payload: ByteBuf = parts.next_element()?.ok_or_else(|| missing(2))?;
         let health = parts.next_element()?.unwrap_or_default();
         let aliases = parts.next_element()?.unwrap_or_default();
+        let tags = parts.next_element()?.unwrap_or_default();
         while parts.next_element::<IgnoredAny>()?.is_some() {}
         check(&shape.0, &own).ok_or_else(|| A::Error::custom("not a packed profile"))?;
         Ok(PackedProfile::of(
             shape,
             own,
-            Rare { payload: payload.into_vec().into(), health, aliases },
+            Rare { payload: payload.into_vec().into(), health, aliases, tags },
         ))
     }
 }
@@ -152,12 +157,14 @@ mod tests {
 
     #[test]
     fn elements_that_a_later_version_appends_are_ignored() {
-        let read = read((SHAPE, OWN, Bytes::new(b"p"), ("starting", ""), ["A"], "more", [1, 2]))
-            .expect("decodes");
+        let read =
+            read((SHAPE, OWN, Bytes::new(b"p"), ("starting", ""), ["A"], ["t"], "more", [1, 2]))
+                .expect("decodes");
         assert_eq!((read.port(), read.weight(), read.ip(), read.version()), (80, 1, "i", "2"));
         assert_eq!(read.metadata().collect::<Vec<_>>(), [("a", "3"), ("b", "4")]);
         assert_eq!(read.payload(), b"p");
         assert_eq!(read.aliases(), ["A"]);
+        assert_eq!(read.tags(), ["t"]);
     }
 
     #[test]

@@ -35,6 +35,7 @@ fn register() -> Register {
             payload: vec![0, 255],
             health: Health::default(),
             aliases: Vec::new(),
+            tags: Vec::new(),
         }
         .into(),
         session: None,
@@ -113,6 +114,7 @@ fn estimates_of_item_sizes_are_close_and_never_too_low() {
             metadata: Arc::new(metadata.collect()),
             payload: vec![0; length],
             aliases: Vec::new(),
+            tags: Vec::new(),
             health: Health::new(HealthStatus::Maintenance, text.clone()),
         };
         let long = Register {

@@ -47,8 +47,19 @@ const REFUSALS_SHOWN_MAX: u64 = 20;
 const KEPT_TTL: Duration = Duration::from_secs(15);
 
 /// Options of a single instance, which conflict with --file.
-const SINGLE_INSTANCE_OPTIONS: [&str; 10] =
-    ["app", "id", "ip", "port", "hostname", "version", "zone", "weight", "metadata", "create_only"];
+const SINGLE_INSTANCE_OPTIONS: [&str; 11] = [
+    "app",
+    "id",
+    "ip",
+    "port",
+    "hostname",
+    "version",
+    "zone",
+    "weight",
+    "metadata",
+    "tags",
+    "create_only",
+];
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Register {
@@ -82,6 +93,9 @@ pub(super) struct Register {
     /// Metadata entry; can be repeated
     #[arg(long, value_name = "KEY=VALUE", value_parser = key_and_value)]
     metadata: Vec<(String, String)>,
+    /// Tag, by which DNS and Consul's clients select; can be repeated
+    #[arg(long = "tag", value_name = "TAG")]
+    tags: Vec<String>,
     /// Time without heartbeats after which the instance is removed, 1s to 24h unless the app has
     /// narrower limits. Not allowed with --session [default: the app's TTL]
     #[arg(long, value_name = "DURATION", conflicts_with = "session")]
@@ -168,6 +182,7 @@ impl Register {
             zone: self.zone.clone(),
             weight: self.weight,
             metadata: self.metadata.iter().cloned().collect(),
+            tags: self.tags.clone(),
             ttl: self.ttl.map(|Span(ttl)| ttl),
             session: self.session.clone(),
             persistent: self.persistent,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import base64
 from dataclasses import dataclass, field, replace
-from typing import Any, Callable, Dict, Mapping, Optional, Tuple, TypeVar
+from typing import Any, Callable, Dict, Mapping, Optional, Sequence, Tuple, TypeVar
 
 from .durations import format_duration, parse_duration
 from .transport import Answer
@@ -36,6 +36,8 @@ class Registration:
     """The instance needs no heartbeats. Cannot be combined with ``ttl`` or ``session``."""
     health: Optional[Mapping[str, str]] = None
     """``status`` and optionally ``detail``, as for :meth:`Client.set_health`; healthy by default."""
+    tags: Sequence[str] = ()
+    """Labels without a value, at most 256 in 16 KiB. Their order is kept."""
 
     def body(self) -> Dict[str, Any]:
         body: Dict[str, Any] = {
@@ -48,6 +50,9 @@ class Registration:
             "metadata": dict(self.metadata),
             "payload": base64.b64encode(self.payload).decode("ascii"),
         }
+        if self.tags:
+            # A single text goes as it is, for the node to refuse, and not as a list of its letters.
+            body["tags"] = self.tags if isinstance(self.tags, str) else list(self.tags)
         if self.ttl is not None:
             body["ttl"] = format_duration(self.ttl)
         if self.session is not None:
@@ -64,7 +69,8 @@ class Registration:
         names = ("ip", "port", "hostname", "version", "zone", "weight", "metadata")
         payload = base64.b64decode(instance["payload"])
         fields = {name: instance[name] for name in names}
-        return replace(self, payload=payload, health=instance.get("health"), **fields)
+        tags = tuple(instance.get("tags", ()))
+        return replace(self, payload=payload, health=instance.get("health"), tags=tags, **fields)
 
 
 @dataclass(frozen=True)

@@ -281,6 +281,7 @@ impl World {
                 metadata: MetadataPatch { clear, ..MetadataPatch::default() },
                 weight: Some(weight),
                 payload: None,
+                tags: Some(vec!["blue".into(); usize::from(weight % 3)]),
                 // Weights are random, so this visits every status.
                 health: clear.then(|| {
                     Health::new(

@@ -188,7 +188,7 @@ fn an_instance_joins_a_full_ring_when_there_is_room() {
 fn patch(key: InstanceKey) -> Patch {
     let (incarnation, weight, payload) = (None, None, None);
     let (metadata, condition) = Default::default();
-    Patch { key, incarnation, metadata, weight, payload, health: None, condition }
+    Patch { key, incarnation, metadata, weight, payload, tags: None, health: None, condition }
 }
 
 fn shard_set(name: &str) -> PutShardSet {

@@ -342,6 +342,7 @@ impl<'a> Words<'a> {
             metadata: MetadataPatch { clear: self.has("clear"), entries },
             weight: self.number("weight")?,
             payload: None,
+            tags: None,
             health: self.health()?,
             condition: self.condition()?,
         })

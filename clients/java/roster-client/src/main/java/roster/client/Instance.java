@@ -1,16 +1,19 @@
 package roster.client;
 
+import com.google.gson.JsonArray;
 import com.google.gson.JsonObject;
 import java.time.Duration;
+import java.util.ArrayList;
 import java.util.Base64;
 import java.util.Collections;
 import java.util.LinkedHashMap;
+import java.util.List;
 import java.util.Map;
 
 /** A member of an app. It never changes: the methods {@code with…} return a copy. */
 public final class Instance {
     private static final String[] FIELDS =
-        {"ip", "port", "hostname", "version", "zone", "weight", "metadata", "payload", "health"};
+        {"ip", "port", "hostname", "version", "zone", "weight", "metadata", "tags", "payload", "health"};
 
     private final String app;
     private final String id;
@@ -91,6 +94,15 @@ public final class Instance {
         return new Instance(app, id, next);
     }
 
+    /** Sets labels without a value, at most 256 in 16 KiB. Their order is kept. */
+    public Instance withTags(List<String> tags) {
+        JsonArray items = new JsonArray();
+        tags.forEach(items::add);
+        JsonObject next = body();
+        next.add("tags", items);
+        return new Instance(app, id, next);
+    }
+
     /** @param detail at most 256 bytes */
     public Instance withHealth(Health status, String detail) {
         JsonObject next = body();
@@ -145,6 +157,14 @@ public final class Instance {
             body.getAsJsonObject("metadata").asMap().forEach((key, value) -> metadata.put(key, value.getAsString()));
         }
         return Collections.unmodifiableMap(metadata);
+    }
+
+    public List<String> tags() {
+        List<String> tags = new ArrayList<>();
+        if (body.has("tags")) {
+            body.getAsJsonArray("tags").forEach(tag -> tags.add(tag.getAsString()));
+        }
+        return Collections.unmodifiableList(tags);
     }
 
     private String text(String field) {

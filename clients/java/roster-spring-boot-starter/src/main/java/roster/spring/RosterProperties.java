@@ -1,6 +1,7 @@
 package roster.spring;
 
 import java.time.Duration;
+import java.util.List;
 import java.util.Map;
 import org.springframework.boot.context.properties.ConfigurationProperties;
 import org.springframework.boot.context.properties.bind.DefaultValue;
@@ -39,6 +40,7 @@ public record RosterProperties(
         @DefaultValue("") String zone,
         @DefaultValue("1") int weight,
         @DefaultValue Map<String, String> metadata,
+        @DefaultValue List<String> tags,
         Duration ttl) {
     }
 }

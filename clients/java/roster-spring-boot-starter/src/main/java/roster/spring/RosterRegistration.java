@@ -101,7 +101,8 @@ final class RosterRegistration implements SmartLifecycle, AutoCloseable {
         }
         String ip = own.ip() != null ? own.ip() : host.findFirstNonLoopbackHostInfo().getIpAddress();
         Instance described = Instance.of(app, own.id() != null ? own.id() : ip + ":" + port, ip, port)
-            .withVersion(own.version()).withZone(own.zone()).withWeight(own.weight()).withMetadata(own.metadata());
+            .withVersion(own.version()).withZone(own.zone()).withWeight(own.weight()).withMetadata(own.metadata())
+            .withTags(own.tags());
         instance = own.ttl() != null ? described.withTtl(own.ttl()) : described;
         reporter.scheduleWithFixedDelay(this::report, 0, settings.healthInterval().toMillis(), TimeUnit.MILLISECONDS);
     }
