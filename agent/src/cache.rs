@@ -130,6 +130,7 @@ pub(crate) enum Need {
     Consistent,
 }
 
+#[derive(Clone)]
 pub(crate) struct View {
     pub listing: Arc<Listing>,
     /// Set if no node has confirmed it for a lease: how long that is, as far as it is known.

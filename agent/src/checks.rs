@@ -52,6 +52,8 @@ pub struct Check {
     pub id: Option<String>,
     /// Stands before its text in the instance's health; its id by default.
     pub name: Option<String>,
+    /// A text for people, which Consul's clients read back.
+    pub notes: String,
     /// A URL that must answer with an expected status. No redirect is followed.
     pub http: Option<String>,
     /// `GET` by default.

@@ -8,6 +8,7 @@ mod messages;
 mod reads;
 mod relay;
 mod services;
+mod views;
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -54,6 +55,7 @@ pub fn serve(agent: &Agent, address: SocketAddr) -> Result<SocketAddr, AgentErro
     });
     // The reports of TTL checks wait behind no other request.
     let router = services::router(agent)
+        .merge(views::router(agent))
         .merge(reads)
         .merge(status::router(agent))
         .fallback(not_served)
@@ -113,6 +115,14 @@ async fn not_served(method: Method, uri: Uri) -> Refusal {
 
 fn bad_request(why: impl std::fmt::Display) -> Refusal {
     (StatusCode::BAD_REQUEST, format!("{why}\n"))
+}
+
+/// Spring Cloud Consul registers again if the text is this one.
+fn unknown(what: &str, id: &str) -> Refusal {
+    (
+        StatusCode::NOT_FOUND,
+        format!("Unknown {what} ID {id:?}. Register it with this agent first\n"),
+    )
 }
 
 /// Returns the last value of a parameter of the query.

@@ -1,6 +1,8 @@
 //! DNS on UDP and TCP: A, AAAA and SRV for `APP.service.ZONE`, from the agent's cache.
-//! Nothing is ever forwarded. docs/dns.md says what real resolvers need, and why.
+//! No query is ever forwarded. docs/dns.md says what real resolvers need, and why.
 
+mod addresses;
+mod names;
 mod target;
 mod udp;
 mod zone;
@@ -54,6 +56,14 @@ impl Settings {
     /// Returns the defaults for showing these apps.
     pub fn of(apps: Vec<String>) -> Self {
         Self { zone: "roster".into(), apps, ttl: Duration::ZERO, truncates: true }
+    }
+
+    /// Returns whether a name is among the apps that are shown, if texts are compared by `equals`.
+    fn shows(&self, name: &str, equals: fn(&str, &str) -> bool) -> bool {
+        self.apps.iter().any(|pattern| match pattern.strip_suffix('*') {
+            Some(beginning) => name.get(..beginning.len()).is_some_and(|it| equals(it, beginning)),
+            None => equals(name, pattern),
+        })
     }
 }
 

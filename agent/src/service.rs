@@ -5,10 +5,13 @@ use std::net::IpAddr;
 
 use roster_client::Registration;
 use roster_registry::limits::{
-    METADATA_BYTES_MAX, METADATA_ENTRIES_MAX, TEXT_BYTES_MAX, TTL_MS_MAX, TTL_MS_MIN, WEIGHT_MAX,
+    METADATA_BYTES_MAX, METADATA_ENTRIES_MAX, PAYLOAD_BYTES_MAX, TEXT_BYTES_MAX, TTL_MS_MAX,
+    TTL_MS_MIN, WEIGHT_MAX,
 };
 use roster_registry::names::{AppName, InstanceId};
 use roster_wire::app::dns_label;
+use roster_wire::consul::Extras;
+use roster_wire::instance::check_tags;
 use serde::{Deserialize, Serialize};
 
 use crate::Settings;
@@ -20,6 +23,9 @@ const ID_BYTES_MAX: usize = 512;
 
 /// Maximum number of checks of one service.
 const CHECKS_MAX: usize = 32;
+
+/// Maximum size of a service's [`Extras`], which leaves room for the address of its host.
+const EXTRAS_BYTES_MAX: usize = PAYLOAD_BYTES_MAX / 4;
 
 /// A service on the agent's host, which becomes one instance. It is healthy while all its checks
 /// pass, and so also without any.
@@ -44,9 +50,11 @@ pub struct Service {
     pub weight: Option<u16>,
     #[serde(default)]
     pub metadata: BTreeMap<String, String>,
-    /// Consul's tags. `key=value` and `key` become entries of the instance's metadata.
     #[serde(default)]
     pub tags: Vec<String>,
+    /// What only Consul's clients give and read.
+    #[serde(default, skip_serializing_if = "Extras::is_empty")]
+    pub consul: Extras,
     #[serde(default, rename = "check", deserialize_with = "checks::valid")]
     pub checks: Vec<Check>,
 }
@@ -69,12 +77,15 @@ impl Service {
         if self.weight.is_some_and(|weight| !(1..=WEIGHT_MAX).contains(&weight)) {
             return Err(format!("weight must be 1 to {WEIGHT_MAX}"));
         }
-        let metadata = self.metadata_with_tags();
-        let bytes: usize = metadata.iter().map(|(key, value)| key.len() + value.len()).sum();
-        if metadata.len() > METADATA_ENTRIES_MAX || bytes > METADATA_BYTES_MAX {
+        let bytes: usize = self.metadata.iter().map(|(key, value)| key.len() + value.len()).sum();
+        if self.metadata.len() > METADATA_ENTRIES_MAX || bytes > METADATA_BYTES_MAX {
             return Err(format!(
-                "metadata and tags may have {METADATA_ENTRIES_MAX} entries and {METADATA_BYTES_MAX} bytes together"
+                "metadata may have {METADATA_ENTRIES_MAX} entries and {METADATA_BYTES_MAX} bytes"
             ));
+        }
+        check_tags(&self.tags).map_err(|why| format!("tags {why}"))?;
+        if self.consul.to_payload().len() > EXTRAS_BYTES_MAX {
+            return Err(format!("tagged addresses may have {EXTRAS_BYTES_MAX} bytes as JSON"));
         }
         if self.checks.len() > CHECKS_MAX {
             return Err(format!("a service may have {CHECKS_MAX} checks"));
@@ -106,31 +117,20 @@ impl Service {
         })
     }
 
-    /// The nodes show each entry of the metadata as a tag, so every tag comes back as it was given.
-    fn metadata_with_tags(&self) -> BTreeMap<String, String> {
-        let mut metadata = self.metadata.clone();
-        for tag in self.tags.iter().filter(|tag| !tag.is_empty()) {
-            let is_free = |(key, value): &(&str, &str)| {
-                !key.is_empty()
-                    && !value.is_empty()
-                    && metadata.get(*key).is_none_or(|it| it == value)
-            };
-            let (key, value) = tag.split_once('=').filter(is_free).unwrap_or((tag, ""));
-            metadata.entry(key.into()).or_insert_with(|| value.into());
-        }
-        metadata
-    }
-
     /// Returns the instance's record, without its health and its session.
     pub(crate) fn registration(&self, host: &Settings) -> Registration {
+        let ip = self.ip.clone().unwrap_or_else(|| host.ip.clone());
+        let node_address = Some(host.ip.clone()).filter(|it| *it != ip);
         Registration {
-            ip: self.ip.clone().unwrap_or_else(|| host.ip.clone()),
+            ip,
             port: self.port,
             hostname: host.name.clone(),
             version: self.version.clone(),
             zone: if self.zone.is_empty() { &host.zone } else { &self.zone }.clone(),
             weight: Some(self.weight.unwrap_or(1)),
-            metadata: self.metadata_with_tags(),
+            metadata: self.metadata.clone(),
+            tags: self.tags.clone(),
+            payload: Extras { node_address, ..self.consul.clone() }.to_payload(),
             ..Registration::default()
         }
     }

@@ -29,7 +29,7 @@ def test_no_call_through_traefik_fails_in_a_rollout_with_default_settings(cluste
         (programs.folder / str(port)).mkdir()
         programs.file(f"{port}/page", str(port))
         server = [sys.executable, "-m", "http.server", "--bind=127.0.0.1", f"--directory={port}", port]
-        rule = "--metadata=traefik.http.routers.web.rule=PathPrefix(`/`)"
+        rule = "--tag=traefik.http.routers.web.rule=PathPrefix(`/`)"
         started = programs.roster("run", "web", f"--port={port}", f"--check=http://127.0.0.1:{port}/page", rule, "--", *server)
         wait_until(f"Traefik calls {port}", lambda: fetch(page) == str(port))
         return started
@@ -62,7 +62,7 @@ def test_nginx_leaves_and_returns_everywhere_when_it_is_frozen_killed_and_restar
     nginx = programs.nginx("web", f"server {{ listen 127.0.0.1:{port}; return 200 hello; }}")
     run = [
         "run", "web", "--hostname=one", f"--port={port}", f"--check=http://127.0.0.1:{port}/health", "--check-interval=500ms",
-        "--metadata=traefik.http.routers.web.rule=PathPrefix(`/`)", "--", *nginx,
+        "--tag=traefik.http.routers.web.rule=PathPrefix(`/`)", "--", *nginx,
     ]  # fmt: skip
     instance = f"web-{port}@one"
 

@@ -19,6 +19,7 @@ PATIENCE = 120
 
 APPS = ["pay", "ORDERS", "Cart"]
 METADATA = {"blue": "", "Zone": "a", "build": "47"}
+TAGS = ["blue", "Zone=a", "build=47"]
 STATES = ["passing", "critical", "warning", "any"]
 PARAMETERS = """
     passing passing=1 passing=true passing=True passing=false passing=False passing=0
@@ -64,15 +65,15 @@ def change(chance, consul, roster, live):
     live.add(name)
     ip, port, weight = f"127.0.0.{chance.randrange(1, 9)}", chance.randrange(1, 9999), chance.randrange(1, 4)
     metadata = dict(sorted(chance.sample(list(METADATA.items()), chance.randrange(4))))
+    tags = chance.sample(TAGS, chance.randrange(4))
     is_drained = chance.random() < 0.3
-    write(roster, "PUT", path, {"ip": ip, "port": port, "weight": weight, "metadata": metadata, "ttl": "1h"})
+    write(roster, "PUT", path, {"ip": ip, "port": port, "weight": weight, "metadata": metadata, "tags": tags, "ttl": "1h"})
     if is_drained:
         write(roster, "PUT", f"{path}/override", {"state": "draining"})
     else:
         call(roster, "DELETE", f"{path}/override")
     service = {
-        "ID": name, "Service": app, "Address": ip, "Port": port, "Meta": metadata,
-        "Tags": [f"{key}={value}" if value else key for key, value in metadata.items()],
+        "ID": name, "Service": app, "Address": ip, "Port": port, "Meta": metadata, "Tags": tags,
         "Weights": {"Passing": weight, "Warning": weight},
     }
     check = {
@@ -86,7 +87,7 @@ def question(chance):
     app = chance.choice([str.lower, str.upper, str])(chance.choice([*APPS, "missing"]))
     path = chance.choice([
         f"health/service/{app}", f"health/service/{app}", f"catalog/service/{app}", f"health/checks/{app}",
-        f"health/state/{chance.choice(STATES)}", "catalog/services", "catalog/nodes",
+        f"health/state/{chance.choice(STATES)}", "catalog/services", "catalog/nodes", f"catalog/node/{app}-1", f"health/node/{app}-1",
     ])
     chosen = {parameter.split("=")[0]: parameter for parameter in chance.sample(PARAMETERS, chance.randrange(3))}
     return f"/v1/{path}?{'&'.join(chosen.values())}"

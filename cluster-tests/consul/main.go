@@ -50,7 +50,7 @@ func check(address string) error {
 }
 
 func lists(roster node, client *api.Client) error {
-	record := `{"ip":"10.0.0.1","port":8080,"ttl":"1h","weight":3,"metadata":{"traefik.enable":"true","blue":""}}`
+	record := `{"ip":"10.0.0.1","port":8080,"ttl":"1h","weight":3,"tags":["blue","traefik.enable=true"],"metadata":{"build":"47"}}`
 	for _, id := range []string{"a", "b", "c"} {
 		if err := roster.call("PUT", "/v1/apps/cart/instances/"+id, record); err != nil {
 			return err
@@ -84,7 +84,7 @@ func lists(roster node, client *api.Client) error {
 		return err
 	}
 	if len(passing) != 1 || passing[0].Service.Address != "10.0.0.1" || passing[0].Service.Port != 8080 ||
-		passing[0].Service.Weights.Passing != 3 || passing[0].Service.Meta["traefik.enable"] != "true" {
+		passing[0].Service.Weights.Passing != 3 || passing[0].Service.Meta["build"] != "47" {
 		return fmt.Errorf("passing: %+v", passing)
 	}
 	flat, _, err := client.Catalog().Service("cart", "red", nil)

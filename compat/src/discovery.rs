@@ -40,6 +40,13 @@ impl Apps {
         }
     }
 
+    pub fn covers(&self, app: &AppName) -> bool {
+        match self {
+            Self::One(one) => one == app,
+            Self::Readable(names) => names.covers(app.as_str()),
+        }
+    }
+
     /// Returns the apps. An unknown app yields an empty list instead of an error, because after an
     /// error clients would keep using their last list, with instances that are gone.
     pub fn of<'a>(

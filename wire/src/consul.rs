@@ -1,10 +1,14 @@
 //! Reads of Consul's catalogue and health checks, which both the nodes and an agent answer.
 
+mod extras;
+mod members;
 mod messages;
 
 use std::time::Duration;
 
+pub use extras::{Extras, TaggedAddress, Weights};
 use http::HeaderName;
+pub use members::{AgentSelf, MemberEntry};
 pub use messages::*;
 
 use crate::discovery::{Member, push_item};
@@ -22,7 +26,7 @@ pub const SETTLES_IN: Duration = Duration::from_secs(4);
 const WAIT: Millis = Millis(5 * 60 * 1000);
 const WAIT_MAX: Millis = Millis(10 * 60 * 1000);
 
-/// Maximum number of tags in a query. Each is compared with all metadata of each instance.
+/// Maximum number of tags in a query. Each is compared with all tags of each instance.
 const TAGS_MAX: usize = 16;
 
 /// The metadata key of the instances of Sentinel's transports.
@@ -116,11 +120,11 @@ impl Selection {
     /// `is_whole` says that the service is one app. Otherwise it may be `pay` for Sentinel and `PAY`
     /// for Eureka, and only the latter takes its calls.
     pub fn matches(&self, member: &Member<'_>, is_whole: bool) -> bool {
-        let metadata = member.instance.profile.metadata();
-        let tags = || metadata.map(|own| tag(own).to_lowercase());
+        let profile = &member.instance.profile;
+        let has = |wanted: &String| profile.tags().iter().any(|own| own.to_lowercase() == *wanted);
         (!self.passing || status(member) == "passing")
-            && (is_whole || metadata.get(OF_TRANSPORTS).is_none())
-            && self.tags.iter().all(|wanted| tags().any(|own| own == *wanted))
+            && (is_whole || profile.metadata().get(OF_TRANSPORTS).is_none())
+            && self.tags.iter().all(has)
     }
 }
 

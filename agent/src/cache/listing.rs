@@ -10,6 +10,7 @@ use roster_client::{Health, HealthStatus, Registration, Revision};
 use roster_registry::catalog::{Instance, State};
 use roster_registry::instance_profile::Profile;
 use roster_registry::names::{AppName, InstanceId, SessionId};
+use roster_wire::consul::Extras;
 use roster_wire::instance::{InstanceView, service_id};
 use serde::{Deserialize, Serialize};
 
@@ -37,6 +38,8 @@ impl From<InstanceView> for Listed {
             hostname: view.hostname,
             weight: view.weight,
             metadata: Arc::new(view.metadata.iter().map(|(k, v)| (k.into(), v.into())).collect()),
+            tags: view.tags,
+            payload: Some(view.payload.0).filter(|it| Extras::are_in(it)).unwrap_or_default(),
             health: view.health.map(Health::from).unwrap_or_default(),
             ..Profile::default()
         };
@@ -69,6 +72,8 @@ fn profile_of(record: &Registration) -> Profile {
         hostname: record.hostname.as_str().into(),
         weight: record.weight.unwrap_or(1),
         metadata: Arc::new(record.metadata.iter().map(|(k, v)| (k.into(), v.into())).collect()),
+        tags: record.tags.iter().map(Into::into).collect(),
+        payload: record.payload.clone(),
         health: record.health.clone(),
         ..Profile::default()
     }

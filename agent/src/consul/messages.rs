@@ -4,23 +4,27 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use roster_client::{Health, HealthStatus};
 use roster_registry::duration::Span;
+use roster_wire::consul::{Extras, TaggedAddress, Weights};
 use serde::de::DeserializeOwned;
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
 
-use crate::checks::Monitor;
-use crate::host::Entry;
 use crate::{Check, Service};
 
 /// Consul's timeout of a check.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Fields of a service and of a check that are accepted and have no effect.
-const IGNORED_OF_SERVICE: [&str; 6] =
-    ["TaggedAddresses", "EnableTagOverride", "Locality", "Namespace", "Partition", "Token"];
-const IGNORED_OF_CHECK: [&str; 6] =
-    ["Notes", "DisableRedirects", "FailuresBeforeWarning", "Namespace", "Partition", "Token"];
+const IGNORED_OF_SERVICE: [&str; 4] = ["Locality", "Namespace", "Partition", "Token"];
+const IGNORED_OF_CHECK: [&str; 7] = [
+    "OutputMaxSize",
+    "ServiceID",
+    "DisableRedirects",
+    "FailuresBeforeWarning",
+    "Namespace",
+    "Partition",
+    "Token",
+];
 
 /// The fields of an object that are not taken yet, by their names in lower case.
 pub(super) struct Fields(BTreeMap<String, (String, Value)>);
@@ -61,9 +65,14 @@ impl Fields {
         Ok(Some(span).filter(|span| !span.0.is_zero()))
     }
 
-    fn refuse(&self, names: &[&str], why: &str) -> Result<(), String> {
-        let given = names.iter().find(|name| self.0.contains_key(&name.to_lowercase()));
-        given.map_or(Ok(()), |name| Err(format!("{name}: {why}")))
+    /// Takes fields that may only have zero values, at any depth.
+    fn refuse(&mut self, names: &[&str], why: &str) -> Result<(), String> {
+        let mut is_given =
+            |name: &str| self.0.remove(&name.to_lowercase()).is_some_and(|it| !is_blank(&it.1));
+        names
+            .iter()
+            .find(|name| is_given(name))
+            .map_or(Ok(()), |name| Err(format!("{name}: {why}")))
     }
 
     pub fn end(mut self, ignored: &[&str]) -> Result<(), String> {
@@ -86,10 +95,18 @@ fn is_zero(value: &Value) -> bool {
     }
 }
 
+fn is_blank(value: &Value) -> bool {
+    value.as_object().map_or_else(|| is_zero(value), |fields| fields.values().all(is_blank))
+}
+
 /// Parses the body of `agent/service/register`.
 pub(super) fn service(mut fields: Fields) -> Result<Service, String> {
     fields.refuse(&["Kind", "Connect", "Proxy"], "Roster has no service mesh")?;
-    let mut weights = Fields::of(fields.take("Weights")?.unwrap_or_default());
+    let weights = fields.take("Weights")?.map(Fields::of).map(weights).transpose()?;
+    let addresses: BTreeMap<String, Map<_, _>> =
+        fields.take("TaggedAddresses")?.unwrap_or_default();
+    let addresses =
+        addresses.into_iter().map(|(tag, it)| Ok((tag, tagged_address(Fields::of(it))?)));
     let one = fields.take::<Map<_, _>>("Check")?;
     let more = fields.take::<Vec<Map<_, _>>>("Checks")?.unwrap_or_default();
     let checks = one.into_iter().chain(more).map(Fields::of).filter(|check| !check.0.is_empty());
@@ -98,15 +115,33 @@ pub(super) fn service(mut fields: Fields) -> Result<Service, String> {
         id: fields.take("ID")?,
         ip: fields.take("Address")?,
         port: fields.take("Port")?.unwrap_or_default(),
-        weight: weights.take("Passing")?,
+        weight: weights.map(Weights::of_instance),
         metadata: fields.take("Meta")?.unwrap_or_default(),
         tags: fields.take("Tags")?.unwrap_or_default(),
+        consul: Extras {
+            node_address: None,
+            tagged_addresses: addresses.collect::<Result<_, String>>()?,
+            weights: weights.filter(|it| [it.passing, it.warning] != [it.of_instance(); 2]),
+            enable_tag_override: fields.take("EnableTagOverride")?.unwrap_or_default(),
+        },
         checks: checks.map(check).collect::<Result<_, _>>()?,
         ..Service::default()
     };
     fields.end(&IGNORED_OF_SERVICE)?;
     service.validate()?;
     Ok(service)
+}
+
+fn weights(mut fields: Fields) -> Result<Weights, String> {
+    let (passing, warning) = (fields.take("Passing")?, fields.take("Warning")?);
+    fields.end(&[])?;
+    Ok(Weights { passing: passing.unwrap_or(1), warning: warning.unwrap_or(0) })
+}
+
+fn tagged_address(mut fields: Fields) -> Result<TaggedAddress, String> {
+    let (address, port) = (fields.take("Address")?, fields.take("Port")?);
+    fields.end(&[])?;
+    Ok(TaggedAddress { address: address.unwrap_or_default(), port: port.unwrap_or_default() })
 }
 
 /// Parses the body of `agent/check/register` into the id of a service and its check.
@@ -130,6 +165,7 @@ fn check(mut fields: Fields) -> Result<Check, String> {
     let check = Check {
         id: fields.take("CheckID")?.or(fields.take("ID")?),
         name: fields.take("Name")?,
+        notes: fields.take("Notes")?.unwrap_or_default(),
         http: fields.take("HTTP")?,
         method: fields.take("Method")?,
         headers: headers.into_iter().map(|(name, values)| (name, values.join(", "))).collect(),
@@ -162,44 +198,4 @@ pub(super) fn passes(status: &str) -> Result<bool, String> {
         "critical" => Ok(false),
         _ => Err(format!("Status {status:?} is not passing, warning or critical")),
     }
-}
-
-/// Returns a service as `agent/services` lists it.
-pub(super) fn service_view(service: &Service) -> Value {
-    let weight = service.weight.unwrap_or(1);
-    json!({
-        "ID": service.id(),
-        "Service": service.name,
-        "Address": service.ip.as_deref().unwrap_or_default(),
-        "Port": service.port,
-        "Tags": service.tags,
-        "Meta": service.metadata,
-        "Weights": {"Passing": weight, "Warning": weight},
-        "EnableTagOverride": false,
-        "Datacenter": "dc1",
-    })
-}
-
-/// Returns the checks of a service by their ids, as `agent/checks` lists them.
-pub(super) fn check_views(entry: &Entry, node: &str) -> Vec<(String, Value)> {
-    let service = &entry.service;
-    let view = |(id, health): (String, Health)| {
-        let name = entry.monitors.get(&id).and_then(|it| it.check.name.as_ref()).unwrap_or(&id);
-        let view = json!({
-            "Node": node,
-            "CheckID": id,
-            "Name": name,
-            "Status": if health.status == HealthStatus::Healthy { "passing" } else { "critical" },
-            "Notes": "",
-            "Output": health.detail,
-            "ServiceID": service.id(),
-            "ServiceName": service.name,
-            "ServiceTags": service.tags,
-        });
-        (id, view)
-    };
-    let checks = entry.monitors.iter().map(|(id, it)| (id.clone(), Monitor::health(it)));
-    let maintenance =
-        entry.forced.clone().map(|it| (format!("_service_maintenance:{}", service.id()), it));
-    checks.chain(maintenance).map(view).collect()
 }

@@ -14,7 +14,6 @@ use roster_registry::names::AppName;
 use roster_wire::consul::{
     Form, INDEX, Indexes, KNOWN_LEADER, LAST_CONTACT, Query, Selection, Service,
 };
-use roster_wire::discovery::{Endpoint, Member};
 use tokio::time::Instant;
 
 use super::{Refusal, bad_request};
@@ -105,14 +104,12 @@ fn index(listing: &Listing) -> u64 {
 
 fn encode(listing: &Listing, form: Form, selection: &Selection) -> Bytes {
     let is_whole = listing.apps.values().filter(|instances| !instances.is_empty()).count() == 1;
-    let mut list = Vec::new();
+    let (indexes, mut list) = (Indexes::new(listing.began_after), Vec::new());
     for (app, instances) in &listing.apps {
         for (id, listed) in instances {
-            let Some(endpoint) = Endpoint::of(&listed.instance) else { continue };
-            let member =
-                Member { app, id, instance: &listed.instance, state: listed.state, endpoint };
-            if selection.matches(&member, is_whole) {
-                form.push(&mut list, Service::new(member, Indexes::new(listing.began_after)));
+            let service = Service::of((app, id), &listed.instance, listed.state, indexes);
+            if let Some(service) = service.filter(|it| selection.matches(&it.member, is_whole)) {
+                form.push(&mut list, service);
             }
         }
     }

@@ -15,20 +15,21 @@ use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt, Shared, WeakShared};
 use http::{StatusCode, Uri};
 use parking_lot::Mutex;
-use roster_client::{Call, Client, Error};
+use roster_client::{Call, Client, Error, path};
 use roster_wire::consul::{INDEX, KNOWN_LEADER, LAST_CONTACT, Query};
 use roster_world::wall_ms;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::Refusal;
 use super::reads::{self, query};
+use super::{Refusal, bad_request};
 use crate::Agent;
 use crate::connections::Outbox;
 use crate::store::ANSWERS;
 
-const PATHS: [&str; 5] = [
+const PATHS: [&str; 6] = [
+    "/v1/agent/members",
     "/v1/catalog/services",
     "/v1/catalog/nodes",
     "/v1/catalog/datacenters",
@@ -49,10 +50,13 @@ const WAIT_WITHOUT_NODES: Duration = Duration::from_secs(2);
 /// Maximum number of different blocking queries at the nodes, beyond which they do not block.
 const POLLS_MAX: usize = 32;
 
+/// Maximum number of last answers beyond which those about a node are not kept.
+const KEPT_MAX: usize = 64;
+
 type Asking = BoxFuture<'static, Result<Answer, Error>>;
 
 /// The path and the index of a blocking query, and whether it is `consistent`.
-type Question = (&'static str, u64, bool);
+type Question = (String, u64, bool);
 
 struct Relay {
     agent: Agent,
@@ -63,7 +67,7 @@ struct Relay {
     /// The blocking queries at the nodes.
     polls: Mutex<BTreeMap<Question, WeakShared<Asking>>>,
     /// The other requests, by their path and whether they are `consistent`.
-    requests: Mutex<BTreeMap<(&'static str, bool), Arc<Requests>>>,
+    requests: Mutex<BTreeMap<(String, bool), Arc<Requests>>>,
     outbox: Arc<Outbox>,
 }
 
@@ -96,11 +100,21 @@ pub(super) fn router(agent: &Agent, outbox: Arc<Outbox>) -> Router {
     });
     let keeping = relay.clone();
     agent.keep(ANSWERS, relay.changed.clone(), move |_| keeping.kept.lock().clone());
-    let route = |router: Router<_>, path| {
+    let route = |router: Router<_>, path: &'static str| {
         router.route(path, get(move |State(relay), uri| read(relay, path, uri)))
     };
-    let router = PATHS.into_iter().fold(Router::new(), route);
-    router.route("/v1/health/state/{state}", get(checks)).with_state(relay)
+    let of_node = |kind| get(move |State(relay), Path(name), uri| node(relay, kind, name, uri));
+    PATHS
+        .into_iter()
+        .fold(Router::new(), route)
+        .route("/v1/health/state/{state}", get(checks))
+        .route("/v1/catalog/node/{name}", of_node("catalog"))
+        .route("/v1/health/node/{name}", of_node("health"))
+        .with_state(relay)
+}
+
+async fn node(relay: Arc<Relay>, kind: &str, name: String, uri: Uri) -> Result<Response, Refusal> {
+    read(relay, &path(&["v1", kind, "node", &name]).map_err(bad_request)?, uri).await
 }
 
 async fn checks(
@@ -118,7 +132,7 @@ async fn checks(
     read(relay, path, uri).await
 }
 
-async fn read(relay: Arc<Relay>, path: &'static str, uri: Uri) -> Result<Response, Refusal> {
+async fn read(relay: Arc<Relay>, path: &str, uri: Uri) -> Result<Response, Refusal> {
     let Query { index, wait, is_consistent, .. } = query(&uri)?;
     let wait = if wait.is_zero() { WAIT_MAX } else { wait.min(WAIT_MAX) };
     let kept = || relay.kept.lock().get(path).cloned();
@@ -167,12 +181,12 @@ impl Relay {
     /// `None` if the client's query is not to block.
     fn poll(
         self: &Arc<Self>,
-        path: &'static str,
+        path: &str,
         index: u64,
         is_consistent: bool,
         wait: Duration,
     ) -> Option<(Shared<Asking>, bool)> {
-        let (mut polls, key) = (self.polls.lock(), (path, index, is_consistent));
+        let (mut polls, key) = (self.polls.lock(), (path.into(), index, is_consistent));
         polls.retain(|_, poll| poll.upgrade().is_some_and(|it| it.peek().is_none()));
         if let Some(running) = polls.get(&key).and_then(WeakShared::upgrade) {
             return Some((running, false));
@@ -180,36 +194,37 @@ impl Relay {
         if index == 0 || polls.len() >= POLLS_MAX {
             return None;
         }
-        let poll = self.clone().ask(path, Some((index, wait)), is_consistent).boxed().shared();
+        let poll =
+            self.clone().ask(path.into(), Some((index, wait)), is_consistent).boxed().shared();
         polls.extend(poll.downgrade().map(|weak| (key, weak)));
         Some((poll, true))
     }
 
     /// Returns the answer to a request that has begun after this call, and so has all earlier writes.
-    async fn request(
-        self: &Arc<Self>,
-        path: &'static str,
-        is_consistent: bool,
-    ) -> Result<Answer, Error> {
-        let requests = self.requests.lock().entry((path, is_consistent)).or_default().clone();
+    async fn request(self: &Arc<Self>, path: &str, is_consistent: bool) -> Result<Answer, Error> {
+        let requests = {
+            let mut all = self.requests.lock();
+            all.retain(|_, requests| Arc::strong_count(requests) > 1);
+            all.entry((path.into(), is_consistent)).or_default().clone()
+        };
         let next = requests.begun.load(Ordering::Relaxed);
         let mut last = requests.last.lock().await;
         if let Some((_, answer)) = last.as_ref().filter(|(number, _)| *number >= next) {
             return answer.clone();
         }
         let number = requests.begun.fetch_add(1, Ordering::Relaxed);
-        last.insert((number, self.clone().ask(path, None, is_consistent).await)).1.clone()
+        last.insert((number, self.clone().ask(path.into(), None, is_consistent).await)).1.clone()
     }
 
     /// No other parameter changes these answers. With `stale`, a query would stay at a node that is cut
     /// off; without a leader, it gets old data anyway.
     async fn ask(
         self: Arc<Self>,
-        path: &'static str,
+        path: String,
         blocks: Option<(u64, Duration)>,
         is_consistent: bool,
     ) -> Result<Answer, Error> {
-        let call = Call::get(path.into()).query("consistent", is_consistent);
+        let call = Call::get(path.clone()).query("consistent", is_consistent);
         let answer = match blocks {
             Some((index, wait)) => {
                 let until = Instant::now() + wait;
@@ -239,12 +254,10 @@ impl Relay {
         if wakes && !self.agent.0.cache.catch_up().await {
             return Err(Error::Background("the cache has not got the change yet".into()));
         }
-        if self
-            .kept
-            .lock()
-            .insert(path.into(), answer.clone())
-            .is_none_or(|old| old.body != answer.body)
-        {
+        let mut kept = self.kept.lock();
+        let has_room =
+            kept.len() < KEPT_MAX || kept.contains_key(&path) || !path.contains("/node/");
+        if has_room && kept.insert(path, answer.clone()).is_none_or(|old| old.body != answer.body) {
             self.changed.notify_one();
         }
         Ok(answer)

@@ -1,17 +1,16 @@
-//! `/v1/agent/…`: the services and checks of this host. An id may have slashes, which clients do
+//! The writes of `/v1/agent/…`: the services and checks of this host. An id may have slashes, which clients do
 //! not escape.
 
+use axum::Router;
 use axum::extract::{Path, State};
-use axum::routing::{get, put};
-use axum::{Json, Router};
+use axum::routing::put;
 use bytes::Bytes;
 use http::{StatusCode, Uri};
 use roster_client::{Error, Health, HealthStatus};
-use serde_json::{Map, Value, json};
 use tokio::sync::oneshot;
 
-use super::messages::{self, Fields, check_views, passes, service_view};
-use super::{Refusal, bad_request, parameter};
+use super::messages::{self, Fields, passes};
+use super::{Refusal, bad_request, parameter, unknown};
 use crate::host::{Host, Origin};
 use crate::store::STATE;
 use crate::{Agent, Check, Service};
@@ -21,13 +20,9 @@ const SERVICES_MAX: usize = 10_000;
 
 pub(super) fn router(agent: &Agent) -> Router {
     Router::new()
-        .route("/v1/agent/self", get(describe))
-        .route("/v1/agent/services", get(services))
-        .route("/v1/agent/service/{*id}", get(service))
         .route("/v1/agent/service/register", put(register))
         .route("/v1/agent/service/deregister/{*id}", put(deregister))
         .route("/v1/agent/service/maintenance/{*id}", put(maintenance))
-        .route("/v1/agent/checks", get(checks))
         .route("/v1/agent/check/register", put(register_check))
         .route("/v1/agent/check/deregister/{*id}", put(deregister_check))
         .with_state(agent.clone())
@@ -46,53 +41,6 @@ pub(super) fn reports(agent: &Agent) -> Router {
         .route("/v1/agent/check/warn/{*id}", report(true))
         .route("/v1/agent/check/fail/{*id}", report(false))
         .with_state(agent.clone())
-}
-
-async fn describe(State(agent): State<Agent>) -> Json<Value> {
-    let host = &agent.0.settings;
-    Json(json!({
-        "Config": {"Datacenter": "dc1", "NodeName": host.name, "Server": false},
-        "Member": {"Name": host.name, "Addr": host.ip},
-    }))
-}
-
-/// Ignoring a filter would list what the client wants left out, and perhaps then removes.
-fn refuse_filter(uri: &Uri) -> Result<(), Refusal> {
-    let filter = parameter(uri, "filter").filter(|filter| !filter.is_empty());
-    filter.map_or(Ok(()), |_| Err(bad_request("filter is not supported")))
-}
-
-async fn services(
-    State(agent): State<Agent>,
-    uri: Uri,
-) -> Result<Json<Map<String, Value>>, Refusal> {
-    refuse_filter(&uri)?;
-    let host = agent.0.host.lock();
-    Ok(Json(host.services.iter().map(|(id, it)| (id.clone(), service_view(&it.service))).collect()))
-}
-
-async fn service(
-    State(agent): State<Agent>,
-    Path(id): Path<String>,
-) -> Result<Json<Value>, Refusal> {
-    let host = agent.0.host.lock();
-    Ok(Json(service_view(&host.services.get(&id).ok_or_else(|| unknown("service", &id))?.service)))
-}
-
-async fn checks(State(agent): State<Agent>, uri: Uri) -> Result<Json<Map<String, Value>>, Refusal> {
-    refuse_filter(&uri)?;
-    let host = agent.0.host.lock();
-    Ok(Json(
-        host.services.values().flat_map(|it| check_views(it, &agent.0.settings.name)).collect(),
-    ))
-}
-
-/// Spring Cloud Consul registers again if the text is this one.
-fn unknown(what: &str, id: &str) -> Refusal {
-    (
-        StatusCode::NOT_FOUND,
-        format!("Unknown {what} ID {id:?}. Register it with this agent first\n"),
-    )
 }
 
 /// Returns a service that a client may change, with an id in each of its checks.

@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use roster_registry::instance_profile::PackedProfile;
+use roster_wire::consul::Extras;
 
 use crate::service::is_host_name;
 
@@ -23,13 +24,21 @@ pub(super) enum Host {
 
 impl Target {
     pub fn of(profile: &PackedProfile) -> Option<Self> {
-        let ip = profile.ip();
-        let host = match ip.parse::<IpAddr>() {
-            Ok(ip) if ip.is_unspecified() => return None,
-            Ok(ip) => Host::Ip(ip.to_canonical()),
-            Err(_) if is_host_name(ip) => Host::Name(ip.to_ascii_lowercase()),
-            Err(_) => return None,
-        };
-        Some(Self { host, port: profile.port().try_into().unwrap_or(0), weight: profile.weight() })
+        let weight = Extras::of(profile.payload()).weights_at(profile.weight()).passing;
+        Some(Self {
+            host: Host::of(profile.ip())?,
+            port: profile.port().try_into().unwrap_or(0),
+            weight,
+        })
+    }
+}
+
+impl Host {
+    /// Returns `None` for an address that nobody could call.
+    pub fn of(address: &str) -> Option<Self> {
+        match address.parse::<IpAddr>() {
+            Ok(ip) => (!ip.is_unspecified()).then(|| Self::Ip(ip.to_canonical())),
+            Err(_) => is_host_name(address).then(|| Self::Name(address.to_ascii_lowercase())),
+        }
     }
 }

@@ -1,18 +1,21 @@
 //! Turns queries into answers. It knows no sockets.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::sync::Arc;
+use std::net::IpAddr;
+use std::sync::{Arc, OnceLock};
 
-use hickory_proto::op::{Edns, Message, OpCode, Query, ResponseCode};
-use hickory_proto::rr::rdata::{NS, SOA, SRV};
+use hickory_proto::op::{Edns, Message, OpCode, ResponseCode};
+use hickory_proto::rr::rdata::{CNAME, NS, SOA, SRV};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
 use prometheus_client::metrics::counter::Counter;
+use roster_registry::instance_profile::PackedProfile;
 use roster_registry::names::AppName;
 use roster_wire::app::dns_label;
 
 use super::Settings;
+use super::addresses::{Addresses, Found};
+use super::names::Node;
 use super::target::{Host, Target};
 use crate::cache::{Cache, Listing, Need, View};
 use crate::service::is_host_name;
@@ -43,6 +46,9 @@ const ADDRESS_TTL: u32 = 24 * 60 * 60;
 /// Maximum length of a zone, so that every name in it fits.
 const ZONE_BYTES_MAX: usize = 128;
 
+/// Maximum number of CNAME records in an answer.
+const ALIASES_MAX: usize = 3;
+
 /// The codes by which answers are counted. The last stands for all others.
 const CODES: [(ResponseCode, &str); 4] = [
     (ResponseCode::NoError, "NOERROR"),
@@ -64,6 +70,10 @@ pub struct Zone {
     /// Tells the askers of this agent from those of others, which are all `127.0.0.1`.
     salt: u64,
     cache: Arc<Cache>,
+    /// The name of this host in lower case, and its address.
+    own: (String, Found),
+    hosts: Arc<Addresses>,
+    foreign: Arc<Addresses>,
     answers: [Counter; CODES.len()],
 }
 
@@ -71,16 +81,35 @@ pub struct Zone {
 pub(super) struct Reply {
     bytes: Vec<u8>,
     code: ResponseCode,
-    /// The label of the app for lack of which the answer is SERVFAIL.
-    pub lacks: Option<String>,
+    /// That for lack of which the answer is SERVFAIL, or ends with a CNAME.
+    pub lacks: Option<Lack>,
 }
 
-/// The records of an app, without duplicates.
+/// What an answer may have to wait for: an app by its label, or the addresses of a name.
+pub(super) enum Lack {
+    App(String),
+    Addresses(Arc<Addresses>, String),
+}
+
+/// What one query has waited for, with `None` for what cannot be known, and what it lacks next.
+#[derive(Default)]
+struct Search {
+    apps: BTreeMap<String, Option<View>>,
+    addresses: BTreeMap<String, Option<Found>>,
+    lacks: Option<Lack>,
+}
+
+/// The targets of an app by their tags in lower case. Their records are made at the first question.
+type Tagged = BTreeMap<String, (Vec<Target>, OnceLock<Arc<Records>>)>;
+
+/// The records of a name, without duplicates.
 #[derive(Default)]
 struct Records {
     a: Vec<Data>,
     aaaa: Vec<Data>,
     srv: Vec<Data>,
+    /// Empty if there are addresses, since a name cannot have both.
+    cname: Vec<Data>,
     /// False if no instance may be called.
     exists: bool,
 }
@@ -94,14 +123,22 @@ struct Data {
     glue: Option<IpAddr>,
 }
 
-/// What a name in the zone stands for.
-enum Node {
-    Apex,
-    /// A name that exists only because there are names below it.
-    Empty,
-    Address(IpAddr),
-    /// An app by its label, with the types that this form of its name has.
-    App(String, &'static [RecordType]),
+impl Search {
+    fn app(&mut self, cache: &Cache, label: &str) -> Option<View> {
+        cache.at_once(label).or_else(|| {
+            let fetched = self.apps.get(label).cloned();
+            self.lacks = fetched.is_none().then(|| Lack::App(label.into()));
+            fetched?
+        })
+    }
+
+    fn addresses(&mut self, source: &Arc<Addresses>, name: String) -> Option<Found> {
+        source.at_once(&name).or_else(|| {
+            let fetched = self.addresses.get(&name).cloned();
+            self.lacks = fetched.is_none().then(|| Lack::Addresses(source.clone(), name));
+            fetched?
+        })
+    }
 }
 
 impl Zone {
@@ -127,31 +164,46 @@ impl Zone {
         settings.apps.iter().filter(|app| !app.ends_with('*')).for_each(|app| cache.pin(app));
         let counter =
             |(_, code)| agent.0.counters.dns_answers.get_or_create(&[("code", code)]).clone();
-        Ok(Arc::new(Self { settings, origin, salt, cache, answers: CODES.map(counter) }))
+        let host = &agent.0.settings;
+        Ok(Arc::new(Self {
+            own: (host.name.to_ascii_lowercase(), Host::of(&host.ip).into_iter().collect()),
+            hosts: Addresses::of_hosts(agent, settings.clone()),
+            foreign: Addresses::of_names(agent),
+            answers: CODES.map(counter),
+            settings,
+            origin,
+            salt,
+            cache,
+        }))
     }
 
-    /// Returns whether a name is among the apps that are shown, if texts are compared by `equals`.
-    fn shows(&self, name: &str, equals: fn(&str, &str) -> bool) -> bool {
-        self.settings.apps.iter().any(|pattern| match pattern.strip_suffix('*') {
-            Some(beginning) => name.get(..beginning.len()).is_some_and(|it| equals(it, beginning)),
-            None => equals(name, pattern),
-        })
-    }
-
-    /// Returns the answer to a packet; `None` if it is no query. Waits for the nodes if the cache lacks
-    /// the app, for up to 3 s.
+    /// Returns the answer to a packet; `None` if it is no query. Waits for up to 3 s for each app and
+    /// address that is not known yet.
     pub async fn answer(
         &self,
         packet: &[u8],
         asker: IpAddr,
         transport: Transport,
     ) -> Option<Vec<u8>> {
-        let mut reply = self.answer_at_once(packet, asker, transport)?;
-        if let Some(label) = &reply.lacks {
-            let view = self.cache.get(label, Need::Followed).await;
-            reply = self.reply(packet, asker, transport, |_| view.ok())?;
+        let mut search = Search::default();
+        loop {
+            let mut reply = self.reply(packet, asker, transport, &mut search)?;
+            match reply
+                .lacks
+                .take()
+                .filter(|_| search.apps.len() + search.addresses.len() <= ALIASES_MAX)
+            {
+                Some(Lack::App(label)) => {
+                    let view = self.cache.get(&label, Need::Followed).await;
+                    search.apps.insert(label, view.ok());
+                }
+                Some(Lack::Addresses(source, name)) => {
+                    let found = source.get(&name).await;
+                    search.addresses.insert(name, found);
+                }
+                None => return Some(self.counted(reply)),
+            }
         }
-        Some(self.counted(reply))
     }
 
     pub(super) fn answer_at_once(
@@ -160,7 +212,7 @@ impl Zone {
         asker: IpAddr,
         transport: Transport,
     ) -> Option<Reply> {
-        self.reply(packet, asker, transport, |label| self.cache.at_once(label))
+        self.reply(packet, asker, transport, &mut Search::default())
     }
 
     /// Returns the bytes of an answer that is sent now.
@@ -170,13 +222,12 @@ impl Zone {
         reply.bytes
     }
 
-    /// `find` returns the apps of a label, if they can be known.
     fn reply(
         &self,
         packet: &[u8],
         asker: IpAddr,
         transport: Transport,
-        find: impl FnOnce(&str) -> Option<View>,
+        search: &mut Search,
     ) -> Option<Reply> {
         let header: &[u8; HEADER_BYTES] = packet.first_chunk()?;
         let is_answer = header[2] & 0x80 != 0;
@@ -215,83 +266,91 @@ impl Zone {
         let is_ours = query.query_class == DNSClass::IN
             && !matches!(query.query_type, RecordType::AXFR | RecordType::IXFR)
             && self.origin.zone_of(&query.name);
-        let mut lacks = None;
         if request.version() > 0 {
             answer.metadata.response_code = ResponseCode::BADVERS;
         } else if is_ours {
-            let records = |label: &str| {
-                if dns_label(label).is_none() || !self.shows(label, str::eq_ignore_ascii_case) {
-                    return Some(Arc::default());
-                }
-                let Some(View { listing, old_for }) = find(label) else {
-                    lacks = Some(label.to_owned());
-                    return None;
-                };
-                let records = listing.derived("dns", || self.records(label, &listing));
-                // The app may have got instances since.
-                Some(records).filter(|it| it.exists || old_for.is_none())
+            let wanted =
+                if query.query_type == RecordType::ANY { RecordType::A } else { query.query_type };
+            let asker = hash(&(self.salt, asker));
+            let exists = self.fill(&mut answer, (&query.name, wanted), room, asker, search);
+            answer.metadata.authoritative = exists.is_some();
+            answer.metadata.response_code = match exists {
+                Some(true) => ResponseCode::NoError,
+                Some(false) => ResponseCode::NXDomain,
+                None => ResponseCode::ServFail,
             };
-            self.fill(&mut answer, &query, room, hash(&(self.salt, asker)), records);
+            if exists.is_some() && answer.answers.is_empty() && !answer.metadata.truncation {
+                answer.authorities.push(self.soa());
+            }
             answer.metadata.truncation &= self.settings.truncates && transport == Transport::Udp;
         } else {
             answer.metadata.response_code = ResponseCode::Refused;
         }
         answer.queries.push(query);
+        let lacks = search.lacks.take();
         // The encoder gets no limit, with which it would drop a last record that fits.
         Some(Reply { bytes: answer.to_vec().ok()?, code: answer.metadata.response_code, lacks })
     }
 
-    /// Adds the records for a name in the zone, in at most `room` bytes. `records` returns those of
-    /// a label, if they can be known.
+    /// Adds the records of a name, in at most `room` bytes. Returns whether the name exists; `None` if that
+    /// cannot be known.
     fn fill(
         &self,
         answer: &mut Message,
-        query: &Query,
+        (name, wanted): (&Name, RecordType),
         room: usize,
         asker: u64,
-        records: impl FnOnce(&str) -> Option<Arc<Records>>,
-    ) {
-        let record = |ttl, data| Record::from_rdata(query.name.clone(), ttl, data);
-        let wanted =
-            if query.query_type == RecordType::ANY { RecordType::A } else { query.query_type };
-        let mut exists = true;
-        match self.node(&query.name) {
-            Some(Node::Apex) if wanted == RecordType::SOA => answer.answers.push(self.soa()),
-            Some(Node::Apex) if wanted == RecordType::NS => {
-                answer.answers.push(record(0, RData::NS(NS(self.origin.clone()))));
+        search: &mut Search,
+    ) -> Option<bool> {
+        use RecordType::{A, AAAA};
+        let record = |ttl, data| Record::from_rdata(name.clone(), ttl, data);
+        let mut only = |record: Record| {
+            answer.answers.extend(Some(record).filter(|it| it.record_type() == wanted));
+            Some(true)
+        };
+        let at = |found: Found| {
+            let target = |host: &Host| Target { host: host.clone(), port: 0, weight: 1 };
+            (Arc::new(self.records(&Vec::from_iter(found.iter().map(target)))), &[A, AAAA][..])
+        };
+        let (records, types) = match Node::of(name, &self.origin) {
+            None => return Some(false),
+            Some(Node::Empty) => return Some(true),
+            Some(Node::Apex) if wanted == RecordType::SOA => return only(self.soa()),
+            Some(Node::Apex) => return only(record(0, RData::NS(NS(self.origin.clone())))),
+            Some(Node::Address(ip)) => return only(record(ADDRESS_TTL, ip.into())),
+            Some(Node::App { label, tag, types }) => (self.of_app(&label, tag, search)?, types),
+            Some(Node::Host(host)) if host == self.own.0 => at(self.own.1.clone()),
+            Some(Node::Host(host)) => at(search.addresses(&self.hosts, host)?),
+            Some(Node::Foreign(name)) => at(search.addresses(&self.foreign, name)?),
+        };
+        let ttl = self.settings.ttl.as_secs().min(ADDRESS_TTL.into()) as u32;
+        let takes_alias = types.contains(&A) && [A, AAAA, RecordType::CNAME].contains(&wanted);
+        let alias = records.cname.iter().min_by_key(|it| mix(it.hash ^ asker));
+        if let Some(Data { data: RData::CNAME(target), bytes, .. }) = alias.filter(|_| takes_alias)
+        {
+            let Some(room) = room.checked_sub(*bytes) else {
+                answer.metadata.truncation = true;
+                return Some(true);
+            };
+            answer.answers.push(record(ttl, RData::CNAME(target.clone())));
+            // dnsmasq follows no CNAME. If the target has no address here, other resolvers may find one.
+            if wanted != RecordType::CNAME && answer.answers.len() < ALIASES_MAX {
+                self.fill(answer, (target, wanted), room, asker, search);
             }
-            Some(Node::Address(ip)) if RData::from(ip).record_type() == wanted => {
-                answer.answers.push(record(ADDRESS_TTL, ip.into()));
-            }
-            Some(Node::App(label, types)) => {
-                let Some(records) = records(&label) else {
-                    answer.metadata.response_code = ResponseCode::ServFail;
-                    return;
-                };
-                exists = records.exists;
-                let all = match wanted {
-                    _ if !types.contains(&wanted) => &[][..],
-                    RecordType::A => &records.a,
-                    RecordType::AAAA => &records.aaaa,
-                    _ => &records.srv,
-                };
-                let (mut chosen, room) = choose(all, room, &query.name, asker);
-                fastrand::shuffle(&mut chosen);
-                let ttl = self.settings.ttl.as_secs().min(ADDRESS_TTL.into()) as u32;
-                answer.answers.extend(chosen.iter().map(|it| record(ttl, it.data.clone())));
-                answer.metadata.truncation = chosen.len() < all.len();
-                answer.additionals = glue(&chosen, room);
-            }
-            Some(Node::Apex | Node::Empty | Node::Address(_)) => {}
-            None => exists = false,
+            return Some(true);
         }
-        answer.metadata.authoritative = true;
-        if !exists {
-            answer.metadata.response_code = ResponseCode::NXDomain;
-        }
-        if answer.answers.is_empty() {
-            answer.authorities.push(self.soa());
-        }
+        let all = match wanted {
+            _ if !types.contains(&wanted) => &[][..],
+            A => &records.a,
+            AAAA => &records.aaaa,
+            _ => &records.srv,
+        };
+        let (mut chosen, room) = choose(all, room, name, asker);
+        fastrand::shuffle(&mut chosen);
+        answer.answers.extend(chosen.iter().map(|it| record(ttl, it.data.clone())));
+        answer.metadata.truncation = chosen.len() < all.len();
+        answer.additionals = glue(&chosen, room);
+        Some(records.exists)
     }
 
     /// Its TTL and minimum are 0, so that no resolver keeps the news that something is missing.
@@ -300,37 +359,54 @@ impl Zone {
         Record::from_rdata(self.origin.clone(), 0, RData::SOA(soa))
     }
 
-    /// Returns what a name in the zone stands for; `None` if there is no such name.
-    fn node(&self, name: &Name) -> Option<Node> {
-        use RecordType::{A, AAAA, SRV};
-        let labels = name.iter().take(name.iter().len() - self.origin.iter().len());
-        let labels = labels.map(|label| String::from_utf8(label.to_ascii_lowercase()).ok());
-        let labels: Vec<_> = labels.collect::<Option<_>>()?;
-        let labels: Vec<_> = labels.iter().map(String::as_str).collect();
-        let app = |label: &str, types| Node::App(label.into(), types);
-        // Consul's names may have its datacentre.
-        Some(match labels.strip_suffix(&["dc1"]).unwrap_or(&labels) {
-            [] if labels.is_empty() => Node::Apex,
-            [] | ["service" | "addr" | "_tcp"] | ["_tcp", "service"] => Node::Empty,
-            [hex, "addr"] => Node::Address(address_of(hex)?),
-            [label, "service"] => app(label, &[A, AAAA, SRV]),
-            [label, "_tcp"] | [label, "_tcp", "service"] => app(label.strip_prefix('_')?, &[SRV]),
-            ["_tcp", label, "service"] => app(label, &[]),
-            [port, "_tcp", label, "service"] if port.starts_with('_') => app(label, &[SRV]),
-            _ => return None,
-        })
+    /// Returns the records of an app, or of its instances with a tag; `None` if they cannot be known.
+    fn of_app(
+        &self,
+        label: &str,
+        tag: Option<String>,
+        search: &mut Search,
+    ) -> Option<Arc<Records>> {
+        if dns_label(label).is_none() || !self.settings.shows(label, str::eq_ignore_ascii_case) {
+            return Some(Arc::default());
+        }
+        let View { listing, old_for } = search.app(&self.cache, label)?;
+        let serving = || self.serving(label, &listing);
+        let records = match tag {
+            None => {
+                let all = || self.records(&Vec::from_iter(serving().map(|(target, _)| target)));
+                listing.derived("dns", all)
+            }
+            // All tags are sorted out at once, so that random ones cost nothing.
+            Some(tag) => match listing.derived("dns by tag", || by_tag(serving())).get(&tag) {
+                Some((targets, records)) => {
+                    records.get_or_init(|| self.records(targets).into()).clone()
+                }
+                None => Arc::default(),
+            },
+        };
+        // The app may have got instances since.
+        Some(records).filter(|it| it.exists || old_for.is_none())
     }
 
     /// Apps are never merged: the one in lower case is taken, or else the first.
-    fn records(&self, label: &str, listing: &Listing) -> Records {
-        let shown =
-            listing.apps.iter().filter(|(app, _)| self.shows(app.as_str(), <str as PartialEq>::eq));
+    fn serving<'a>(
+        &self,
+        label: &str,
+        listing: &'a Listing,
+    ) -> impl Iterator<Item = (Target, &'a PackedProfile)> + use<'a> {
+        let shown = listing
+            .apps
+            .iter()
+            .filter(|(app, _)| self.settings.shows(app.as_str(), <str as PartialEq>::eq));
         let instances =
             shown.min_by_key(|(app, _)| app.as_str() != label).map(|(_, it)| it.values());
         let serving = instances.into_iter().flatten().filter(|it| it.state.is_in_service());
-        let targets = Vec::from_iter(serving.filter_map(|it| Target::of(&it.instance.profile)));
+        serving.filter_map(|it| Some((Target::of(&it.instance.profile)?, &it.instance.profile)))
+    }
+
+    fn records(&self, targets: &[Target]) -> Records {
         let mut weights = BTreeMap::<_, u64>::new();
-        for target in &targets {
+        for target in targets {
             *weights.entry((&target.host, target.port)).or_default() += u64::from(target.weight);
         }
         let largest = weights.values().copied().max().unwrap_or_default().max(1);
@@ -342,6 +418,12 @@ impl Zone {
                 let bytes = POINTER_BYTES + RECORD_BYTES + address_bytes(ip);
                 let list = if ip.is_ipv4() { &mut records.a } else { &mut records.aaaa };
                 list.push(Data { data: ip.into(), bytes, hash: hash(&ip), glue: None });
+            }
+            // Addresses are sorted before names.
+            if let Some(name) = last.is_none().then(|| self.name_of(host)).flatten() {
+                let bytes = POINTER_BYTES + RECORD_BYTES + name_bytes(&name);
+                let data = RData::CNAME(CNAME(name));
+                records.cname.push(Data { data, bytes, hash: hash(host), glue: None });
             }
             let Some(name) = self.name_of(host).filter(|_| port > 0) else { continue };
             // HAProxy divides weights by 256, so they use the whole range.
@@ -365,13 +447,16 @@ impl Zone {
     }
 }
 
-fn address_of(hex: &str) -> Option<IpAddr> {
-    let bits = u128::from_str_radix(hex, 16).ok().filter(|_| !hex.starts_with('+'))?;
-    match hex.len() {
-        8 => Some(Ipv4Addr::from_bits(bits.try_into().ok()?).into()),
-        32 => Some(Ipv6Addr::from_bits(bits).into()),
-        _ => None,
+fn by_tag<'a>(serving: impl Iterator<Item = (Target, &'a PackedProfile)>) -> Tagged {
+    let mut tagged = Tagged::new();
+    for (target, profile) in serving {
+        for tag in
+            BTreeSet::from_iter(profile.tags().iter().map(|tag| tag.as_str().to_ascii_lowercase()))
+        {
+            tagged.entry(tag).or_default().0.push(target.clone());
+        }
     }
+    tagged
 }
 
 /// Returns as many records as fit, and the room that is left. If not all fit, an asker gets the same

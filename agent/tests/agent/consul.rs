@@ -92,6 +92,8 @@ async fn wrong_requests_are_refused_with_their_reason_and_change_nothing() {
             "unknown field \"command\"",
         ),
         (register, r#"{"Name":"a","Kind":"connect-proxy"}"#, 400, "no service mesh"),
+        (register, r#"{"Name":"a","Connect":{"Native":true}}"#, 400, "no service mesh"),
+        (register, r#"{"Name":"a","Weights":{"Passing":65536}}"#, 400, "Passing"),
         (register, r#"{"Name":"filed"}"#, 403, "in the agent's file"),
         ("PUT /v1/agent/service/deregister/filed", "", 403, "in the agent's file"),
         ("PUT /v1/agent/service/maintenance/a?enable=true", "", 404, "Unknown service"),
@@ -104,6 +106,21 @@ async fn wrong_requests_are_refused_with_their_reason_and_change_nothing() {
         assert!(answer.0 == status && answer.1.contains(text), "{line} {body}: {answer:?}");
     }
     assert_eq!(local.get("services").await.as_object().map(|all| all.len()), Some(1));
+}
+
+#[apply(simulated)]
+async fn a_read_with_the_hash_of_a_service_waits_for_its_change() {
+    let local = Local::start();
+    local.put("service/register", r#"{"Name":"pay"}"#).await;
+    let hash = local.get("service/pay").await["ContentHash"].clone();
+    let path = format!("service/pay?hash={}", hash.as_str().expect("a text"));
+    assert_eq!(local.get(&format!("{path}&wait=1s")).await["ContentHash"], hash);
+    let changes = async {
+        sleep(Duration::from_secs(1)).await;
+        local.put("service/register", r#"{"Name":"cart"}"#).await;
+        local.put("service/register", r#"{"Name":"pay","Port":80}"#).await;
+    };
+    assert_eq!(tokio::join!(local.get(&path), changes).0["Port"], 80);
 }
 
 #[apply(simulated)]
@@ -153,7 +170,7 @@ async fn ttl_checks_keep_their_results_over_a_restart_but_a_pass_not_for_long() 
     let local = Local::with(with_data_dir(), filed());
     assert_eq!(local.check("service:pay").await, "critical broken");
     assert_eq!(local.check("service:filed").await, "passing fine");
-    assert_eq!(local.check("_service_maintenance:filed").await, "critical disk");
+    assert_eq!(local.get("checks").await["_service_maintenance:filed"]["Notes"], "disk");
     local.agent.stop_for_restart().await;
 
     sleep(Duration::from_secs(60)).await;

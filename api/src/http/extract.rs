@@ -53,7 +53,7 @@ pub(crate) struct DocumentKey {
 pub(crate) struct Session(pub SmolStr);
 
 /// `{host}` of the path.
-pub(crate) struct Host(pub HostName);
+pub struct Host(pub HostName);
 
 /// `{set}` of the path.
 pub(crate) struct Set(pub ShardSetName);

@@ -54,15 +54,15 @@ async fn checked(server: &Server, query: &str) -> Vec<String> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_instance_is_a_service_with_its_metadata_as_tags() {
+async fn an_instance_is_a_service_with_its_tags_and_metadata() {
     let server = Server::new();
-    let record = r#"{"ip":"10.0.0.1","port":8080,"weight":3,"metadata":{"blue":"","traefik.http.routers.pay.rule":"Host(`pay.example`)"}}"#;
+    let record = r#"{"ip":"10.0.0.1","port":8080,"weight":3,"metadata":{"build":"47"},"tags":["blue","traefik.http.routers.pay.rule=Host(`pay.example`)"]}"#;
     put(&server, "pay/instances/a", record).await;
-    insta::assert_snapshot!(server.get(HEALTH).await.text(), @r#"[{"Node":{"ID":"","Node":"a","Address":"10.0.0.1","Datacenter":"dc1","TaggedAddresses":{},"Meta":{},"CreateIndex":1,"ModifyIndex":1},"Service":{"ID":"a","Service":"pay","Address":"10.0.0.1","Port":8080,"Tags":["blue","traefik.http.routers.pay.rule=Host(`pay.example`)"],"Meta":{"blue":"","traefik.http.routers.pay.rule":"Host(`pay.example`)"},"Weights":{"Passing":3,"Warning":3},"EnableTagOverride":false,"Proxy":{"MeshGateway":{},"Expose":{}},"Connect":{},"CreateIndex":1,"ModifyIndex":1},"Checks":[{"Node":"a","CheckID":"service:a","Name":"heartbeat","Status":"passing","Notes":"","Output":"up","ServiceID":"a","ServiceName":"pay","ServiceTags":["blue","traefik.http.routers.pay.rule=Host(`pay.example`)"],"Type":"ttl","Definition":{},"CreateIndex":1,"ModifyIndex":1}]}]"#);
-    insta::assert_snapshot!(server.get("/v1/catalog/service/pay").await.text(), @r#"[{"ID":"","Node":"a","Address":"10.0.0.1","Datacenter":"dc1","TaggedAddresses":{},"NodeMeta":{},"ServiceKind":"","ServiceID":"a","ServiceName":"pay","ServiceAddress":"10.0.0.1","ServicePort":8080,"ServiceTags":["blue","traefik.http.routers.pay.rule=Host(`pay.example`)"],"ServiceMeta":{"blue":"","traefik.http.routers.pay.rule":"Host(`pay.example`)"},"ServiceWeights":{"Passing":3,"Warning":3},"ServiceEnableTagOverride":false,"ServiceProxy":{"MeshGateway":{},"Expose":{}},"ServiceConnect":{},"CreateIndex":1,"ModifyIndex":1}]"#);
+    insta::assert_snapshot!(server.get(HEALTH).await.text(), @r#"[{"Node":{"ID":"","Node":"a","Address":"10.0.0.1","Datacenter":"dc1","TaggedAddresses":null,"Meta":{},"CreateIndex":1,"ModifyIndex":1},"Service":{"ID":"a","Service":"pay","Address":"10.0.0.1","Port":8080,"Tags":["blue","traefik.http.routers.pay.rule=Host(`pay.example`)"],"Meta":{"build":"47"},"Weights":{"Passing":3,"Warning":3},"EnableTagOverride":false,"Proxy":{"MeshGateway":{},"Expose":{}},"Connect":{},"CreateIndex":1,"ModifyIndex":1},"Checks":[{"Node":"a","CheckID":"service:a","Name":"heartbeat","Status":"passing","Notes":"","Output":"up","ServiceID":"a","ServiceName":"pay","ServiceTags":["blue","traefik.http.routers.pay.rule=Host(`pay.example`)"],"Type":"ttl","Definition":{},"CreateIndex":1,"ModifyIndex":1}]}]"#);
+    insta::assert_snapshot!(server.get("/v1/catalog/service/pay").await.text(), @r#"[{"ID":"","Node":"a","Address":"10.0.0.1","Datacenter":"dc1","TaggedAddresses":null,"NodeMeta":{},"ServiceKind":"","ServiceID":"a","ServiceName":"pay","ServiceAddress":"10.0.0.1","ServicePort":8080,"ServiceTags":["blue","traefik.http.routers.pay.rule=Host(`pay.example`)"],"ServiceMeta":{"build":"47"},"ServiceWeights":{"Passing":3,"Warning":3},"ServiceEnableTagOverride":false,"ServiceProxy":{"MeshGateway":{},"Expose":{}},"ServiceConnect":{},"CreateIndex":1,"ModifyIndex":1}]"#);
     insta::assert_snapshot!(server.get(SERVICES).await.text(), @r#"{"pay":["blue","traefik.http.routers.pay.rule=Host(`pay.example`)"]}"#);
     insta::assert_snapshot!(server.get(CHECKS).await.text(), @r#"[{"Node":"a","CheckID":"service:a","Name":"heartbeat","Status":"passing","Notes":"","Output":"up","ServiceID":"a","ServiceName":"pay","ServiceTags":["blue","traefik.http.routers.pay.rule=Host(`pay.example`)"],"Type":"ttl","Definition":{},"CreateIndex":1,"ModifyIndex":1}]"#);
-    insta::assert_snapshot!(server.get("/v1/agent/self").await.text(), @r#"{"Config":{"Datacenter":"dc1"}}"#);
+    insta::assert_snapshot!(server.get("/v1/agent/self").await.text(), @r#"{"Config":{"Datacenter":"dc1","NodeName":"","NodeID":"","Revision":"roster","Server":true,"Version":"1.7.3"},"Member":{"Name":"","Addr":"","Port":0,"Tags":{"dc":"dc1","role":"node"},"Status":1,"ProtocolMin":0,"ProtocolMax":0,"ProtocolCur":0,"DelegateMin":0,"DelegateMax":0,"DelegateCur":0},"Meta":{}}"#);
     insta::assert_snapshot!(server.get("/v1/catalog/datacenters").await.text(), @r#"["dc1"]"#);
     insta::assert_snapshot!(server.get("/v1/status/peers").await.text(), @r#"["127.0.0.1:7501","127.0.0.1:7502"]"#);
     insta::assert_snapshot!(server.get("/v1/status/leader").await.text(), @r#""127.0.0.1:7501""#);
@@ -126,8 +126,8 @@ async fn suspect(server: &Server, id: &str) {
 #[tokio::test(start_paused = true)]
 async fn lists_can_be_restricted_to_instances_with_all_of_some_tags() {
     let server = Server::new();
-    for (id, metadata) in [("a", r#"{"blue":"","zone":"x"}"#), ("b", r#"{"blue":""}"#)] {
-        let record = format!(r#"{{"ip":"10.0.0.1","port":1,"metadata":{metadata}}}"#);
+    for (id, tags) in [("a", r#"["blue","zone=x"]"#), ("b", r#"["blue"]"#)] {
+        let record = format!(r#"{{"ip":"10.0.0.1","port":1,"tags":{tags}}}"#);
         put(&server, &format!("pay/instances/{id}"), &record).await;
     }
     for (query, count) in
@@ -310,6 +310,78 @@ async fn without_a_leader_lists_come_from_memory_unless_the_client_wants_the_lat
     }
 }
 
+/// Opens the session of an agent, and registers on it a service of each app, without a port.
+async fn add_host(server: &Server, name: &str, apps: &[&str]) {
+    let body = json!({"ttl": "1h", "host": {"name": name, "address": "10.0.0.7"}});
+    let session =
+        server.call("POST /v1/sessions", &body.to_string()).await.json()["session"].clone();
+    for app in apps {
+        let record = json!({"ip": "10.0.0.8", "hostname": name, "session": session});
+        put(server, &format!("{app}/instances/{app}-1@{name}"), &record.to_string()).await;
+    }
+}
+
+/// Returns a field of each item of a list.
+async fn each(server: &Server, path: &str, field: &str) -> Value {
+    let list = server.get(path).await.json();
+    list.as_array().expect("a list").iter().map(|item| item[field].clone()).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_host_is_a_node_and_a_member_and_another_instance_only_a_node() {
+    let server = Server::new();
+    add_host(&server, "Busy.example", &["pay"]).await;
+    add_host(&server, "idle", &[]).await;
+    register(&server, "pay/instances/a").await;
+    assert_eq!(
+        each(&server, "/v1/catalog/nodes", "Node").await,
+        json!(["Busy.example", "idle", "a"])
+    );
+    assert_eq!(each(&server, "/v1/agent/members", "Name").await, json!(["Busy.example", "idle"]));
+
+    let busy = server.get("/v1/catalog/node/busy.EXAMPLE").await.json();
+    let service = &busy["Services"]["pay-1"];
+    assert_eq!(
+        json!([busy["Node"]["Address"], service["Address"], service["Port"]]),
+        json!(["10.0.0.7", "10.0.0.8", 0])
+    );
+    assert_eq!(server.get("/v1/catalog/node/idle").await.json()["Services"], json!({}));
+    assert_eq!(server.get("/v1/catalog/node/A").await.json()["Services"]["a"]["Port"], 8080);
+    assert_eq!(server.get("/v1/catalog/node/none").await.text(), "null");
+    assert_eq!(server.get("/v1/health/node/none").await.text(), "[]");
+
+    let checks = "/v1/health/node/busy.example";
+    assert_eq!(each(&server, checks, "CheckID").await, json!(["serfHealth", "service:pay-1"]));
+    let path = format!("{checks}?index={}", index(&server.get(checks).await));
+    let drain = server.call("PUT /v1/hosts/Busy.example/drain", "").map(drop);
+    blocked(&server, &path, register(&server, "pay/instances/b"), drain).await;
+    assert_eq!(each(&server, checks, "Status").await, json!(["critical", "passing", "critical"]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn tags_keep_their_order_and_a_patch_replaces_them() {
+    let (server, path) = (Server::new(), "/v1/apps/pay/instances/a");
+    let tags = async || server.get(path).await.json()["tags"].clone();
+    put(&server, "pay/instances/a", r#"{"ip":"10.0.0.1","port":1,"tags":["b","","A","b"]}"#).await;
+    server.call(&format!("PATCH {path}"), r#"{"weight":2}"#).await;
+    assert_eq!(tags().await, json!(["b", "", "A", "b"]));
+
+    let poll = format!("{SERVICES}?index={}", index(&server.get(SERVICES).await));
+    let line = format!("PATCH {path}");
+    let patch = server.call(&line, r#"{"tags":["c"]}"#).map(drop);
+    assert_eq!(blocked(&server, &poll, async {}, patch).await.json(), json!({"pay": ["c"]}));
+
+    for too_much in [json!(vec!["a"; 257]), json!(["a".repeat(16 * 1024 + 1)])] {
+        for method in ["PUT", "PATCH"] {
+            let body = json!({"tags": too_much}).to_string();
+            let reply = server.call(&format!("{method} {path}"), &body).await;
+            assert_eq!(reply.problem(), (400, "invalid-tags".into()));
+        }
+    }
+    server.call(&line, r#"{"tags":null}"#).await;
+    assert_eq!(tags().await, Value::Null);
+}
+
 /// Unsupported paths answer 500, not 404: Consul's clients log the response text only for status
 /// 500, and some retry a 404 without a pause.
 #[tokio::test(start_paused = true)]
@@ -320,7 +392,7 @@ async fn other_paths_of_consul_say_what_is_there() {
         "GET /v1/agent/services",
         "GET /v1/kv/fabio/config?recurse",
         "PUT /v1/session/create",
-        "GET /v1/health/node/a",
+        "GET /v1/health/connect/a",
         "GET /v1/query",
     ] {
         let (method, path) = line.split_once(' ').expect("a method");

@@ -98,6 +98,18 @@ async fn lists_and_watches_show_what_the_token_may_read() {
     for name in ["OTHERS", "OURS"] {
         let record = json!({"ip": "10.0.0.1", "port": 80});
         server.as_admin(&format!("PUT /v1/apps/{name}/instances/{name}-1"), record).await;
+        let host = json!({"host": {"name": format!("HOST-{name}")}});
+        let agent = server.as_admin("POST /v1/sessions", host).await.json()["session"].take();
+        let record =
+            json!({"ip": "10.0.0.1", "hostname": format!("HOST-{name}"), "session": agent});
+        for app in ["OTHERS", name] {
+            server
+                .as_admin(
+                    &format!("PUT /v1/apps/{app}/instances/{app}@HOST-{name}"),
+                    record.clone(),
+                )
+                .await;
+        }
         server.as_admin(&format!("PUT /v1/apps/{name}-EMPTY"), json!({})).await;
         let set = json!({"workers": name, "apps": [format!("{name}-EMPTY")]});
         server.as_admin(&format!("PUT /v1/shard-sets/{name}"), set).await;
@@ -111,6 +123,7 @@ async fn lists_and_watches_show_what_the_token_may_read() {
     let changes = format!("/v1/changes?index={from}");
     let lists = "/v1/apps /v1/instances /v1/shard-sets /v1/locks /v1/elections /v1/events \
                  /v1/catalog/services /v1/catalog/nodes /v1/health/state/any /v1/health/state/passing \
+                 /v1/agent/members /v1/catalog/node/HOST-OURS /v1/health/node/HOST-OURS \
                  /v1/prometheus/targets /eureka/apps /app/names.json /app/briefinfos.json";
     for path in lists.split_whitespace().chain([changes.as_str()]) {
         // The full answer comes first, so that a cache could give it to the wrong token.
@@ -119,6 +132,7 @@ async fn lists_and_watches_show_what_the_token_may_read() {
         let own = server.call_as(&team, &line, "").await.text();
         assert!(own.contains("OURS") && !own.contains("OTHERS"), "{path}: {own}");
     }
+    assert_eq!(server.call_as(&team, "GET /v1/catalog/node/HOST-OTHERS", "").await.text(), "null");
     assert!(!server.call_as(&team, "GET /eureka/apps/delta", "").await.text().contains("OTHERS"));
     assert_eq!(server.call_as(&team, "GET /eureka/instances/OTHERS-1", "").await.status, 404);
     assert_eq!(server.call_as(&team, "GET /v1/sessions", "").await.status, 403);

@@ -31,6 +31,8 @@ pub const APP: &str = "on-hosts";
 
 const HOSTS: [Host; 2] = [106, 107];
 const TWIN_HOST: Host = 108;
+/// All services have it, and half of the questions ask for it.
+const TAG: &str = "Tagged";
 const AGENT_PORT: u16 = 8500;
 const TTL: Duration = Duration::from_secs(8);
 
@@ -214,7 +216,7 @@ impl Machine {
 
     fn definition(id: &str, port: u16, version: u32, checked: SocketAddr) -> Service {
         let check = json!({"tcp": checked.to_string(), "interval": "500ms"});
-        let service = json!({"name": APP, "id": id, "port": port, "metadata": {"v": version.to_string()}, "check": [check]});
+        let service = json!({"name": APP, "id": id, "port": port, "metadata": {"v": version.to_string()}, "tags": [id, TAG], "check": [check]});
         serde_json::from_value(service).expect("a service")
     }
 
@@ -285,7 +287,7 @@ impl Machine {
     /// Acts as the service that registers itself, only once.
     async fn report(self: Rc<Self>) {
         let client = self.plain_client([(0, address(self.host, AGENT_PORT))]).with_timeout(TTL);
-        let service = json!({"Name": APP, "ID": REPORTING, "Port": 5, "Meta": {"v": "0"}, "Check": {"TTL": "8s"}});
+        let service = json!({"Name": APP, "ID": REPORTING, "Port": 5, "Meta": {"v": "0"}, "Tags": [TAG], "Check": {"TTL": "8s"}});
         while client.at(0).put("/v1/agent/service/register", &service).await.is_err() {
             sleep(ASKED_EVERY).await;
         }
@@ -450,7 +452,8 @@ fn listen(address: SocketAddr) -> AbortOnDropHandle<()> {
 /// Returns the targets of the app in DNS.
 async fn resolve(zone: &Zone) -> Option<Targets> {
     let mut query = Message::query();
-    let name = Name::from_ascii(format!("{APP}.service.roster.")).expect("a name");
+    let name =
+        Name::from_ascii(format!("{}{APP}.service.roster.", any(["", "tagged."]))).expect("a name");
     query.add_query(Query::query(name, RecordType::SRV));
     let answer = zone.answer(&query.to_vec().ok()?, [127, 0, 0, 1].into(), Transport::Tcp).await?;
     let target = |data: &RData| {
@@ -462,7 +465,8 @@ async fn resolve(zone: &Zone) -> Option<Targets> {
 
 /// Returns the same as a client of Consul gets it.
 async fn passing(port: &Client) -> Option<Targets> {
-    let list = port.at(0).get(&format!("/v1/health/service/{APP}?passing")).await.ok()?.json();
+    let path = format!("/v1/health/service/{APP}?passing&tag={}", any(["", TAG]));
+    let list = port.at(0).get(&path).await.ok()?.json();
     let target = |entry: &serde_json::Value| {
         let host = entry["Service"]["Address"].as_str()?.rsplit('.').next()?.parse().ok()?;
         Some((host, entry["Service"]["Port"].as_u64()?.try_into().ok()?))

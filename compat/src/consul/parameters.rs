@@ -17,7 +17,7 @@ roster_api::parameters! {
     ]
     /// Selects instances as Consul does.
     WhichServices [
-        query("tag", several(text()), "Only instances with this tag: a metadata entry as `key=value`, or `key` if the value is empty. If repeated, with all of them."),
+        query("tag", several(text()), "Only instances with this tag, in any case. If repeated, with all of them."),
     ]
     /// Selects the instances whose check passes.
     Passing [

@@ -18,7 +18,7 @@ use http::{HeaderMap, HeaderValue, StatusCode, Uri};
 use roster_api::error::{ApiError, Invalid};
 use roster_api::http::access::Subject;
 use roster_api::http::answer::{Answer, HandlerResult};
-use roster_api::http::extract::{App, LINEARIZABLE_READ, STALE_READ};
+use roster_api::http::extract::{App, Host, LINEARIZABLE_READ, STALE_READ};
 use roster_api::http::query::{counted_query, form_pairs};
 use roster_api::reads::background::YieldTimer;
 use roster_api::reads::lists::ListCache;
@@ -29,19 +29,18 @@ use roster_api::state::Api;
 use roster_api::subscribers::Protocol;
 use roster_registry::catalog::{App as AppEntry, Catalog};
 use roster_registry::events::{Event, EventFilter, Kind};
-use roster_registry::names::{AppName, Revision};
+use roster_registry::names::{AppName, HostName, InstanceKey, Revision};
 use roster_registry::version::Version;
 use roster_wire::consul::{
-    AgentSelf, CheckEntry, DATACENTER, Form, INDEX, Indexes, KNOWN_LEADER, LAST_CONTACT, NodeEntry,
-    Query, SETTLES_IN, Selection, Service, ServiceEntry, status, tag,
+    AgentSelf, CheckEntry, DATACENTER, Form, INDEX, Indexes, KNOWN_LEADER, LAST_CONTACT, Query,
+    SETTLES_IN, Selection, Service, ServiceEntry, status,
 };
 use roster_world::wall_ms;
 use serde::Serialize;
 use tokio::time::{Instant, sleep_until};
 
-use crate::discovery::{
-    Apps, Endpoint, Member, array, cached_lists, instance_count, object, push_item,
-};
+use super::nodes::{Node, encode_members, encode_nodes, may_be_on};
+use crate::discovery::{Apps, array, cached_lists, instance_count, object, push_item};
 
 #[cfg(feature = "openapi")]
 use {
@@ -49,7 +48,7 @@ use {
     roster_api::openapi::refusals::{
         FORBIDDEN, INVALID, NOT_READY, OVERLOADED, READ, Refused, UNAUTHENTICATED,
     },
-    roster_wire::consul::CatalogEntry,
+    roster_wire::consul::{CatalogEntry, MemberEntry, NodeEntry, NodeServices},
 };
 
 /// The header in which Consul's clients send a token.
@@ -91,6 +90,9 @@ pub(crate) fn routes() -> Routes {
         GET "/v1/catalog/services" => services;
         GET "/v1/catalog/service/{app}" => catalog_service;
         GET "/v1/catalog/nodes" => nodes;
+        GET "/v1/catalog/node/{host}" => node;
+        GET "/v1/health/node/{host}" => checks_of_node;
+        GET "/v1/agent/members" => members;
         GET "/v1/catalog/datacenters" => datacenters;
         GET "/v1/agent/self" => agent;
         GET "/v1/status/leader" => leader;
@@ -120,18 +122,19 @@ impl Default for ConsulLists {
     }
 }
 
-fn services_of<'a>(
+pub(super) fn services_of<'a>(
     catalog: &'a Catalog,
     name: &'a AppName,
     app: &'a AppEntry,
 ) -> impl Iterator<Item = Service<'a>> {
     app.instances.iter().filter_map(move |(id, instance)| {
-        Some(Service::new(Member::of(catalog, name, id, instance)?, Indexes::of(catalog)))
+        let state = catalog.state_of(&InstanceKey::new(name.clone(), id.clone()));
+        Service::of((name, id), instance, state, Indexes::of(catalog))
     })
 }
 
 /// Encodes instances as a fragment of a JSON array. `array` joins such fragments into a body.
-fn list<'a, T: Serialize + From<Service<'a>>>(
+pub(super) fn list<'a, T: Serialize + From<Service<'a>>>(
     services: impl Iterator<Item = Service<'a>>,
 ) -> Bytes {
     let mut list = Vec::new();
@@ -146,7 +149,7 @@ fn encode_tags(catalog: &Catalog, name: &AppName, app: &AppEntry) -> Bytes {
     if members.peek().is_none() {
         return Bytes::new();
     }
-    let tags: BTreeSet<_> = members.flat_map(|m| m.instance.profile.metadata()).map(tag).collect();
+    let tags: BTreeSet<_> = members.flat_map(|m| m.instance.profile.tags()).collect();
     let mut list = Vec::new();
     push_item(&mut list, &name.as_str());
     list.push(b':');
@@ -361,15 +364,29 @@ enum Whole {
     AllChecks,
     /// The checks with this status.
     Checks(String),
+    Members,
+    /// The services, or the checks, of one node.
+    Node(HostName),
+    NodeChecks(HostName),
 }
 
-/// Answers a query over all apps. `changes` selects the events that end a blocking query.
-async fn of_all(
-    api: Api,
-    query: ConsulQuery,
-    changes: fn(&Event) -> bool,
-    whole: Whole,
-) -> HandlerResult {
+impl Whole {
+    /// Returns whether an event ends a blocking query.
+    fn is_changed_by(&self, event: &Event) -> bool {
+        match self {
+            Self::Services => changes_tags(event),
+            Self::Node(name) | Self::NodeChecks(name) => {
+                may_be_on(event, name) && changes_instances(event)
+            }
+            Self::Nodes | Self::AllChecks | Self::Checks(_) | Self::Members => {
+                changes_instances(event)
+            }
+        }
+    }
+}
+
+/// Answers a query over all apps.
+async fn of_all(api: Api, query: ConsulQuery, whole: Whole) -> HandlerResult {
     let readable = api.registry.readable()?;
     let apps = Apps::Readable(readable.clone());
     let mut subscription = None;
@@ -381,7 +398,7 @@ async fn of_all(
         if matches!(whole, Whole::AllChecks | Whole::Checks(_)) {
             subscription = poll.subscribe(&api, PROTOCOL, &interest, None);
         }
-        api.await_change(poll, interest, changes, |_, _| None).await?;
+        api.await_change(poll, interest, |event| whole.is_changed_by(event), |_, _| None).await?;
         sleep_until(earliest).await;
     }
     let version = query.read(&api, apps.subject()).await?;
@@ -393,6 +410,11 @@ async fn of_all(
             Whole::AllChecks => array(cached_lists(&cache.checks, catalog, &apps).await),
             Whole::Checks(wanted) => array(encode_checks(catalog, &apps, &wanted).await),
             Whole::Nodes => array(encode_nodes(catalog, &apps).await),
+            Whole::Members => array(vec![encode_members(catalog, &apps).await]),
+            Whole::Node(name) => Node::find(catalog, &apps, &name).await.encode().into(),
+            Whole::NodeChecks(name) => {
+                array(vec![Node::find(catalog, &apps, &name).await.encode_checks()])
+            }
         };
         Ok(indexed(&version, version.revision(), body))
     };
@@ -412,18 +434,6 @@ async fn encode_checks(catalog: &Catalog, apps: &Apps, wanted: &str) -> Vec<Byte
     lists
 }
 
-/// Encodes each node once. Of its instances, the first app's counts.
-async fn encode_nodes(catalog: &Catalog, apps: &Apps) -> Vec<Bytes> {
-    let (mut timer, mut lists) = (YieldTimer::within(Duration::MAX), Vec::new());
-    let mut seen = BTreeSet::new();
-    for (name, app) in apps.of(catalog) {
-        let _ = timer.maybe_yield().await;
-        let new = services_of(catalog, name, app).filter(|one| seen.insert(one.node));
-        lists.push(list::<NodeEntry<'_>>(new));
-    }
-    lists
-}
-
 /// Lists the apps with the tags of all their instances, in the format of Consul.
 #[cfg_attr(feature = "openapi", utoipa::path(
     get,
@@ -437,17 +447,19 @@ async fn encode_nodes(catalog: &Catalog, apps: &Apps) -> Vec<Bytes> {
     ),
 ))]
 async fn services(api: Api, query: ConsulQuery) -> HandlerResult {
-    of_all(api, query, changes_tags, Whole::Services).await
+    of_all(api, query, Whole::Services).await
 }
 
 /// Returns whether an event may change the list of apps with their tags. This is the case if an
-/// instance appears or disappears, or if its metadata changes.
+/// instance appears or disappears, or if its tags or its address change.
 fn changes_tags(event: &Event) -> bool {
     match event {
         Event::InstancePut { now, before: Some(before), .. } => {
-            let [now, before] = [now, before].map(|seen| &seen.instance);
-            !now.profile.metadata().eq(before.profile.metadata())
-                || Endpoint::of(now).is_some() != Endpoint::of(before).is_some()
+            let [now, before] = [now, before].map(|seen| {
+                let profile = &seen.instance.profile;
+                (profile.tags(), profile.ip(), profile.port(), profile.hostname())
+            });
+            now != before
         }
         Event::InstancePut { .. } | Event::InstanceDeleted { .. } => true,
         _ => false,
@@ -471,10 +483,10 @@ async fn checks(api: Api, uri: Uri, query: ConsulQuery) -> HandlerResult {
         "any" => Whole::AllChecks,
         status => Whole::Checks(status.to_lowercase()),
     };
-    of_all(api, query, changes_instances, whole).await
+    of_all(api, query, whole).await
 }
 
-/// Lists the ids of all instances as nodes, in the format of Consul.
+/// Lists the hosts, and the ids of instances without one, as nodes, in the format of Consul.
 #[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/catalog/nodes",
@@ -487,7 +499,55 @@ async fn checks(api: Api, uri: Uri, query: ConsulQuery) -> HandlerResult {
     ),
 ))]
 async fn nodes(api: Api, query: ConsulQuery) -> HandlerResult {
-    of_all(api, query, changes_instances, Whole::Nodes).await
+    of_all(api, query, Whole::Nodes).await
+}
+
+/// Reads a node, named in any case, with its services, in the format of Consul.
+#[cfg_attr(feature = "openapi", utoipa::path(
+    get,
+    path = "/v1/catalog/node/{host}",
+    operation_id = "consulNode",
+    tag = "consul",
+    params(Host, ConsulPoll),
+    responses(
+        (status = 200, description = "The node; null if it is unknown.", body = Option<NodeServices>),
+        Refused::<{ READ }>,
+    ),
+))]
+async fn node(api: Api, Host(name): Host, query: ConsulQuery) -> HandlerResult {
+    of_all(api, query, Whole::Node(name)).await
+}
+
+/// Lists the checks of a node and of its services, in the format of Consul.
+#[cfg_attr(feature = "openapi", utoipa::path(
+    get,
+    path = "/v1/health/node/{host}",
+    operation_id = "consulNodeChecks",
+    tag = "consul",
+    params(Host, ConsulPoll),
+    responses(
+        (status = 200, description = "The checks.", body = Vec<CheckEntry>),
+        Refused::<{ READ }>,
+    ),
+))]
+async fn checks_of_node(api: Api, Host(name): Host, query: ConsulQuery) -> HandlerResult {
+    of_all(api, query, Whole::NodeChecks(name)).await
+}
+
+/// Lists the hosts as the members of Consul's cluster.
+#[cfg_attr(feature = "openapi", utoipa::path(
+    get,
+    path = "/v1/agent/members",
+    operation_id = "consulMembers",
+    tag = "consul",
+    params(ConsulPoll),
+    responses(
+        (status = 200, description = "The members.", body = Vec<MemberEntry>),
+        Refused::<{ READ }>,
+    ),
+))]
+async fn members(api: Api, query: ConsulQuery) -> HandlerResult {
+    of_all(api, query, Whole::Members).await
 }
 
 /// Describes the Consul agent. Clients read the name of their datacentre from it.
@@ -502,7 +562,7 @@ async fn nodes(api: Api, query: ConsulQuery) -> HandlerResult {
     ),
 ))]
 async fn agent(_: Api) -> Answer {
-    Answer::json(&AgentSelf::default())
+    Answer::json(&AgentSelf::new("", ""))
 }
 
 /// Lists the datacentres. There is always one, `dc1`.

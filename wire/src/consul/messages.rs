@@ -1,14 +1,16 @@
 //! Answers in the format of Consul's catalogue and health checks.
 
-use std::borrow::Cow;
+use std::collections::BTreeMap;
 
-use roster_registry::catalog::{Catalog, State};
+use roster_registry::catalog::{Catalog, Instance, State};
 use roster_registry::instance_profile::Metadata;
-use roster_registry::names::Revision;
-use serde::{Serialize, Serializer};
+use roster_registry::names::{AppName, InstanceId, Revision};
+use serde::Serialize;
 use smol_str::{SmolStr, format_smolstr};
 
-use crate::discovery::Member;
+use super::{Extras, TaggedAddress, Weights};
+use crate::discovery::{Endpoint, Member};
+use crate::host::HostLine;
 use crate::instance::service_id;
 
 #[cfg(feature = "openapi")]
@@ -16,6 +18,9 @@ use crate::schemas::MetadataText;
 
 /// The name of the only Consul datacentre that Roster reports.
 pub const DATACENTER: &str = "dc1";
+
+/// The name of the check that stands for the maintenance of a service. Spring looks for it.
+pub const MAINTENANCE: &str = "Service Maintenance Mode";
 
 /// Converts between revisions and Consul's indexes.
 ///
@@ -54,18 +59,35 @@ pub struct Service<'a> {
     pub member: Member<'a>,
     /// The name of the instance's agent, and its id there. Without an agent, both are its id.
     pub node: &'a str,
-    id: &'a str,
+    pub id: &'a str,
     create_index: u64,
     modify_index: u64,
 }
 
 impl<'a> Service<'a> {
-    pub fn new(member: Member<'a>, indexes: Indexes) -> Self {
-        let create_index = indexes.index(Revision(member.instance.incarnation.0));
-        let modify_index = indexes.index(member.instance.revision);
-        let (id, hostname) = (member.id.as_str(), member.instance.profile.hostname());
-        let (node, id) = service_id(id, hostname).map_or((id, id), |id| (hostname, id));
-        Self { member, node, id, create_index, modify_index }
+    /// Returns `None` for an instance that nobody could call. But as in Consul, the service of an agent
+    /// needs no port.
+    pub fn of(
+        (app, id): (&'a AppName, &'a InstanceId),
+        instance: &'a Instance,
+        state: State,
+        indexes: Indexes,
+    ) -> Option<Self> {
+        let (host, hostname) = (instance.profile.ip(), instance.profile.hostname());
+        let on_host = service_id(id.as_str(), hostname);
+        let portless = on_host.filter(|_| !host.is_empty()).map(|_| Endpoint { host, port: 0 });
+        let endpoint = Endpoint::of(instance).or(portless)?;
+        Some(Self {
+            member: Member { app, id, instance, state, endpoint },
+            node: on_host.map_or(id.as_str(), |_| hostname),
+            id: on_host.unwrap_or(id.as_str()),
+            create_index: indexes.index(Revision(instance.incarnation.0)),
+            modify_index: indexes.index(instance.revision),
+        })
+    }
+
+    fn extras(&self) -> Extras {
+        Extras::of(self.member.instance.profile.payload())
     }
 }
 
@@ -80,20 +102,6 @@ struct Unset {}
 struct ProxySettings {
     mesh_gateway: Unset,
     expose: Unset,
-}
-
-/// Returns a metadata entry as a Consul tag: `key=value`, or the key alone if the value is empty.
-pub fn tag<'a>((key, value): (&'a str, &'a str)) -> Cow<'a, str> {
-    if value.is_empty() { key.into() } else { format!("{key}={value}").into() }
-}
-
-/// The tags of an instance.
-struct Tags<'a>(Metadata<'a>);
-
-impl Serialize for Tags<'_> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_seq(self.0.map(tag))
-    }
 }
 
 /// Returns the status of an instance's Consul health check.
@@ -126,12 +134,29 @@ pub struct NodeEntry<'a> {
     #[serde(rename = "ID")]
     id: &'a str,
     node: &'a str,
-    address: &'a str,
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
+    address: SmolStr,
     datacenter: &'a str,
-    tagged_addresses: Unset,
+    /// Always null. Clients for Java cannot parse an object without `wan`.
+    tagged_addresses: Option<Unset>,
     meta: Unset,
     create_index: u64,
     modify_index: u64,
+}
+
+/// A node of Consul with its services, by their ids.
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "PascalCase")]
+pub struct NodeServices<'a> {
+    node: NodeEntry<'a>,
+    services: BTreeMap<&'a str, ServiceDetail<'a>>,
+}
+
+impl<'a> NodeServices<'a> {
+    pub fn new(node: NodeEntry<'a>, services: &[Service<'a>]) -> Self {
+        Self { node, services: services.iter().map(|it| (it.id, (*it).into())).collect() }
+    }
 }
 
 #[derive(Serialize)]
@@ -142,9 +167,12 @@ struct ServiceDetail<'a> {
     id: &'a str,
     service: &'a str,
     address: &'a str,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    #[cfg_attr(feature = "openapi", schema(required = false))]
+    tagged_addresses: BTreeMap<String, TaggedAddress>,
     port: u16,
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
-    tags: Tags<'a>,
+    tags: &'a [SmolStr],
     #[cfg_attr(feature = "openapi", schema(value_type = MetadataText))]
     meta: Metadata<'a>,
     weights: Weights,
@@ -155,16 +183,8 @@ struct ServiceDetail<'a> {
     modify_index: u64,
 }
 
-#[derive(Serialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[serde(rename_all = "PascalCase")]
-struct Weights {
-    passing: u16,
-    warning: u16,
-}
-
 /// The health check of an instance, which tells clients whether to send it requests.
-#[derive(Serialize)]
+#[derive(Default, Serialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "PascalCase")]
 pub struct CheckEntry<'a> {
@@ -181,7 +201,7 @@ pub struct CheckEntry<'a> {
     service_id: &'a str,
     service_name: &'a str,
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
-    service_tags: Tags<'a>,
+    service_tags: &'a [SmolStr],
     #[serde(rename = "Type")]
     kind: &'a str,
     definition: Unset,
@@ -197,18 +217,23 @@ pub struct CatalogEntry<'a> {
     #[serde(rename = "ID")]
     id: &'a str,
     node: &'a str,
-    address: &'a str,
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
+    address: SmolStr,
     datacenter: &'a str,
-    tagged_addresses: Unset,
+    /// Always null. Clients for Java cannot parse an object without `wan`.
+    tagged_addresses: Option<Unset>,
     node_meta: Unset,
     service_kind: &'a str,
     #[serde(rename = "ServiceID")]
     service_id: &'a str,
     service_name: &'a str,
     service_address: &'a str,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    #[cfg_attr(feature = "openapi", schema(required = false))]
+    service_tagged_addresses: BTreeMap<String, TaggedAddress>,
     service_port: u16,
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
-    service_tags: Tags<'a>,
+    service_tags: &'a [SmolStr],
     #[cfg_attr(feature = "openapi", schema(value_type = MetadataText))]
     service_meta: Metadata<'a>,
     service_weights: Weights,
@@ -219,14 +244,19 @@ pub struct CatalogEntry<'a> {
     modify_index: u64,
 }
 
-impl<'a> From<Service<'a>> for NodeEntry<'a> {
-    fn from(Service { member, node, create_index, modify_index, .. }: Service<'a>) -> Self {
+impl<'a> NodeEntry<'a> {
+    /// Returns a host as a node that has last changed at this index.
+    pub fn of_host(host: &'a HostLine, index: u64) -> Self {
+        Self::new(&host.host, &host.address, [index; 2])
+    }
+
+    fn new(node: &'a str, address: &str, [create_index, modify_index]: [u64; 2]) -> Self {
         Self {
             id: "",
             node,
-            address: member.endpoint.host,
+            address: address.into(),
             datacenter: DATACENTER,
-            tagged_addresses: Unset {},
+            tagged_addresses: None,
             meta: Unset {},
             create_index,
             modify_index,
@@ -234,48 +264,90 @@ impl<'a> From<Service<'a>> for NodeEntry<'a> {
     }
 }
 
+impl<'a> From<Service<'a>> for NodeEntry<'a> {
+    fn from(service: Service<'a>) -> Self {
+        let Service { member, node, create_index, modify_index, .. } = service;
+        let address = service.extras().node_address;
+        Self::new(
+            node,
+            address.as_deref().unwrap_or(member.endpoint.host),
+            [create_index, modify_index],
+        )
+    }
+}
+
+impl<'a> From<Service<'a>> for ServiceDetail<'a> {
+    fn from(service: Service<'a>) -> Self {
+        let (Member { app, instance, endpoint, .. }, extras) = (service.member, service.extras());
+        Self {
+            id: service.id,
+            service: app.as_str(),
+            address: endpoint.host,
+            port: endpoint.port,
+            tags: instance.profile.tags(),
+            meta: instance.profile.metadata(),
+            weights: extras.weights_at(instance.profile.weight()),
+            tagged_addresses: extras.tagged_addresses,
+            enable_tag_override: extras.enable_tag_override,
+            proxy: ProxySettings::default(),
+            connect: Unset {},
+            create_index: service.create_index,
+            modify_index: service.modify_index,
+        }
+    }
+}
+
 impl<'a> From<Service<'a>> for ServiceEntry<'a> {
     fn from(service: Service<'a>) -> Self {
-        let Member { app, instance, endpoint, .. } = service.member;
-        let (metadata, weight) = (instance.profile.metadata(), instance.profile.weight());
-        Self {
-            node: service.into(),
-            service: ServiceDetail {
-                id: service.id,
-                service: app.as_str(),
-                address: endpoint.host,
-                port: endpoint.port,
-                tags: Tags(metadata),
-                meta: metadata,
-                weights: Weights { passing: weight, warning: weight },
-                enable_tag_override: false,
-                proxy: ProxySettings::default(),
-                connect: Unset {},
-                create_index: service.create_index,
-                modify_index: service.modify_index,
-            },
-            checks: [service.into()],
-        }
+        Self { node: service.into(), service: service.into(), checks: [service.into()] }
+    }
+}
+
+impl<'a> CheckEntry<'a> {
+    /// Returns the checks of a host itself: that of its heartbeats, and one while it is drained.
+    pub fn of_host(host: &'a HostLine, index: u64) -> impl Iterator<Item = Self> {
+        let check = |id, name, status| Self {
+            node: &host.host,
+            check_id: SmolStr::new_static(id),
+            name,
+            status,
+            create_index: index,
+            modify_index: index,
+            ..Self::default()
+        };
+        let is_alive = ["up", "draining"].contains(&host.state.as_str());
+        let status = if is_alive { "passing" } else { "critical" };
+        let alive =
+            Self { output: &host.state, ..check("serfHealth", "Serf Health Status", status) };
+        let drained = host.drained.as_ref().map(|drain| Self {
+            notes: &drain.reason,
+            kind: "maintenance",
+            ..check("_node_maintenance", "Node Maintenance Mode", "critical")
+        });
+        drained.into_iter().chain([alive])
     }
 }
 
 impl<'a> From<Service<'a>> for CheckEntry<'a> {
     fn from(Service { member, node, id, create_index, modify_index }: Service<'a>) -> Self {
         let Member { app, instance, state, .. } = member;
-        // Clients recognize maintenance only by this prefix of the check's id.
-        let kind = if state == State::Maintenance { "_service_maintenance" } else { "service" };
         let detail = instance.profile.health().detail.as_str();
+        // Clients recognize maintenance only by the prefix of the check's id, or by its name.
+        let (prefix, name, kind, notes) = match state {
+            State::Maintenance => ("_service_maintenance", MAINTENANCE, "maintenance", detail),
+            _ => ("service", "heartbeat", "ttl", ""),
+        };
         Self {
             node,
-            check_id: format_smolstr!("{kind}:{id}"),
-            name: "heartbeat",
+            check_id: format_smolstr!("{prefix}:{id}"),
+            name,
             status: status(&member),
-            notes: "",
+            notes,
             output: if detail.is_empty() { state.as_str() } else { detail },
             service_id: id,
             service_name: app.as_str(),
-            service_tags: Tags(instance.profile.metadata()),
-            kind: "ttl",
+            service_tags: instance.profile.tags(),
+            kind,
             definition: Unset {},
             create_index,
             modify_index,
@@ -284,51 +356,30 @@ impl<'a> From<Service<'a>> for CheckEntry<'a> {
 }
 
 impl<'a> From<Service<'a>> for CatalogEntry<'a> {
-    fn from(Service { member, node, id, create_index, modify_index }: Service<'a>) -> Self {
-        let Member { app, instance, endpoint, .. } = member;
-        let (metadata, weight) = (instance.profile.metadata(), instance.profile.weight());
+    fn from(service: Service<'a>) -> Self {
+        let (node, service) = (NodeEntry::from(service), ServiceDetail::from(service));
         Self {
-            id: "",
-            node,
-            address: endpoint.host,
-            datacenter: DATACENTER,
-            tagged_addresses: Unset {},
-            node_meta: Unset {},
+            id: node.id,
+            node: node.node,
+            address: node.address,
+            datacenter: node.datacenter,
+            tagged_addresses: node.tagged_addresses,
+            node_meta: node.meta,
             service_kind: "",
-            service_id: id,
-            service_name: app.as_str(),
-            service_address: endpoint.host,
-            service_port: endpoint.port,
-            service_tags: Tags(metadata),
-            service_meta: metadata,
-            service_weights: Weights { passing: weight, warning: weight },
-            service_enable_tag_override: false,
-            service_proxy: ProxySettings::default(),
-            service_connect: Unset {},
-            create_index,
-            modify_index,
+            service_id: service.id,
+            service_name: service.service,
+            service_address: service.address,
+            service_tagged_addresses: service.tagged_addresses,
+            service_port: service.port,
+            service_tags: service.tags,
+            service_meta: service.meta,
+            service_weights: service.weights,
+            service_enable_tag_override: service.enable_tag_override,
+            service_proxy: service.proxy,
+            service_connect: service.connect,
+            create_index: service.create_index,
+            modify_index: service.modify_index,
         }
-    }
-}
-
-/// The description of a Consul agent. Clients read the name of their datacentre from it.
-#[derive(Serialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[serde(rename_all = "PascalCase")]
-pub struct AgentSelf {
-    config: AgentConfig,
-}
-
-#[derive(Serialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[serde(rename_all = "PascalCase")]
-struct AgentConfig {
-    datacenter: &'static str,
-}
-
-impl Default for AgentSelf {
-    fn default() -> Self {
-        Self { config: AgentConfig { datacenter: DATACENTER } }
     }
 }
 

@@ -3,15 +3,18 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
+use std::time::Duration;
 
 use cluster_tests::cluster::Cluster;
 use cluster_tests::{apply, simulated};
 use futures::FutureExt;
+use futures::future::join_all;
 use hickory_proto::op::{Edns, Message, Query, ResponseCode};
 use hickory_proto::rr::RecordType::{self, A, AAAA, SRV, TXT};
 use hickory_proto::rr::{Name, RData};
 use roster_agent::dns::{Settings, Transport, Zone};
 use serde_json::{Value, json};
+use tokio::time::sleep;
 
 use super::Host;
 use crate::three_nodes;
@@ -70,7 +73,13 @@ fn data(answer: &Message) -> BTreeSet<String> {
 /// Returns the sorted records of an answer, or why it has none.
 pub(super) async fn ask(zone: &Zone, name: &str, kind: RecordType) -> String {
     let answer = send(zone, &query(name, kind, None), Transport::Udp).await;
-    assert!(answer.answers.iter().all(|it| it.name.to_ascii() == format!("{name}.")), "the case");
+    let mut owner = format!("{name}.");
+    for record in &answer.answers {
+        assert_eq!(record.name.to_ascii(), owner, "the case of the question, or the last alias");
+        if let RData::CNAME(target) = &record.data {
+            owner = target.to_ascii();
+        }
+    }
     let missing = match answer.metadata.response_code {
         ResponseCode::NoError if answer.answers.is_empty() => "NODATA",
         ResponseCode::NoError => return Vec::from_iter(data(&answer)).join(", "),
@@ -120,7 +129,7 @@ async fn every_form_of_a_name_gets_the_answer_that_resolvers_need() {
             "1 63 81 0a000001.addr.roster., 1 65535 80 0a000001.addr.roster.",
         ),
         ("db.service.roster", SRV, "1 65535 5432 db.example."),
-        ("db.service.roster", A, "NODATA"),
+        ("db.service.roster", A, "db.example."),
         ("no-port.service.roster", SRV, "NODATA"),
         ("sick.service.roster", A, "NXDOMAIN"),
         ("sick.service.roster", TXT, "NXDOMAIN"),
@@ -132,6 +141,118 @@ async fn every_form_of_a_name_gets_the_answer_that_resolvers_need() {
     ] {
         assert_eq!(ask(&zone, name, kind).await, expected, "{name} {kind}");
     }
+}
+
+#[apply(simulated)]
+async fn a_tag_selects_instances_in_any_case_and_may_have_dots() {
+    let (_cluster, zone) = zone(vec![
+        json!({"app": "db", "port": 1, "tags": ["Primary", "v1.2", "primary", "node"]}),
+        json!({"app": "db", "ip": "10.0.0.2", "port": 2, "tags": ["replica", "v1.2"]}),
+        json!({"app": "db", "ip": "10.0.0.3", "tags": ["old"], "health": {"status": "unhealthy"}}),
+        json!({"app": "service", "tags": ["service"]}),
+    ])
+    .await;
+    let primary = "1 65535 1 0a000001.addr.roster.";
+    for (name, kind, expected) in [
+        ("primary.db.service.roster", A, "10.0.0.1"),
+        ("REPLICA.db.service.dc1.roster", A, "10.0.0.2"),
+        ("v1.2.db.service.roster", A, "10.0.0.1, 10.0.0.2"),
+        ("node.db.service.roster", A, "10.0.0.1"),
+        ("service.service.service.roster", A, "10.0.0.1"),
+        ("primary.db.service.roster", AAAA, "NODATA"),
+        ("primary.db.service.roster", SRV, primary),
+        ("_db._primary.service.roster", SRV, primary),
+        ("_db._primary.roster", SRV, primary),
+        ("_db._udp.service.roster", SRV, "NXDOMAIN"),
+        ("old.db.service.roster", A, "NXDOMAIN"),
+        ("v1.db.service.roster", A, "NXDOMAIN"),
+    ] {
+        assert_eq!(ask(&zone, name, kind).await, expected, "{name} {kind}");
+    }
+}
+
+#[apply(simulated)]
+async fn a_host_name_is_an_alias_with_the_addresses_of_its_target() {
+    let (_cluster, zone) = zone(vec![
+        json!({"app": "db", "port": 1}),
+        json!({"app": "db", "ip": "db.example", "port": 1}),
+        json!({"app": "store", "ip": "db.service.roster"}),
+        json!({"app": "here", "ip": "host-0.node.roster"}),
+        json!({"app": "loop", "ip": "loop.service.roster"}),
+        json!({"app": "long", "ip": vec!["a".repeat(62); 4].join("."), "tags": [vec!["t".repeat(56); 4].join(".")]}),
+    ])
+    .await;
+    for (name, kind, expected) in [
+        ("db.service.roster", A, "10.0.0.1"),
+        ("store.service.roster", A, "10.0.0.1, db.service.roster."),
+        ("store.service.roster", AAAA, "db.service.roster."),
+        ("store.service.roster", RecordType::CNAME, "db.service.roster."),
+        ("store.service.roster", TXT, "NODATA"),
+        ("here.service.roster", A, "10.0.0.0, host-0.node.roster."),
+        ("loop.service.roster", A, "loop.service.roster."),
+    ] {
+        assert_eq!(ask(&zone, name, kind).await, expected, "{name} {kind}");
+    }
+    let long =
+        query(&format!("{}.long.service.roster", vec!["t".repeat(56); 4].join(".")), A, None);
+    assert!(send(&zone, &long, Transport::Udp).await.metadata.truncation);
+    assert_eq!(send(&zone, &long, Transport::Tcp).await.answers.len(), 1);
+}
+
+#[apply(simulated)]
+async fn a_host_has_its_address_whatever_its_health_and_also_in_an_outage() {
+    let mut cluster =
+        cluster_with(vec![json!({"app": "db", "id": "outside", "ip": "db.example", "port": 1})])
+            .await;
+    let (one, two) = (Host::start(&cluster, 1).await, Host::start(&cluster, 2).await);
+    two.put(
+        "service/register",
+        json!({"Name": "pay", "Address": "10.9.9.9", "Check": {"TTL": "1h"}}),
+    )
+    .await;
+    let only = |app: &str| Zone::new(&one.agent, Settings::of(vec![app.into()])).expect("a zone");
+    for (zone, name, expected) in [
+        (&one.zone, "HOST-1.node.roster", "10.0.0.1"),
+        (&one.zone, "host-2.node.dc1.roster", "10.0.0.2"),
+        (&one.zone, "outside.node.roster", "db.example."),
+        (&one.zone, "host-3.node.roster", "NXDOMAIN"),
+        (&one.zone, "node.roster", "NODATA"),
+        (&only("pay"), "host-2.node.roster", "10.0.0.2"),
+        (&only("db"), "host-2.node.roster", "NXDOMAIN"),
+    ] {
+        assert_eq!(ask(zone, name, A).await, expected, "{name}");
+    }
+
+    cluster.kill(1);
+    sleep(Duration::from_secs(60)).await;
+    assert_eq!(ask(&one.zone, "host-2.node.roster", A).await, "10.0.0.2");
+    assert_eq!(ask(&one.zone, "host-3.node.roster", A).await, "Server Failure");
+}
+
+#[apply(simulated)]
+async fn random_hosts_cost_few_requests_and_keep_no_known_one_from_its_answer() {
+    let cluster = cluster_with(vec![json!({"app": "db", "id": "known", "port": 1})]).await;
+    let zone = Host::start(&cluster, 1).await.zone;
+    assert_eq!(ask(&zone, "known.node.roster", A).await, "10.0.0.1");
+    sleep(Duration::from_secs(60)).await;
+    let names = (0..1_000).map(|number| format!("none-{number}")).chain(["known".into()]);
+    let answers =
+        join_all(names.map(async |it| ask(&zone, &format!("{it}.node.roster"), A).await)).await;
+    let looked_up = answers.iter().filter(|it| *it == "NXDOMAIN").count();
+    assert!((1..=32).contains(&looked_up), "{looked_up} in 3 s");
+    assert_eq!(answers[1_000], "10.0.0.1");
+}
+
+#[apply(simulated)]
+async fn consuls_weights_keep_their_ratio_above_the_limit_of_an_instance() {
+    let cluster = three_nodes().nodes(1).start().await;
+    let host = Host::start(&cluster, 1).await;
+    for (port, weight) in [(1, 2_000), (2, 6_000)] {
+        let service = json!({"Name": "pay", "ID": port.to_string(), "Port": port, "Weights": {"Passing": weight}});
+        host.put("service/register", service).await;
+    }
+    let expected = "1 21845 1 0a000001.addr.roster., 1 65535 2 0a000001.addr.roster.";
+    assert_eq!(ask(&host.zone, "pay.service.roster", SRV).await, expected);
 }
 
 #[apply(simulated)]
@@ -192,7 +313,7 @@ async fn an_asker_keeps_its_part_in_a_new_order_and_another_gets_another() {
         (send(&zone, &query, Transport::Udp).await, send(&zone, &query, Transport::Udp).await);
     let path = "/v1/apps/pay/instances/new";
     cluster.client().at(1).put(path, &json!({"ip": "10.0.1.1"})).await.expect("registered");
-    tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+    sleep(Duration::from_secs(1)).await;
     let later = send(&zone, &query, Transport::Udp).await;
     assert!(!first.metadata.truncation);
     assert_eq!(data(&first), data(&again));

@@ -1,0 +1,168 @@
+//! The addresses that no watch follows: those of hosts, and of the host names that instances have. They are
+//! looked up when somebody asks, and kept for some seconds.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+use roster_client::{Call, Client, Error, path};
+use roster_wire::consul::KNOWN_LEADER;
+use serde_json::Value;
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio_util::sync::CancellationToken;
+
+use super::Settings;
+use super::target::Host;
+use crate::Agent;
+use crate::cache::Unknown;
+
+/// Time for which it is believed that a name has these addresses, and that it has none.
+const FOUND_FOR: Duration = Duration::from_secs(5);
+const ABSENT_FOR: Duration = Duration::from_secs(1);
+
+/// Longest time of a look-up, and the longest wait for it if older addresses are known.
+const TIMEOUT: Duration = Duration::from_secs(3);
+const REFRESH_WAIT: Duration = Duration::from_millis(500);
+
+/// Maximum number of look-ups that run, and of those that run or wait for their turn.
+const RUNNING_MAX: usize = 4;
+const PENDING_MAX: usize = 256;
+
+/// A look-up that has found nothing keeps its turn for this long, so random names cause ten per second.
+const PAUSE_AFTER_MISS: Duration = Duration::from_millis(400);
+
+/// Maximum number of names that are kept. The oldest is dropped.
+const NAMES_MAX: usize = 10_000;
+
+/// The addresses of a name; none if there is no such name.
+pub(super) type Found = Arc<[Host]>;
+
+type LookUp = dyn Fn(String) -> BoxFuture<'static, Result<Found, Unknown>> + Send + Sync;
+
+pub(super) struct Addresses {
+    agent: Agent,
+    look_up: Box<LookUp>,
+    turns: Semaphore,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    /// With the time until which they are believed.
+    known: BTreeMap<String, (Instant, Found)>,
+    /// The beginning of each look-up, and what tells of its end.
+    pending: BTreeMap<String, (Instant, CancellationToken)>,
+}
+
+impl Addresses {
+    /// Finds names with the resolver of the system.
+    pub fn of_names(agent: &Agent) -> Arc<Self> {
+        let look_up = async |name| {
+            let found = roster_world::look_up(format!("{name}:0")).await.unwrap_or_default();
+            Ok(found.iter().map(|address| Host::Ip(address.ip())).collect())
+        };
+        Self::new(agent, Box::new(move |name| look_up(name).boxed()))
+    }
+
+    /// Finds hosts at the nodes.
+    pub fn of_hosts(agent: &Agent, settings: Settings) -> Arc<Self> {
+        let (client, settings) = (agent.0.client.retrying_for(TIMEOUT), Arc::new(settings));
+        Self::new(agent, Box::new(move |name| host(client.clone(), settings.clone(), name).boxed()))
+    }
+
+    fn new(agent: &Agent, look_up: Box<LookUp>) -> Arc<Self> {
+        let turns = Semaphore::new(RUNNING_MAX);
+        Arc::new(Self { agent: agent.clone(), look_up, turns, state: Mutex::default() })
+    }
+
+    /// Returns the addresses of a name in lower case, if that takes no look-up.
+    pub fn at_once(&self, name: &str) -> Option<Found> {
+        let state = self.state.lock();
+        let (until, found) = state.known.get(name)?;
+        (Instant::now() < *until).then(|| found.clone())
+    }
+
+    /// Looks a name up. If that fails, returns its last addresses; `None` if there are none.
+    pub async fn get(self: &Arc<Self>, name: &str) -> Option<Found> {
+        let last = || {
+            let state = self.state.lock();
+            state.known.get(name).map(|(_, found)| found.clone()).filter(|it| !it.is_empty())
+        };
+        if let Some((began, ended)) = self.begin(name) {
+            let wait = if last().is_some() { REFRESH_WAIT } else { TIMEOUT };
+            drop(timeout_at(began + wait, ended.cancelled()).await);
+        }
+        self.at_once(name).or_else(last)
+    }
+
+    /// Returns the pending look-up of a name; `None` if there are too many.
+    fn begin(self: &Arc<Self>, name: &str) -> Option<(Instant, CancellationToken)> {
+        let mut state = self.state.lock();
+        if !state.pending.contains_key(name) && state.pending.len() < PENDING_MAX {
+            state.pending.insert(name.into(), (Instant::now(), CancellationToken::new()));
+            self.agent.spawn(self.clone().run(name.into()));
+        }
+        state.pending.get(name).cloned()
+    }
+
+    async fn run(self: Arc<Self>, name: String) {
+        let in_turn = async { (self.turns.acquire().await, (self.look_up)(name.clone()).await) };
+        let (turn, result) = timeout(TIMEOUT, in_turn).await.ok().unzip();
+        let is_miss = !matches!(&result, Some(Ok(found)) if !found.is_empty());
+        self.state.lock().end(name, result);
+        if is_miss {
+            sleep(PAUSE_AFTER_MISS).await;
+        }
+        drop(turn);
+    }
+}
+
+impl State {
+    /// Takes the result of a look-up; `None` if it was late.
+    fn end(&mut self, name: String, result: Option<Result<Found, Unknown>>) {
+        let last = self.known.remove(&name).map(|(_, found)| found).filter(|it| !it.is_empty());
+        let found = match result {
+            Some(Ok(found)) => Some(found),
+            Some(Err(Unknown::Refused(_))) => None,
+            Some(Err(Unknown::Unreachable(_))) | None => last,
+        };
+        self.pending.remove(&name).into_iter().for_each(|(_, ended)| ended.cancel());
+        let Some(found) = found else { return };
+        if self.known.len() >= NAMES_MAX {
+            let oldest = self.known.iter().min_by_key(|(_, (until, _))| *until);
+            oldest.map(|(name, _)| name.clone()).and_then(|name| self.known.remove(&name));
+        }
+        let believed_for = if found.is_empty() { ABSENT_FOR } else { FOUND_FOR };
+        self.known.insert(name, (Instant::now() + believed_for, found));
+    }
+}
+
+/// Returns the address of a host. Unless DNS shows all apps, it shows only the hosts of those that it does.
+async fn host(client: Client, settings: Arc<Settings>, name: String) -> Result<Found, Unknown> {
+    let read = async {
+        let call = Call::get(path(&["v1", "catalog", "node", &name])?);
+        let answer = client.poll(call, Duration::ZERO).await?;
+        Ok((
+            answer.json::<Value>()?,
+            answer.headers.get(KNOWN_LEADER).is_none_or(|it| it != "false"),
+        ))
+    };
+    let (node, has_leader) = read.await.map_err(|why| match why {
+        Error::Refused(it) if it.status < 500 && !it.retryable => {
+            Unknown::Refused(it.detail.clone())
+        }
+        why => Unknown::Unreachable(why.to_string()),
+    })?;
+    let services = node["Services"].as_object().into_iter().flat_map(|by_id| by_id.values());
+    let mut apps = services.filter_map(|service| service["Service"].as_str()).chain([""]);
+    let is_shown = apps.any(|app| settings.shows(app, <str as PartialEq>::eq));
+    let address = node["Node"]["Address"].as_str().filter(|_| is_shown).and_then(Host::of);
+    if address.is_none() && !has_leader {
+        return Err(Unknown::Unreachable("the node that has answered has no leader".into()));
+    }
+    Ok(address.into_iter().collect())
+}

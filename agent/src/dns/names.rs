@@ -1,0 +1,68 @@
+//! What the names in the zone stand for. They are read from the right, so a tag or a host may have dots.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use hickory_proto::rr::Name;
+use hickory_proto::rr::RecordType::{self, A, AAAA, SRV};
+use roster_wire::consul::DATACENTER;
+
+use crate::service::is_host_name;
+
+/// What a name stands for. Its texts are in lower case.
+pub(super) enum Node {
+    Apex,
+    /// A name that exists only because there are names below it.
+    Empty,
+    Address(IpAddr),
+    /// The instances of an app, or those with a tag, and the types that this form of its name has.
+    App {
+        label: String,
+        tag: Option<String>,
+        types: &'static [RecordType],
+    },
+    Host(String),
+    /// A name in another zone.
+    Foreign(String),
+}
+
+impl Node {
+    /// Returns `None` if the zone `origin` has no such name.
+    pub fn of(name: &Name, origin: &Name) -> Option<Self> {
+        if !origin.zone_of(name) {
+            return Some(Self::Foreign(
+                name.to_lowercase().to_ascii().trim_end_matches('.').into(),
+            ));
+        }
+        let labels = name.iter().take(name.iter().len() - origin.iter().len());
+        let labels = labels.map(|label| String::from_utf8(label.to_ascii_lowercase()).ok());
+        let labels: Vec<_> = labels.collect::<Option<_>>()?;
+        let labels: Vec<_> = labels.iter().map(String::as_str).collect();
+        let app = |label: &str, tag, types| Self::App { label: label.into(), tag, types };
+        // Consul's names may have its datacentre.
+        Some(match labels.strip_suffix(&[DATACENTER]).unwrap_or(&labels) {
+            [] if labels.is_empty() => Self::Apex,
+            [] | ["service" | "addr" | "node" | "_tcp"] | ["_tcp", "service"] => Self::Empty,
+            [hex, "addr"] => Self::Address(address_of(hex)?),
+            [host @ .., "node"] => Self::Host(Some(host.join(".")).filter(|it| is_host_name(it))?),
+            [label, "service"] => app(label, None, &[A, AAAA, SRV]),
+            [label, tag] | [label, tag, "service"]
+                if label.starts_with('_') && tag.starts_with('_') =>
+            {
+                app(&label[1..], (*tag != "_tcp").then(|| tag[1..].into()), &[SRV])
+            }
+            ["_tcp", label, "service"] => app(label, None, &[]),
+            [port, "_tcp", label, "service"] if port.starts_with('_') => app(label, None, &[SRV]),
+            [tag @ .., label, "service"] => app(label, Some(tag.join(".")), &[A, AAAA, SRV]),
+            _ => return None,
+        })
+    }
+}
+
+fn address_of(hex: &str) -> Option<IpAddr> {
+    let bits = u128::from_str_radix(hex, 16).ok().filter(|_| !hex.starts_with('+'))?;
+    match hex.len() {
+        8 => Some(Ipv4Addr::from_bits(bits.try_into().ok()?).into()),
+        32 => Some(Ipv6Addr::from_bits(bits).into()),
+        _ => None,
+    }
+}

@@ -1,0 +1,119 @@
+//! Consul's nodes. Each host is one, and so is each instance that is on none.
+//!
+//! Only a token that may read all apps may list the hosts. Any other sees those with an instance that it
+//! may read.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use bytes::Bytes;
+use roster_api::reads::background::YieldTimer;
+use roster_registry::catalog::Catalog;
+use roster_registry::events::Event;
+use roster_registry::names::HostName;
+use roster_wire::consul::{CheckEntry, Indexes, MemberEntry, NodeEntry, NodeServices, Service};
+use roster_wire::host::HostLine;
+
+use super::routes::{list, services_of};
+use crate::discovery::{Apps, push_item};
+
+/// A host, with the index of the last change to its agents.
+type Host = (HostLine, u64);
+
+fn host(catalog: &Catalog, apps: &Apps, name: &HostName) -> Option<Host> {
+    let is_shown = matches!(apps, Apps::Readable(names) if names.is_all())
+        || catalog.instances_on(name).any(|key| apps.covers(&key.app));
+    let changed = catalog.agents_on(name).map(|(_, session)| session.touched).max()?;
+    is_shown.then(|| (HostLine::new(catalog, name), Indexes::of(catalog).index(changed)))
+}
+
+async fn hosts(catalog: &Catalog, apps: &Apps) -> Vec<Host> {
+    let (mut timer, mut hosts) = (YieldTimer::within(Duration::MAX), Vec::new());
+    for name in catalog.hosts_after(None) {
+        let _ = timer.maybe_yield().await;
+        hosts.extend(host(catalog, apps, name));
+    }
+    hosts
+}
+
+pub(super) async fn encode_members(catalog: &Catalog, apps: &Apps) -> Bytes {
+    let mut list = Vec::new();
+    for (host, _) in &hosts(catalog, apps).await {
+        push_item(&mut list, &MemberEntry::from(host));
+    }
+    list.into()
+}
+
+/// Encodes each node once. Of the instances of one that is no host, the first app's counts.
+pub(super) async fn encode_nodes(catalog: &Catalog, apps: &Apps) -> Vec<Bytes> {
+    let (hosts, mut of_hosts) = (hosts(catalog, apps).await, Vec::new());
+    for (host, index) in &hosts {
+        push_item(&mut of_hosts, &NodeEntry::of_host(host, *index));
+    }
+    let (mut timer, mut lists) = (YieldTimer::within(Duration::MAX), vec![of_hosts.into()]);
+    let mut seen = BTreeSet::from_iter(hosts.iter().map(|(host, _)| host.host.as_str()));
+    for (name, app) in apps.of(catalog) {
+        let _ = timer.maybe_yield().await;
+        let new = services_of(catalog, name, app).filter(|one| seen.insert(one.node));
+        lists.push(list::<NodeEntry<'_>>(new));
+    }
+    lists
+}
+
+/// Returns false if an event is not about an instance of this node. Each has an id that ends with its name.
+pub(super) fn may_be_on(event: &Event, node: &HostName) -> bool {
+    let (Event::InstancePut { key, .. } | Event::InstanceDeleted { key, .. }) = event else {
+        return false;
+    };
+    let (id, node) = (key.id.as_str().as_bytes(), node.as_str().as_bytes());
+    id[id.len().saturating_sub(node.len())..].eq_ignore_ascii_case(node)
+}
+
+/// What is known of one node; nothing if there is no such node.
+pub(super) struct Node<'a> {
+    host: Option<Host>,
+    services: Vec<Service<'a>>,
+}
+
+impl<'a> Node<'a> {
+    /// Finds a node by its name in any case. Only for one that is no host, it looks at all instances.
+    pub async fn find(catalog: &'a Catalog, apps: &'a Apps, name: &HostName) -> Self {
+        let is_it = |other: &str| other.eq_ignore_ascii_case(name.as_str());
+        let in_other_case = || catalog.hosts_after(None).find(|it| is_it(it.as_str()));
+        let name = catalog.known_host(name).ok().map(|()| name).or_else(in_other_case);
+        if let Some((name, host)) = name.and_then(|it| Some((it, host(catalog, apps, it)?))) {
+            let services = catalog.instances_on(name).filter_map(|key| {
+                let (name, app) = catalog.app_entry(&key.app).filter(|_| apps.covers(&key.app))?;
+                let (id, instance) = app.instances.get_key_value(&key.id)?;
+                Service::of((name, id), instance, catalog.state_of(&key), Indexes::of(catalog))
+            });
+            return Self {
+                host: Some(host),
+                services: services.filter(|it| is_it(it.node)).collect(),
+            };
+        }
+        let (mut timer, mut services) = (YieldTimer::within(Duration::MAX), Vec::new());
+        for (name, app) in apps.of(catalog) {
+            let _ = timer.maybe_yield().await;
+            services.extend(services_of(catalog, name, app).filter(|it| is_it(it.node)));
+        }
+        Self { host: None, services }
+    }
+
+    pub fn encode(&self) -> Bytes {
+        let of_host = self.host.as_ref().map(|(host, index)| NodeEntry::of_host(host, *index));
+        let node = of_host.or_else(|| self.services.first().map(|first| (*first).into()));
+        let mut json = Vec::new();
+        push_item(&mut json, &node.map(|node| NodeServices::new(node, &self.services)));
+        json.into()
+    }
+
+    pub fn encode_checks(&self) -> Bytes {
+        let of_host = self.host.iter().flat_map(|(host, index)| CheckEntry::of_host(host, *index));
+        let mut list = Vec::new();
+        for check in of_host.chain(self.services.iter().map(|it| (*it).into())) {
+            push_item(&mut list, &check);
+        }
+        list.into()
+    }
+}

@@ -1,0 +1,92 @@
+//! Answers in which Consul describes its agents.
+
+use std::collections::BTreeMap;
+
+use serde::Serialize;
+
+use super::DATACENTER;
+use crate::host::HostLine;
+
+/// The version of Consul whose API is spoken. Clients choose their calls by it.
+const VERSION: &str = "1.7.3";
+
+/// The states of a member.
+const ALIVE: u8 = 1;
+const LEFT: u8 = 3;
+const FAILED: u8 = 4;
+
+/// The description of a Consul agent. Clients read the names of their node and datacentre from it.
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "PascalCase")]
+pub struct AgentSelf<'a> {
+    config: AgentConfig<'a>,
+    member: MemberEntry<'a>,
+    meta: BTreeMap<&'a str, &'a str>,
+}
+
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "PascalCase")]
+struct AgentConfig<'a> {
+    datacenter: &'a str,
+    node_name: &'a str,
+    #[serde(rename = "NodeID")]
+    node_id: &'a str,
+    revision: &'a str,
+    server: bool,
+    version: &'a str,
+}
+
+impl<'a> AgentSelf<'a> {
+    /// Describes the agent of a host. A node of Roster is no host, and has an empty name and address.
+    pub fn new(name: &'a str, address: &'a str) -> Self {
+        let config = AgentConfig {
+            datacenter: DATACENTER,
+            node_name: name,
+            node_id: "",
+            revision: "roster",
+            server: name.is_empty(),
+            version: VERSION,
+        };
+        Self { config, member: MemberEntry::new(name, address, ALIVE), meta: BTreeMap::new() }
+    }
+}
+
+/// A host as a member of Consul's gossip. Roster has none, so its port and versions are 0, but typed
+/// clients need them.
+#[derive(Default, Serialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "PascalCase")]
+pub struct MemberEntry<'a> {
+    name: &'a str,
+    addr: &'a str,
+    port: u16,
+    tags: BTreeMap<&'a str, &'a str>,
+    /// 1 if it is alive, 3 if it has left, 4 if it misses its heartbeats.
+    status: u8,
+    protocol_min: u8,
+    protocol_max: u8,
+    protocol_cur: u8,
+    delegate_min: u8,
+    delegate_max: u8,
+    delegate_cur: u8,
+}
+
+impl<'a> MemberEntry<'a> {
+    fn new(name: &'a str, addr: &'a str, status: u8) -> Self {
+        let tags = [("dc", DATACENTER), ("role", "node")].into();
+        Self { name, addr, tags, status, ..Self::default() }
+    }
+}
+
+impl<'a> From<&'a HostLine> for MemberEntry<'a> {
+    fn from(host: &'a HostLine) -> Self {
+        let status = match host.state.as_str() {
+            "absent" => LEFT,
+            "suspect" => FAILED,
+            _ => ALIVE,
+        };
+        Self::new(&host.host, &host.address, status)
+    }
+}
