@@ -1,0 +1,309 @@
+"""Sends the same generated registrations, reports and restarts to an agent of Consul and to one of Roster, and compares their
+answers field by field. The arguments are the address of a new node, and a seed.
+
+It fails on a difference that docs/from-consul.md does not list, and on a line there that it has not seen.
+"""
+
+import contextlib
+import json
+import os
+import random
+import re
+import subprocess
+import sys
+import tempfile
+import urllib.error
+import urllib.request
+from pathlib import Path
+
+from cluster import end_with_parent, free_ports, wait_until
+from compare import PATIENCE, http, is_ready
+
+MANUAL = Path(__file__).parents[2] / "docs" / "from-consul.md"
+ROUNDS = 120
+RESTART_EVERY = 50
+
+# A service is removed after this many changes, since Roster holds back one that flaps.
+CHANGES_MAX = 5
+
+HOST = "host-1"
+IDS = ["pay-1", "db/one", "cart:80", "pay"]
+NAMES = ["pay", "ORDERS"]
+ABSENT = object()
+
+# The routes of Consul 1.7.3 that are not compared below.
+ROUTES = """
+    acl/tokens agent/connect/ca/roots agent/force-leave/x agent/host agent/join/x agent/leave agent/maintenance agent/metrics
+    agent/monitor agent/reload agent/token/default catalog/connect/x catalog/datacenters catalog/deregister catalog/node-services/x
+    catalog/register config/x connect/intentions coordinate/nodes discovery-chain/x event/list health/connect/x internal/ui/nodes
+    kv/x operator/raft/configuration query session/list snapshot status/leader status/peers txn
+""".split()
+
+
+def rows(heading):
+    """Returns the cells of the table below a heading of the manual."""
+    section = MANUAL.read_text().split(f"## {heading}\n")[1].split("\n#")[0]
+    return [line.strip("| ").split(" | ") for line in section.splitlines() if line.startswith("| `")]
+
+
+def quoted(cell):
+    return re.findall("`([^`]+)`", cell)
+
+
+def is_listed(row, field, theirs, ours):
+    """A cell is `absent`, or has JSON, or else words, which stand for any text, number, list or object."""
+
+    def fits(cell, value):
+        if cell.startswith("absent") or value is ABSENT:
+            return cell.startswith("absent") and value is ABSENT
+        if cell.startswith("`"):
+            return json.dumps(json.loads(quoted(cell)[0])) == json.dumps(value)
+        return value is not None
+
+    is_of_field = any(f".{field}".endswith(f".{name}") for name in quoted(row[0]))
+    is_exact = any(cell.startswith(("`", "absent")) for cell in row[1:])
+    return is_of_field and fits(row[1], theirs) and fits(row[2], ours) and (is_exact or type(theirs) is type(ours))
+
+
+class Agent:
+    def __init__(self, command, port):
+        self.command, self.base = command, f"http://127.0.0.1:{port}"
+        self.start()
+
+    def start(self):
+        self.process = subprocess.Popen(self.command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, preexec_fn=end_with_parent)
+        wait_until(f"{self.command[0]} has a leader", lambda: is_ready(self.base), PATIENCE)
+
+    def stop(self):
+        self.process.terminate()
+        self.process.wait()
+
+    def call(self, method, path, body=None):
+        """Returns the status, and the body as JSON or else as text."""
+        request = urllib.request.Request(f"{self.base}/v1/{path}", body and json.dumps(body).encode(), method=method)
+        try:
+            answer = http.open(request, timeout=PATIENCE)
+        except urllib.error.HTTPError as error:
+            answer = error
+        with answer:
+            text = answer.read().decode()
+        with contextlib.suppress(ValueError):
+            return answer.status, json.loads(text)
+        return answer.status, text
+
+
+class Writes:
+    """Generates the writes, and knows which services and checks they have left."""
+
+    def __init__(self, seed):
+        self.chance, self.changes, self.kinds = random.Random(seed), {}, {}
+
+    def some(self, **choices):
+        return {name: self.chance.choice(values) for name, values in choices.items() if self.chance.random() < 0.5}
+
+    def check(self, service, place):
+        # Consul first runs a check at a random time within its interval, and so never here. It would keep the status of a TTL
+        # check that becomes another, so each place keeps its kind.
+        closed, rarely = "127.0.0.1:1", {"Interval": "8000h"}
+        ttl = {"TTL": "1h", **self.some(Status=["passing", "critical"])}
+        http = {"HTTP": f"http://{closed}/health", **self.some(Method=["POST"], Header=[{"A": ["b"]}], TLSSkipVerify=[True])}
+        kinds = [ttl, ttl, ttl, ttl, http | rarely, {"TCP": closed} | rarely, {"GRPC": closed} | rarely]
+        kind = kinds[self.kinds[service].setdefault(place, self.chance.randrange(len(kinds)))]
+        return kind | self.some(
+            Name=["disk"], Notes=["ask Ann", ""], Timeout=["1s"], OutputMaxSize=[8192], DeregisterCriticalServiceAfter=["1h"],
+        )  # fmt: skip
+
+    def service(self, service):
+        one, two = (self.check(service, "numbered") for _ in range(2))
+        return {"ID": service, "Name": NAMES[IDS.index(service) % len(NAMES)]} | self.some(
+            Address=["", "127.0.0.7", "::1", "db.example"],
+            Port=[0, 80, 65535],
+            Tags=[None, [], ["metrics"], ["v1.2", "Blue", "a=1", "Blue", "", "x,y"]],
+            Meta=[None, {}, {"metrics": "/m", "empty": ""}],
+            TaggedAddresses=[{}, {"grpc": {"Address": "grpc://127.0.0.7:9000", "Port": 9000}}],
+            Weights=[{"Passing": 3, "Warning": 3}, {"Passing": 2000}, {"Passing": 65535, "Warning": 1}],
+            # With it, Consul may undo a change of tags: see findings/consul-undoes-new-tags.sh.
+            EnableTagOverride=[False, self.changes[service] == 1],
+            Kind=[""],
+            Connect=[None, {"Native": False}],
+            Proxy=[None, {"MeshGateway": {}, "Expose": {}}],
+            Check=[None, one | {"ServiceID": service}],
+            Checks=[None, [], [two], [two, self.check(service, "own") | {"CheckID": f"own:{service}"}]],
+        )
+
+    def next(self, checks):
+        """Returns a path and a body. `checks` is the answer of `agent/checks`."""
+        pick = self.chance.choice
+        service = pick(IDS)
+        changes = self.changes[service] = self.changes.get(service, 0) + 1
+        self.kinds.setdefault(service, {})
+        # During a maintenance, Consul would end it for this parameter, and ignore a new reason.
+        is_in_maintenance = f"_service_maintenance:{service}" in checks
+        replaces = not is_in_maintenance and self.chance.random() < 0.3
+        enable = "false" if is_in_maintenance else pick(["true", "true&reason=disk", "false"])
+        register = f"service/register{'?replace-existing-checks=true' * replaces}", self.service(service)
+        if changes == 1:
+            return register
+        if changes > CHANGES_MAX:
+            del self.changes[service], self.kinds[service]
+            return f"service/deregister/{service}", None
+        writes = [
+            register,
+            (f"service/maintenance/{service}?enable={enable}", None),
+            ("check/register", self.check(service, "added") | {"ID": f"added:{service}", "Name": "added", "ServiceID": service}),
+        ]
+        for check in (check for _, check in sorted(checks.items()) if check["ServiceID"] == service):
+            if check["Type"] != "maintenance":
+                writes.append((f"check/deregister/{check['CheckID']}", None))
+            if check["Type"] == "ttl":
+                writes.append((f"check/{pick(['pass', 'pass', 'warn', 'fail'])}/{check['CheckID']}{pick(['', '?note=seen'])}", None))
+                writes.append((f"check/update/{check['CheckID']}", {"Status": pick(["passing", "critical"]), "Output": "done"}))
+        return pick(writes)
+
+
+def reads():
+    """Yields each read, as its route and the rest of its path."""
+    for route in ["agent/self", "agent/members", "agent/services", "agent/checks", "catalog/services", "catalog/nodes"]:
+        yield route, ""
+    yield "health/state", "/any"
+    for node in [HOST, HOST.upper(), "missing"]:
+        yield from [("catalog/node", f"/{node}"), ("health/node", f"/{node}")]
+    for service in IDS:
+        yield from [("agent/service", f"/{service}"), ("agent/health/service/id", f"/{service}")]
+    for name in [*NAMES, "orders"]:
+        yield from [("agent/health/service/name", f"/{name}{query}") for query in ["", "?format=text"]]
+        yield from [(route, f"/{name}{query}") for route in ["health/service", "catalog/service"] for query in ["", "?tag=blue&tag=a%3D1"]]
+        yield "health/checks", f"/{name}"
+
+
+def worst_of_each_service(checks):
+    """The catalogue has one check for each service. That of the host itself has the id ""."""
+    rank = ["passing", "warning", "critical", "maintenance"].index
+    ranked = sorted(checks, key=lambda it: rank("maintenance" if it["Type"] == "maintenance" else it["Status"]))
+    return {check["ServiceID"]: check for check in ranked if check["ServiceID"] != "consul"}
+
+
+def by_name(route, body):
+    """Turns lists without an order into objects, and leaves out the service that Consul registers for itself."""
+    match route, body:
+        case "catalog/services", dict():
+            return {name: sorted(tags) for name, tags in body.items() if name != "consul"}
+        case "catalog/node", dict():
+            body["Services"].pop("consul", None)
+        case "catalog/service", list():
+            return {entry["ServiceID"]: entry for entry in body}
+        case "health/service", list():
+            return {entry["Service"]["ID"]: entry | {"Checks": worst_of_each_service(entry["Checks"])} for entry in body}
+        case "health/node" | "health/checks" | "health/state", list():
+            return worst_of_each_service(body)
+        case "agent/health/service/name", list():
+            return {entry["Service"]["ID"]: by_name("agent/health/service/id", entry) for entry in body}
+        case "agent/health/service/id", {"Checks": list(checks)}:
+            return body | {"Checks": {check["CheckID"]: check for check in checks}}
+    return body
+
+
+def named(field, key, value):
+    """Returns the name of a field in the manual, which has the kind of a check and nothing for the id of a service."""
+    if isinstance(value, dict) and "CheckID" in value:
+        of_service = "Check" if field.startswith("agent/") else "WorstCheck"
+        key = "Serf" if not key else "Maintenance" if value["CheckID"].startswith("_") else of_service
+    return field if key in IDS else f"{field}.{key}"
+
+
+def differences(field, theirs, ours):
+    """Yields each field that differs, with both values."""
+    if field.endswith("TaggedAddresses") and ours is ABSENT:
+        ours = {}
+    if isinstance(theirs, dict) and isinstance(ours, dict):
+        for key in theirs.keys() | ours.keys():
+            name = named(field, key, theirs.get(key, ours.get(key)))
+            yield from differences(name, theirs.get(key, ABSENT), ours.get(key, ABSENT))
+    elif isinstance(theirs, list) and isinstance(ours, list) and len(theirs) == len(ours):
+        for pair in zip(theirs, ours):
+            yield from differences(field, *pair)
+    elif type(theirs) is not type(ours) or theirs != ours:
+        yield field, theirs, ours
+
+
+def compare_reads(consul, roster, listed, seen):
+    """Returns the differences that are not `listed`, and adds the lines for the others to `seen`."""
+    unlisted = {}
+    for route, rest in reads():
+        answers = [agent.call("GET", route + rest) for agent in (consul, roster)]
+        (their_status, theirs), (our_status, ours) = answers
+        found = list(differences(f"{route}.status", their_status, our_status))
+        if their_status != 404 or not isinstance(theirs, str):
+            found += differences(route, by_name(route, theirs), by_name(route, ours))
+        for difference in found:
+            lines = {number for number, row in enumerate(listed) if is_listed(row, *difference)}
+            seen |= lines
+            if not lines:
+                field, *values = difference
+                theirs, ours = ("absent" if value is ABSENT else json.dumps(value) for value in values)
+                unlisted[field] = f"GET {route}{rest}: {field}\n  Consul: {theirs}\n  Roster: {ours}"
+    return unlisted
+
+
+def compare(consul, roster, seed):
+    writes, listed, seen, done, unlisted = Writes(seed), rows("Differences in the answers"), set(), [], {}
+
+    def agree():
+        nonlocal unlisted
+        unlisted = compare_reads(consul, roster, listed, seen)
+        return not unlisted
+
+    for number in range(1, ROUNDS + 1):
+        if number % RESTART_EVERY == 0:
+            done.append("a restart")
+            checks = [check for check in consul.call("GET", "agent/checks")[1].values() if check["Type"] == "ttl"]
+            for agent in consul, roster:
+                # Consul keeps only a status that was reported.
+                for check in checks:
+                    agent.call("PUT", f"agent/check/update/{check['CheckID']}", {"Status": check["Status"], "Output": "again"})
+                agent.stop()
+                agent.start()
+        else:
+            path, body = writes.next(consul.call("GET", "agent/checks")[1])
+            done.append(f"PUT agent/{path} {json.dumps(body)}")
+            answers = [agent.call("PUT", f"agent/{path}", body) for agent in (consul, roster)]
+            if answers != [(200, "")] * 2:
+                sys.exit(f"compare: {done[-1]}\n  Consul: {answers[0]}\n  Roster: {answers[1]}")
+        try:
+            # Both agents tell their catalogue of a change after they have answered.
+            wait_until("the answers agree", agree)
+        except (AssertionError, TimeoutError):
+            sys.exit("\n".join(["compare: after", *done[-8:], "these answers differ:", *unlisted.values()]))
+    return [" | ".join(row) for number, row in enumerate(listed) if number not in seen]
+
+
+def wrong_routes(roster):
+    """Returns the routes that are served although the manual says that they are not, and the reverse."""
+    listed = tuple(name for row in rows("Routes that are not served") for name in quoted(row[0]))
+    return [route for route in ROUTES if ("not Consul" in str(roster.call("GET", route)[1])) != route.startswith(listed)]
+
+
+def main(node, seed="1"):
+    web, server, serf, port = free_ports(4)
+    with tempfile.TemporaryDirectory() as folder:
+        consul = Agent([
+            "consul", "agent", "-server", "-bootstrap", f"-node={HOST}", f"-data-dir={folder}/consul", "-bind=127.0.0.1",
+            f"-http-port={web}", f"-server-port={server}", f"-serf-lan-port={serf}", "-serf-wan-port=-1", "-dns-port=-1",
+            "-hcl=disable_update_check=true performance { raft_multiplier=1 }",
+        ], web)  # fmt: skip
+        roster = Agent([
+            os.environ["ROSTER"], "agent", f"--endpoint={node}", f"--hostname={HOST}", f"--data-dir={folder}/roster", "--ip=127.0.0.1",
+            f"--listen=127.0.0.1:{port}", "--ttl=10m",
+        ], port)  # fmt: skip
+        try:
+            unseen, routes = compare(consul, roster, int(seed)), wrong_routes(roster)
+        finally:
+            consul.stop()
+            roster.stop()
+    if unseen or routes:
+        sys.exit("\n".join([f"compare: {MANUAL.name} is wrong about", *unseen, *routes]))
+    print(f"seed {seed}: after each of {ROUNDS} changes, the agents differ only as {MANUAL.name} says")
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,52 @@
+#!/usr/bin/env bash
+# Consul: with EnableTagOverride, a service that registers new tags just after a restart of its
+# agent gets 200, and then its old tags back.
+#
+# Expected: the option lets others change the tags in the catalogue. If nobody has, the tags are
+# those of the last registration, as they are at any other time. Patroni sets the option, and
+# registers again to move the tag `primary`.
+# Happens: the agent's first comparison with the catalogue takes the old tags there for such a
+# change, and overwrites the new ones.
+#
+# Seen with Consul 1.7.3 from conda-forge, on 2026-12-31:
+#   registered replica: ["replica"]
+#   registered primary: ["primary"]
+#   restarted, registered replica: ["primary"]
+set -euo pipefail
+
+folder=$(mktemp -d)
+server=
+stop() {
+    kill "$server" 2> /dev/null || true
+    wait "$server" 2> /dev/null || true
+}
+trap 'stop; rm -rf "$folder"' EXIT
+
+micromamba create --yes --quiet --prefix "$folder/env" --channel conda-forge consul=1.7.3 > /dev/null
+api=http://127.0.0.69:8500/v1
+
+start() {
+    "$folder/env/bin/consul" agent -server -bootstrap -node one -data-dir "$folder/data" -bind 127.0.0.69 \
+        -client 127.0.0.69 -hcl 'disable_update_check = true' > "$folder/log" 2>&1 &
+    server=$!
+    for _ in {1..600}; do curl -fso /dev/null "$api/agent/self" && return || sleep 0.1; done
+    exit 1
+}
+
+# Registers the service with a tag, and prints its tags once the catalogue has the new port.
+register() {
+    curl -fs -X PUT "$api/agent/service/register" -d "{\"Name\":\"db\",\"Port\":$1,\"Tags\":[\"$2\"],\"EnableTagOverride\":true}"
+    for _ in {1..600}; do curl -s "$api/catalog/service/db" | grep -q "\"ServicePort\":$1," && break || sleep 0.1; done
+    echo "${3:-}registered $2: $(curl -fs "$api/agent/service/db" | grep -o '\[[^]]*\]')"
+}
+
+start
+{
+    register 1 replica
+    register 2 primary
+    stop
+    start
+    register 3 replica 'restarted, '
+} > "$folder/seen"
+cat "$folder/seen"
+diff <(sed -n 's/^#   //p' "$0") "$folder/seen"
