@@ -59,7 +59,7 @@ class Programs:
         dns = dns or f"127.0.0.1:{free}"
         options = [f"--hostname={name}", f"--listen=127.0.0.1:{port}", f"--dns={dns}", "--dns-app=*"]
         agent = Agent(self.roster("agent", *options, *arguments), port, dns)
-        wait_until("the agent answers DNS", lambda: agent.dig("roster", "SOA"))
+        wait_until("the agent answers DNS", lambda: agent.dig("roster", "SOA") or agent.dig("consul", "SOA"))
         return agent
 
     def nginx(self, name: str, http: str) -> list[object]:

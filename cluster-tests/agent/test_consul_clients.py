@@ -7,9 +7,10 @@ import os
 import subprocess
 
 import consul
+import pytest
 
 from cluster import Cluster, free_ports, wait_until
-from conftest import Programs, fetch
+from conftest import Agent, Programs, fetch
 
 
 def test_spring_registers_on_two_agents_under_one_id_and_finds_the_other(cluster: Cluster, programs: Programs) -> None:
@@ -57,3 +58,63 @@ def test_gos_client_registers_with_a_ttl_check(programs: Programs) -> None:
     address = f"127.0.0.1:{programs.agent('one').port}"
     seen = subprocess.check_output(["go-client", "register", address], text=True, timeout=120)
     assert seen.splitlines() == ["go/1 critical", "go/1 passing", "go/1 maintenance", "go/1 passing", "none"]
+
+
+@pytest.mark.parametrize(("client", "hosts", "checks"), [("Kiwi", "1 1", "2 1"), ("VertX", "1", "1")])
+def test_typed_clients_for_java_parse_every_answer(client: str, hosts: str, checks: str, programs: Programs) -> None:
+    folder = os.environ["TYPED_CLIENTS"]
+    java = ["java", "-XX:TieredStopAtLevel=1", f"--class-path={folder}/target/dependency/*", f"{folder}/{client}.java"]
+    seen = subprocess.check_output([*java, str(programs.agent("one").port)], text=True, timeout=120)
+    assert seen.splitlines() == [
+        "own [b, metrics] [pay-1] [service:pay-1]",
+        "found one [b, metrics] {metrics=/m}",
+        "catalogue 80",
+        "node [pay-1]",
+        f"hosts {hosts}",
+        f"checks {checks}",
+    ]
+
+
+def set_roles(agents: list[Agent], *roles: str) -> None:
+    """Registers a database on each host as Patroni does: again under the same id, with another tag."""
+    for agent, role in zip(agents, roles):
+        assert consul.Consul(port=agent.port).agent.service.register("db", service_id="db/1", port=5432, tags=[role])
+
+
+def test_consul_template_follows_services_tags_and_nodes(programs: Programs) -> None:
+    agents = [programs.agent("one", "--ip=127.0.0.11"), programs.agent("two", "--ip=127.0.0.12")]
+    template = """
+        {{ range services }}{{ .Name }} {{ .Tags }}{{ end }}
+        {{ range service "primary.db" }}{{ .Node }} {{ .Address }}:{{ .Port }}{{ end }}
+        {{ with node }}{{ .Node.Address }} {{ range .Services }}{{ .ID }} {{ .Tags }}{{ end }}{{ end }}
+    """
+    file = programs.folder / "rendered"
+    programs.start("template", f"127.0.0.1:{agents[0].port}", template, file)
+
+    def until_rendered(expected: str) -> None:
+        wait_until(f"it is {expected}", lambda: file.exists() and file.read_text().split() == expected.split())
+
+    until_rendered("127.0.0.11")
+    set_roles(agents, "primary", "replica")
+    until_rendered("db [primary replica]  one 127.0.0.11:5432  127.0.0.11 db/1 [primary]")
+    set_roles(agents, "replica", "primary")
+    until_rendered("db [primary replica]  two 127.0.0.12:5432  127.0.0.11 db/1 [replica]")
+
+
+def test_dig_finds_tags_hosts_and_host_names_through_dnsmasq(cluster: Cluster, programs: Programs) -> None:
+    agents = [programs.agent(name, f"--ip={ip}", "--dns-zone=consul") for name, ip in [("one", "127.0.0.11"), ("two", "127.0.0.12")]]
+    [port] = free_ports(1)
+    dnsmasq = programs.start(
+        "dnsmasq", "--no-daemon", "--conf-file=/dev/null", "--no-resolv", "--no-hosts", "--bind-interfaces",
+        "--listen-address=127.0.0.1", f"--port={port}", f"--server=/consul/{agents[0].dns.replace(':', '#')}",
+    )  # fmt: skip
+    dig = Agent(dnsmasq, 0, f"127.0.0.1:{port}").dig
+
+    for roles, primary in [(["primary", "replica"], "127.0.0.11"), (["replica", "primary"], "127.0.0.12")]:
+        set_roles(agents, *roles)
+        wait_until(f"{primary} is the primary", lambda primary=primary: dig("primary.db.service.consul") == {primary})
+    assert dig("_db._primary.service.consul", "SRV") == {"1 65535 5432 7f00000c.addr.consul."}
+    assert dig("two.node.consul") == {"127.0.0.12"}
+
+    cluster.register("managed", "a", ip="localhost", port=5432)
+    wait_until("the alias has its address", lambda: dig("managed.service.consul") == {"localhost.", "127.0.0.1"})
