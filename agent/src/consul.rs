@@ -4,6 +4,7 @@
 //! Whoever reaches the port acts with the agent's token. So it listens only on a loopback address,
 //! refuses what a browser sends for another site, and takes no check that runs a command.
 
+pub(crate) mod files;
 mod messages;
 mod reads;
 mod relay;

@@ -20,13 +20,14 @@ pub enum AgentError {
     Damaged { path: PathBuf, source: serde_json::Error },
     #[error("another agent uses {}; stop that one, or give this one another --data-dir", path.display())]
     InUse { path: PathBuf },
-    /// Somebody else could choose what the agent runs.
+    /// Somebody else could choose what the agent runs, by changing `open`: the file or its folder.
     #[error(
-        "{} has checks that run commands, so it must belong to root or the agent's user, and not be \
+        "{}:{line}: a check runs a command, so {} must belong to root or the agent's user, and not be \
          writable for all",
-        path.display()
+        path.display(),
+        open.display()
     )]
-    Untrusted { path: PathBuf },
+    Untrusted { path: PathBuf, line: usize, open: PathBuf },
     #[error("cannot listen for {callers} on {address}: {source}")]
     Listen { callers: &'static str, address: SocketAddr, source: io::Error },
     #[error(

@@ -1,61 +1,222 @@
-//! The file with the services of a host, in TOML. `deploy/agent.toml` is an example.
+//! The files with the services of a host: Roster's in TOML, and Consul's in JSON and HCL.
+//! `deploy/agent.toml` is an example.
 
-use std::collections::BTreeSet;
+mod toml;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsStr;
+use std::fs::{self, Metadata};
+use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
-use std::{fs, io};
+use std::path::{Path, PathBuf};
 
 use rustix::process::geteuid;
-use serde::Deserialize;
-use toml::Spanned;
 
-use crate::{AgentError, Service};
+use crate::consul::files as consul;
+use crate::{AgentError, Check, Service};
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct File {
-    #[serde(default)]
-    service: Vec<Spanned<Service>>,
+/// Maximum size of a file, and number of files in a folder.
+const FILE_BYTES_MAX: usize = 4 * 1024 * 1024;
+const FILES_MAX: usize = 10_000;
+
+/// What a file or a folder defines.
+#[derive(Debug, Default)]
+pub struct Definitions {
+    pub services: Vec<Service>,
+    /// What else it has, each as `FILE:LINE: TEXT`. No text has a setting's value, which may be secret.
+    pub without_effect: Vec<String>,
 }
 
-/// Reads the services in a file.
+/// Something with its offset in a file, in bytes.
+pub(crate) type At<T> = (usize, T);
+
+/// What one file has.
+#[derive(Default)]
+pub(crate) struct Content {
+    pub services: Vec<At<Service>>,
+    /// Checks with the id of their service, which may be in another file.
+    pub checks: Vec<At<(String, Check)>>,
+    pub without_effect: Vec<At<String>>,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Format {
+    Toml,
+    Json,
+    Hcl,
+}
+
+impl Format {
+    fn of(path: &Path) -> Option<Self> {
+        match path.extension().and_then(OsStr::to_str)? {
+            "toml" => Some(Self::Toml),
+            "json" => Some(Self::Json),
+            "hcl" => Some(Self::Hcl),
+            _ => None,
+        }
+    }
+}
+
+/// A line of a file, counted from 1.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Place<'a> {
+    path: &'a Path,
+    line: usize,
+}
+
+impl Place<'_> {
+    fn error(self, problem: String) -> AgentError {
+        AgentError::InFile { path: self.path.into(), line: self.line, problem }
+    }
+}
+
+impl std::fmt::Display for Place<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}:{}", self.path.display(), self.line)
+    }
+}
+
+/// Reads a file, or the `*.toml`, `*.json` and `*.hcl` of a folder in the order of their names. A
+/// single file with another name is TOML.
 ///
 /// # Errors
-/// `FILE:LINE: PROBLEM`, or why the file cannot be read or trusted.
-pub fn read(path: &Path) -> Result<Vec<Service>, AgentError> {
-    let read = |mut file: fs::File| Ok((file.metadata()?, io::read_to_string(&mut file)?));
-    let (metadata, text) =
-        fs::File::open(path).and_then(read).map_err(|e| AgentError::io("read", path, e))?;
-    let services = parse(&text).map_err(|(offset, problem)| {
-        let line = 1 + text.bytes().take(offset).filter(|byte| *byte == b'\n').count();
-        AgentError::InFile { path: path.into(), line, problem }
-    })?;
-    let is_trusted =
-        [0, geteuid().as_raw()].contains(&metadata.uid()) && metadata.mode() & 0o002 == 0;
-    if !is_trusted && services.iter().any(Service::runs_commands) {
-        return Err(AgentError::Untrusted { path: path.into() });
-    }
-    Ok(services)
+/// `FILE:LINE: PROBLEM`, or why a file cannot be read or trusted.
+pub fn read(path: &Path) -> Result<Definitions, AgentError> {
+    let metadata = fs::metadata(path).map_err(|e| AgentError::io("read", path, e))?;
+    let files = if metadata.is_dir() { files_in(path)? } else { vec![path.into()] };
+    // Whoever may write to the folder could put a link to any file of root there.
+    let open_folder = (metadata.is_dir() && !is_trusted(&metadata)).then_some(path);
+    let mut sum = Sum::default();
+    files.iter().try_for_each(|file| sum.add(file, open_folder))?;
+    sum.end()
 }
 
-/// Fails with the offset of the problem in bytes, and its text.
-fn parse(text: &str) -> Result<Vec<Service>, (usize, String)> {
-    let file: File = toml::from_str(text)
-        .map_err(|e| (e.span().unwrap_or_default().start, e.message().to_owned()))?;
-    let (mut ids, mut check_ids) = (BTreeSet::new(), BTreeSet::new());
-    let mut validate = |service: &Service| {
-        service.validate()?;
-        if !ids.insert(service.id().to_owned()) {
-            return Err(format!(
-                "an earlier service has the id {:?}; set another `id`",
-                service.id()
-            ));
+fn files_in(folder: &Path) -> Result<Vec<PathBuf>, AgentError> {
+    let failed = |e| AgentError::io("read", folder, e);
+    let mut files = Vec::new();
+    for entry in fs::read_dir(folder).map_err(failed)? {
+        let path = entry.map_err(failed)?.path();
+        // A link that leads nowhere stays, so that reading it fails.
+        if Format::of(&path).is_some() && fs::metadata(&path).map_or(true, |it| it.is_file()) {
+            files.push(path);
         }
-        let taken = service.named_checks().find(|(id, _)| !check_ids.insert(id.clone()));
-        taken.map_or(Ok(()), |(id, _)| Err(format!("an earlier check has the id {id:?}")))
-    };
-    for service in &file.service {
-        validate(service.get_ref()).map_err(|problem| (service.span().start, problem))?;
+        if files.len() > FILES_MAX {
+            return Err(failed(io::Error::other(format!("it has more than {FILES_MAX} files"))));
+        }
     }
-    Ok(file.service.into_iter().map(Spanned::into_inner).collect())
+    files.sort();
+    Ok(files)
+}
+
+fn text_of(path: &Path) -> io::Result<(Metadata, String)> {
+    let (file, mut bytes) = (fs::File::open(path)?, Vec::new());
+    (&file).take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;
+    if bytes.len() > FILE_BYTES_MAX {
+        let why = format!("it has more than {FILE_BYTES_MAX} bytes; split it into a folder");
+        return Err(io::Error::other(why));
+    }
+    Ok((file.metadata()?, String::from_utf8(bytes).map_err(io::Error::other)?))
+}
+
+fn is_trusted(metadata: &Metadata) -> bool {
+    [0, geteuid().as_raw()].contains(&metadata.uid()) && metadata.mode() & 0o002 == 0
+}
+
+/// What the files have that were read so far.
+#[derive(Default)]
+struct Sum<'a> {
+    /// By their ids.
+    services: BTreeMap<String, (Place<'a>, Format, Service)>,
+    checks: Vec<(Place<'a>, (String, Check))>,
+    without_effect: Vec<(Place<'a>, String)>,
+}
+
+impl<'a> Sum<'a> {
+    /// Reads one more file. `open_folder` is its folder, if others may change that.
+    fn add(&mut self, path: &'a Path, open_folder: Option<&Path>) -> Result<(), AgentError> {
+        let (metadata, text) = text_of(path).map_err(|e| AgentError::io("read", path, e))?;
+        let ends: Vec<_> = text.match_indices('\n').map(|(at, _)| at).collect();
+        let place = |at: usize| Place { path, line: 1 + ends.partition_point(|end| *end < at) };
+        let format = Format::of(path).unwrap_or(Format::Toml);
+        let content = match format {
+            Format::Toml => toml::parse(&text),
+            Format::Json => consul::parse_json(&text),
+            Format::Hcl => consul::parse_hcl(&text),
+        };
+        let content = content.map_err(|(at, problem)| place(at).error(problem))?;
+        let open = (!is_trusted(&metadata)).then_some(path).or(open_folder);
+        if let Some((open, at)) = open.zip(content.first_command()) {
+            let (path, line) = (path.into(), place(at).line);
+            return Err(AgentError::Untrusted { path, line, open: open.into() });
+        }
+        for (at, service) in content.services {
+            self.add_service(place(at), format, service)?;
+        }
+        self.checks.extend(content.checks.into_iter().map(|(at, it)| (place(at), it)));
+        self.without_effect
+            .extend(content.without_effect.into_iter().map(|(at, it)| (place(at), it)));
+        Ok(())
+    }
+
+    /// Among Consul's files, the last service with an id counts, as it does there.
+    fn add_service(
+        &mut self,
+        place: Place<'a>,
+        format: Format,
+        service: Service,
+    ) -> Result<(), AgentError> {
+        service.validate().map_err(|problem| place.error(problem))?;
+        let id = service.id().to_owned();
+        match self.services.insert(id.clone(), (place, format, service)) {
+            Some((earlier, of_earlier, _)) if [format, of_earlier].contains(&Format::Toml) => {
+                return Err(place.error(format!(
+                    "an earlier service has the id {id:?}, at {earlier}; set another `id`"
+                )));
+            }
+            Some((earlier, ..)) => self.without_effect.push((
+                earlier,
+                format!("the service {id:?} has no effect: the one at {place} has the same id"),
+            )),
+            None => {}
+        }
+        Ok(())
+    }
+
+    fn end(mut self) -> Result<Definitions, AgentError> {
+        let mut check_ids = BTreeSet::new();
+        let mut claim = |place: Place<'_>, id: String| {
+            let taken =
+                || place.error(format!("another check has the id {id:?}; set another `id`"));
+            check_ids.insert(id.clone()).then_some(()).ok_or_else(taken)
+        };
+        let mut in_order: Vec<_> = self.services.values().collect();
+        in_order.sort_by_key(|(place, ..)| *place);
+        for (place, _, service) in in_order {
+            service.named_checks().try_for_each(|(id, _)| claim(*place, id))?;
+        }
+        for (place, (id, check)) in self.checks {
+            let unknown = || place.error(format!("no file has a service with the id {id:?}"));
+            let (.., service) = self.services.get_mut(&id).ok_or_else(unknown)?;
+            claim(place, check.id.clone().unwrap_or_default())?;
+            // The ids that come from the number of the service's own checks must not change.
+            let own = service.named_checks().map(|(id, it)| Check { id: Some(id), ..it.clone() });
+            service.checks = own.chain([check]).collect();
+            service.validate().map_err(|problem| place.error(problem))?;
+        }
+        self.without_effect.sort();
+        let line = |(place, text)| format!("{place}: {text}");
+        Ok(Definitions {
+            services: self.services.into_values().map(|(.., service)| service).collect(),
+            without_effect: self.without_effect.into_iter().map(line).collect(),
+        })
+    }
+}
+
+impl Content {
+    /// Returns the offset of a service or a check that runs a command.
+    fn first_command(&self) -> Option<usize> {
+        let service = self.services.iter().find(|(_, service)| service.runs_commands());
+        let check = self.checks.iter().find(|(_, (_, check))| !check.command.is_empty());
+        service.map(|(at, _)| *at).or(check.map(|(at, _)| *at))
+    }
 }

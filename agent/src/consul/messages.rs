@@ -15,8 +15,8 @@ use crate::{Check, Service};
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Fields of a service and of a check that are accepted and have no effect.
-const IGNORED_OF_SERVICE: [&str; 4] = ["Locality", "Namespace", "Partition", "Token"];
-const IGNORED_OF_CHECK: [&str; 7] = [
+pub(super) const IGNORED_OF_SERVICE: [&str; 4] = ["Locality", "Namespace", "Partition", "Token"];
+pub(super) const IGNORED_OF_CHECK: [&str; 7] = [
     "OutputMaxSize",
     "ServiceID",
     "DisableRedirects",
@@ -37,7 +37,7 @@ impl Fields {
     }
 
     /// Clients send the zero values of the fields that they do not use.
-    fn of(object: Map<String, Value>) -> Self {
+    pub fn of(object: Map<String, Value>) -> Self {
         let given = object.into_iter().filter(|(_, value)| !is_zero(value));
         Self(
             given
@@ -84,7 +84,7 @@ impl Fields {
     }
 }
 
-fn is_zero(value: &Value) -> bool {
+pub(super) fn is_zero(value: &Value) -> bool {
     match value {
         Value::Null | Value::Bool(false) => true,
         Value::Bool(true) => false,
@@ -154,7 +154,12 @@ pub(super) fn check_of_service(mut fields: Fields) -> Result<(String, Check), St
     Ok((service, Check { id: Some(id), ..check }))
 }
 
-fn check(mut fields: Fields) -> Result<Check, String> {
+fn check(fields: Fields) -> Result<Check, String> {
+    check_running(Vec::new(), fields)
+}
+
+/// Parses a check, and gives it a command, which only a file may have.
+pub(super) fn check_running(command: Vec<String>, mut fields: Fields) -> Result<Check, String> {
     let commands = ["Args", "ScriptArgs", "Script", "Shell", "DockerContainerID", "OSService"];
     fields.refuse(&commands, "a check that runs a command can only be in the agent's file")?;
     fields.refuse(
@@ -175,6 +180,7 @@ fn check(mut fields: Fields) -> Result<Check, String> {
         tls: fields.take("GRPCUseTLS")?.or(fields.take("TCPUseTLS")?).unwrap_or_default(),
         tls_skip_verify: fields.take("TLSSkipVerify")?.unwrap_or_default(),
         tls_server_name: fields.take("TLSServerName")?,
+        command,
         ttl: fields.duration("TTL")?,
         interval: fields.duration("Interval")?,
         timeout: Some(fields.duration("Timeout")?.unwrap_or(Span(TIMEOUT))),

@@ -1,4 +1,43 @@
-//! The file with the services of a host.
+//! The files with the services of a host. `cluster-tests/consul/files.py` compares what is read
+//! from Consul's files with what Consul reads.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::{PermissionsExt, symlink};
+use std::path::Path;
+
+use roster_agent::file::{Definitions, read};
+use serde_json::json;
+use tempfile::TempDir;
+
+use crate::{Local, settings};
+
+fn folder(files: &[(&str, &str)]) -> TempDir {
+    let folder = tempfile::tempdir().expect("a folder");
+    for (name, text) in files {
+        fs::write(folder.path().join(name), text).expect("it is written");
+    }
+    folder
+}
+
+/// Reads a folder, and leaves its path out of all texts.
+fn read_folder(folder: &TempDir) -> Result<Definitions, String> {
+    let short = |text: &str| text.replace(&format!("{}/", folder.path().display()), "");
+    let mut read = read(folder.path()).map_err(|e| short(&e.to_string()))?;
+    read.without_effect.iter_mut().for_each(|line| *line = short(line));
+    Ok(read)
+}
+
+fn error_of(name: &str, text: &str) -> String {
+    read_folder(&folder(&[(name, text)])).expect_err(text)
+}
+
+/// Each text, as the file `name`, must fail with an error that begins with `name:EXPECTED`.
+fn assert_errors(name: &str, cases: &[(&str, &str)]) {
+    let errors = cases.iter().map(|(text, expected)| (text, expected, error_of(name, text)));
+    let wrong: Vec<_> =
+        errors.filter(|(_, start, error)| !error.starts_with(&format!("{name}:{start}"))).collect();
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}
 
 #[test]
 fn a_wrong_file_names_the_line() {
@@ -6,7 +45,7 @@ fn a_wrong_file_names_the_line() {
     let path = folder.path().join("agent.toml");
     let good = "[[service]]\nname = 'pay'\n[[service.check]]\nttl = '5s'\n";
     for (more, expected) in [
-        ("interval = 5", "5: invalid type"),
+        ("interval = 5", "5: `interval` needs a unit and quotes"),
         ("timeout = 'soon'", "5: \"soon\" is not a duration"),
         ("intervall = '5s'", "5: unknown field `intervall`"),
         ("\n[[service.check]]\ntcp = 'db'", "6: \"db\" is not HOST:PORT"),
@@ -16,8 +55,208 @@ fn a_wrong_file_names_the_line() {
         ("\n[[service]]\nport = 80", "6: missing field `name`"),
         ("[[service]", "5: "),
     ] {
-        std::fs::write(&path, format!("{good}{more}")).expect("it is written");
-        let error = roster_agent::file::read(&path).expect_err(more).to_string();
+        fs::write(&path, format!("{good}{more}")).expect("it is written");
+        let error = read(&path).expect_err(more).to_string();
         assert!(error.contains(&format!("agent.toml:{expected}")), "{more}: {error}");
     }
+}
+
+#[test]
+fn a_slip_in_toml_is_answered_with_what_to_write() {
+    let check = "begin each check with `[[service.check]]`";
+    assert_errors(
+        "a.toml",
+        &[
+            ("\n[service]\nname = 'a'", "2: begin each service with `[[service]]`"),
+            ("[[services]]\nname = 'a'", "1: begin each service with `[[service]]`"),
+            ("[service]\nname = 'a'\n[service]\nname = 'b'", "3: write `[[service]]`"),
+            ("name = 'a'", "1: `name` belongs to a service; write `[[service]]`"),
+            ("[[service]]\nname = 'a'\n[service.check]\nttl = '5s'", &format!("3: {check}")),
+            ("[[service]]\nname = 'a'\ncheck = { ttl = '5s' }", &format!("3: {check}")),
+            ("[[service]]\nname = 'a'\n[[check]]\nttl = '5s'", &format!("3: {check}")),
+            ("[[service]]\nname = 'a'\n[[service.checks]]\nttl = '5s'", &format!("3: {check}")),
+            ("[[service]]\nname = 'a'\nttl = '5s'", "3: `ttl` belongs to a check"),
+            ("[[service]]\nname = 'a'\n[[service.check]]\nport = 1", "4: `port` belongs to the"),
+            ("[[service]]\nname = 'a'\naddress = 'db'", "3: write `ip` instead of `address`"),
+            ("[[service]]\nname = 'a'\nport = '80'", "3: `port` is a number; write it without"),
+            ("[[service]]\nname = 'a'\ntags = 'a'", "3: `tags` is a list"),
+            ("[[service]]\nname = 'a'\nversion = 1.8", "3: `version` is one text"),
+            ("[[service]]\nname = 'a'\nmetadata = { a.b = 'c' }", "3: a key with dots needs"),
+            ("[[service]]\nname = 'a'\nmetadata = { a = true }", "3: `a` is one text"),
+            ("[[service]]\nname = 'a'\ncheck = [{ command = 'a b' }]", "3: `command` is a list"),
+            ("service {\n  name = \"a\"\n}", "1: this is not TOML; name a file of Consul"),
+        ],
+    );
+}
+
+#[tokio::test]
+async fn the_files_of_a_folder_add_up() {
+    let folder = folder(&[
+        ("10-web.hcl", "service {\n name = \"web\"\n port = 1\n check { ttl = \"1h\" }\n}"),
+        ("9-web.json", r#"{"service": {"name": "web", "port": 2, "check": {"ttl": "2h"}}}"#),
+        (".db.toml", "[[service]]\nname = 'db'"),
+        ("0-checks.json", r#"{"check": {"name": "disk", "service_id": "web", "ttl": "1h"}}"#),
+        ("empty.hcl", ""),
+        ("empty.json", ""),
+        ("web.hcl.old", "not read"),
+    ]);
+    fs::create_dir(folder.path().join("folder.json")).expect("a folder");
+    let Definitions { services, without_effect } = read_folder(&folder).expect("it is valid");
+    let replaced =
+        "10-web.hcl:1: the service \"web\" has no effect: the one at 9-web.json:1 has the same id";
+    assert_eq!(without_effect, [replaced]);
+
+    let local = Local::with(settings(), services);
+    let services = local.get("services").await;
+    assert_eq!([&services["db"]["Service"], &services["web"]["Port"]], [&json!("db"), &json!(2)]);
+    let checks = local.get("checks").await;
+    assert_eq!(Vec::from_iter(checks.as_object().expect("checks").keys()), ["disk", "service:web"]);
+
+    fs::write(folder.path().join("web.toml"), "\n[[service]]\nname = 'web'").expect("written");
+    let error = read_folder(&folder).expect_err("only Consul's files replace each other");
+    assert!(
+        error.starts_with("web.toml:2: an earlier service has the id \"web\", at 9-web.json:1")
+    );
+}
+
+#[test]
+fn what_has_no_effect_is_listed_without_its_value() {
+    let agent = "datacenter = \"east\"\nretry_join = [\"a\"]\nacl {\n tokens { agent = \"secret\" }\n}\n\
+                 check {\n name = \"disk\"\n args = [\"df\"]\n}";
+    let web = r#"{"services": [
+        {"name": "web", "port": 1,
+         "port": 2,
+         "token": "secret",
+         "connect": {"sidecar_service": {}}, "proxy": null},
+        {"name": "gate", "kind": "mesh-gateway"}
+    ]}"#;
+    let read = read_folder(&folder(&[("agent.hcl", agent), ("web.json", web)])).expect("valid");
+    assert_eq!(Vec::from_iter(read.services.iter().map(|it| (it.id(), it.port))), [("web", 2)]);
+    assert_eq!(
+        read.without_effect,
+        [
+            "agent.hcl:1: `datacenter` has no effect: only services and checks are read",
+            "agent.hcl:2: `retry_join` has no effect: give --endpoint instead",
+            "agent.hcl:3: `acl` has no effect: only services and checks are read",
+            "agent.hcl:6: a check without `service_id` has no effect: Roster has no checks of a \
+             whole node; give each service one of its own",
+            "web.json:2: `port` has no effect: a later one replaces it",
+            "web.json:4: `token` has no effect: Roster has nothing like it",
+            "web.json:5: `connect` has no effect: Roster has no service mesh",
+            "web.json:6: a proxy or gateway has no effect: Roster has no service mesh",
+        ]
+    );
+}
+
+#[test]
+fn a_form_that_only_hcl_1_has_is_answered_with_what_to_write() {
+    let cases = [
+        ("port = 80,", "3: remove the comma"),
+        ("port = 80 id = \"a\"", "3: give each attribute"),
+        ("check { ttl = \"1h\" id = \"a\" }", "3: give each attribute"),
+        ("check { ttl = \"1h\", id = \"a\" }", "3: remove the comma"),
+        ("check { ttl = \"1h\"\n}", "3: give each attribute"),
+        ("check {\nttl = \"1h\" }", "4: give each attribute"),
+        ("\"port\" = 80", "3: a key in a block can have no quotes"),
+        ("meta { \"a\" = \"b\" }", "3: a key in a block can have no quotes"),
+        ("checks = [{\nheader { a = [\"b\"] }\n}]", "4: write `=` after the key"),
+        ("checks = [{ ttl = \"1h\" id = \"a\" }]", "3: give each attribute"),
+        ("check\n{\nttl = \"1h\"\n}", "3: move the `{`"),
+        ("port = 0x50", "3: write this number in decimal"),
+        ("tags = [\"a\"]\ntags = [\"b\"]", "4: this key is given twice; join them"),
+        ("meta = {\na = \"1\"\n\"a\" = \"2\"\n}", "5: `a` is given twice; join them"),
+        (r#"tags = ["\x41"]"#, "3: write this escape with `u`"),
+        ("port =\n80", "3: write the value on the line of its key"),
+        (r#"tags = ["${f("a")}"]"#, "3: `${…}` has a backslash or a quote"),
+        // HCL 2 would read a tab, and two tags.
+        (r#"tags = ["${a\tb}"]"#, "3: `${…}` has a backslash or a quote"),
+        (r#"tags = ["${a", "b}"]"#, "3: `${…}` has a backslash or a quote"),
+        ("tags = [<<E\na\nE]", "3: the end of this heredoc needs a line of its own"),
+        ("check {", "4: the file ends before the `}`"),
+        ("port = 089", "3: a number that begins with 0 is octal"),
+        ("port = 40 + 40", "3: write a text in quotes, a number"),
+    ];
+    let texts = cases.map(|(text, _)| format!("service {{\nname = \"web\"\n{text}\n}}\n"));
+    let cases = texts.iter().zip(cases).map(|(text, (_, expected))| (text.as_str(), expected));
+    assert_errors("a.hcl", &Vec::from_iter(cases));
+}
+
+#[test]
+fn a_mistake_in_a_file_of_consul_names_its_line() {
+    let web = |more: &str| format!("{{\"service\": {{\n\"name\": \"web\",\n{more}\n}}}}");
+    let twice = r#"{"services": [{"name": "a", "check": {"id": "up", "ttl": "1h"}},
+                                 {"name": "b", "check": {"id": "up", "ttl": "1h"}}]}"#;
+    assert_errors(
+        "a.json",
+        &[
+            (&web(r#""port": 80,"#), "4: this is not JSON: trailing comma"),
+            (&web(r#""port": "80""#), "3: Port: invalid type"),
+            (&web(r#""prot": 80"#), "3: unknown field \"prot\""),
+            (&web("\"check\": {\n\"ttl\": \"soon\"}"), "4: TTL: \"soon\" is not a duration"),
+            (&web("\"check\": {\n\"alias_service\": \"db\"}"), "4: AliasService: Roster has"),
+            (&web(r#""checks": ["a"]"#), "3: `checks` takes objects"),
+            // Its command must not run on the host instead.
+            (
+                &web("\"check\": {\"args\": [\"true\"],\n\"docker_container_id\": \"f9\"}"),
+                "4: Roster has no checks with `docker_container_id`",
+            ),
+            (twice, "2: another check has the id \"up\""),
+            (
+                r#"{"check": {"id": "up", "ttl": "1h", "service_id": "db"}}"#,
+                "1: no file has a service with the id \"db\"",
+            ),
+            ("[]", "1: write one object"),
+        ],
+    );
+}
+
+#[test]
+fn no_file_is_too_deep_or_too_long_for_an_error() {
+    let many = |text: &str| text.repeat(100_000);
+    for (name, text) in [
+        ("a.json", many("[")),
+        ("a.json", many("{\"a\":")),
+        ("a.hcl", many("a {\n")),
+        ("a.hcl", format!("a = {}", many("[{a="))),
+        ("a.hcl", format!("a = {}", many("("))),
+        ("a.hcl", format!("a = {}1", many("1+"))),
+        ("a.hcl", format!("a = {}1", many("!"))),
+        ("a.hcl", format!("a = {}", many("\"${"))),
+        ("a.hcl", format!("{}{{}}", many("a "))),
+        ("a.toml", format!("a = {}", many("[{a="))),
+        ("a.toml", format!("{}a = 1", many("a."))),
+    ] {
+        assert!(error_of(name, &text).starts_with(&format!("{name}:")));
+    }
+    let endless = read(Path::new("/dev/zero")).expect_err("it has no end").to_string();
+    assert!(endless.contains("more than 4194304 bytes"), "{endless}");
+}
+
+#[tokio::test]
+async fn a_script_runs_only_if_nobody_else_may_change_its_file_or_its_folder() {
+    let inside = "service {\n name = \"db\"\n check { args = [\"echo\", \"${A:-%{b}}\"] }\n}";
+    let outside = "service { name = \"db\" }\n\
+                   check = { id = \"up\", service_id = \"db\", args = [\"true\"] }";
+    let allow = |path: &Path, mode| fs::set_permissions(path, Permissions::from_mode(mode));
+    for (text, line) in [(inside, 1), (outside, 2)] {
+        let (own, shared) = (folder(&[("db.hcl", text)]), folder(&[]));
+        let file = own.path().join("db.hcl");
+        symlink(&file, shared.path().join("link.hcl")).expect("a link");
+        read_folder(&shared).expect("both are ours");
+
+        allow(shared.path(), 0o1777).expect("it is changed");
+        let error = read_folder(&shared).expect_err("anybody may have made the link");
+        let folder = shared.path().display();
+        let expected = format!("link.hcl:{line}: a check runs a command, so {folder} must belong");
+        assert!(error.starts_with(&expected), "{error}");
+
+        allow(&file, 0o666).expect("it is changed");
+        let error = read_folder(&own).expect_err("anybody may have written it");
+        assert!(error.contains("a check runs a command, so db.hcl must belong"), "{error}");
+    }
+
+    let services = read_folder(&folder(&[("db.hcl", inside)])).expect("it is valid").services;
+    assert_eq!(services[0].checks[0].timeout, "30s".parse().ok());
+    let result = Local::with(settings(), services).first_result("service:db").await;
+    assert_eq!(result, "passing echo: exit status: 0: ${A:-%{b}}");
 }

@@ -19,10 +19,11 @@ const FAR_AWAY: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2,
 
 #[derive(Debug, clap::Args)]
 pub struct AgentCommand {
-    /// TOML file with services and their checks; read again on SIGHUP
-    #[arg(long, value_name = "FILE")]
+    /// File with services and their checks, or a folder of them: *.toml, and Consul's *.json and *.hcl;
+    /// read again on SIGHUP
+    #[arg(long, value_name = "PATH")]
     file: Option<PathBuf>,
-    /// Only check the file, and exit
+    /// Only check the files, list what in them has no effect, and exit
     #[arg(long, requires = "file")]
     validate: bool,
     #[command(flatten)]
@@ -148,14 +149,15 @@ fn own_address(connection: &Connection) -> Option<IpAddr> {
 
 impl AgentCommand {
     pub async fn run(self) -> Result<(), CommandError> {
-        let services =
-            self.file.as_deref().map(file::read).transpose().map_err(CommandError::usage)?;
-        let services = services.unwrap_or_default();
+        let read = self.file.as_deref().map(file::read).transpose().map_err(CommandError::usage)?;
+        let file::Definitions { services, without_effect } = read.unwrap_or_default();
         if self.validate {
-            return print(&format!("the file is valid; services: {}", services.len()));
+            without_effect.iter().try_for_each(|line| print(line))?;
+            return print(&format!("the files are valid; services: {}", services.len()));
         }
         let mut signals = Signals::to_stop_or_reload()?;
         let agent = self.host.start("agent".into(), self.data_dir.clone(), services)?;
+        without_effect.iter().for_each(|line| tracing::warn!("{line}"));
         let listening = self.listen(&agent).await;
         let mut signal = Signal::HUP;
         while listening.is_ok() && signal == Signal::HUP {
@@ -197,7 +199,8 @@ impl AgentCommand {
 
 fn reload(agent: &Agent, path: &Path) {
     match file::read(path) {
-        Ok(services) => {
+        Ok(file::Definitions { services, without_effect }) => {
+            without_effect.iter().for_each(|line| tracing::warn!("{line}"));
             tracing::info!("read {} again; services: {}", path.display(), services.len());
             agent.set_services(services);
         }

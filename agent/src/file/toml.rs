@@ -1,0 +1,122 @@
+//! Roster's own format, and what to write instead of the usual slips in it.
+
+use serde::Deserialize;
+use toml::Spanned;
+use toml::de::{DeTable, DeValue};
+
+use super::{At, Content};
+use crate::Service;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct File {
+    #[serde(default)]
+    service: Vec<Spanned<Service>>,
+}
+
+/// The kinds of tables in a file.
+#[derive(Clone, Copy)]
+enum Table {
+    Top,
+    Service,
+    Check,
+    /// `metadata` or `headers`.
+    Texts,
+}
+
+pub(super) fn parse(text: &str) -> Result<Content, At<String>> {
+    let file: File = toml::from_str(text).map_err(|e| explain(text, &e))?;
+    let services = file.service.into_iter().map(|it| (it.span().start, it.into_inner()));
+    Ok(Content { services: services.collect(), ..Content::default() })
+}
+
+fn explain(text: &str, error: &toml::de::Error) -> At<String> {
+    let at = error.span().unwrap_or_default().start;
+    let line = text.split('\n').nth(text.bytes().take(at).filter(|it| *it == b'\n').count());
+    let line = line.unwrap_or_default().trim();
+    let slip = match DeTable::parse(text) {
+        Ok(top) => first_slip(Table::Top, top.get_ref()),
+        Err(_) if line == "[service]" || line == "[service.check]" => {
+            Some((at, format!("write `[{line}]`, with two brackets")))
+        }
+        Err(_) if line.starts_with('{') || line.ends_with('{') && !line.contains('=') => {
+            Some((at, "this is not TOML; name a file of Consul *.json or *.hcl".into()))
+        }
+        Err(_) => None,
+    };
+    slip.unwrap_or_else(|| (at, error.message().into()))
+}
+
+fn first_slip(table: Table, entries: &DeTable<'_>) -> Option<At<String>> {
+    let slips = entries.iter().filter_map(|(key, value)| {
+        let (at, key, value) = (key.span().start, &**key.get_ref(), value.get_ref());
+        let inner = match (table, key) {
+            (Table::Top, "service") => Some(Table::Service),
+            (Table::Service, "check") => Some(Table::Check),
+            (Table::Service, "metadata") | (Table::Check, "headers") => Some(Table::Texts),
+            _ => None,
+        };
+        mend(table, key, value).map(|mend| (at, mend)).or_else(|| {
+            let items = value.as_array().into_iter().flatten().map(Spanned::get_ref);
+            let tables = items.chain([value]).filter_map(DeValue::as_table);
+            tables.filter_map(|entries| first_slip(inner?, entries)).min()
+        })
+    });
+    slips.min()
+}
+
+/// Returns what to write instead of an entry, if it is a known slip.
+fn mend(table: Table, key: &str, value: &DeValue<'_>) -> Option<String> {
+    let instead = |right: &str| format!("write `{right}` instead of `{key}`");
+    let list = |example: &str| format!("`{key}` is a list; write `{key} = {example}`");
+    Some(match (table, key) {
+        (Table::Top, "service") if value.is_array() => return None,
+        (Table::Top, "service" | "services") => {
+            "begin each service with `[[service]]`, with two brackets".into()
+        }
+        (Table::Service, "check") if value.is_array() => return None,
+        (Table::Top | Table::Service, "check" | "checks") => {
+            "begin each check with `[[service.check]]`, with two brackets and below its service, \
+             or write `check = [{ … }]` there"
+                .into()
+        }
+        (Table::Top, "name" | "id" | "ip" | "port") => {
+            format!("`{key}` belongs to a service; write `[[service]]` above it")
+        }
+        (Table::Service, "http" | "tcp" | "grpc" | "command" | "ttl" | "interval" | "timeout") => {
+            format!("`{key}` belongs to a check; write `[[service.check]]` above it")
+        }
+        (Table::Check, "ip" | "port" | "version" | "zone" | "weight" | "metadata" | "tags") => {
+            format!("`{key}` belongs to the service; move it above `[[service.check]]`")
+        }
+        (Table::Service, "address") => instead("ip"),
+        (Table::Service, "meta") => instead("metadata"),
+        (Table::Service, "weights") => instead("weight = 10"),
+        (Table::Check, "args") => instead("command"),
+        (Table::Check, "header") => instead("headers"),
+        (Table::Check, "deregister_critical_service_after") => instead("deregister_after"),
+        (Table::Service, "tags") if !value.is_array() => list(r#"["a", "b"]"#),
+        (Table::Check, "command") if !value.is_array() => list(r#"["program", "argument"]"#),
+        (Table::Check, "status") if !value.is_array() => list("[200, 204]"),
+        (Table::Service, "metadata") | (Table::Check, "headers") if !value.is_table() => {
+            format!("`{key}` is one table; write `{key} = {{ key = \"value\" }}`")
+        }
+        (Table::Service, "port" | "weight") if value.is_str() => {
+            format!("`{key}` is a number; write it without quotes")
+        }
+        (Table::Check, "ttl" | "interval" | "timeout" | "jitter" | "deregister_after")
+            if !value.is_str() =>
+        {
+            format!("`{key}` needs a unit and quotes, as in `{key} = \"5s\"`")
+        }
+        (Table::Texts, _) if value.is_table() => {
+            format!("a key with dots needs quotes, as in `\"{}.x\" = …`", key.escape_debug())
+        }
+        (Table::Service, "name" | "id" | "version" | "zone") | (Table::Texts, _)
+            if !value.is_str() =>
+        {
+            format!("`{}` is one text; put its value in quotes", key.escape_debug())
+        }
+        _ => return None,
+    })
+}

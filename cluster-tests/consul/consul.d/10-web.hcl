@@ -1,0 +1,5 @@
+// 9-web.json comes later, and replaces it.
+service {
+  name = "web"
+  port = 1
+}
