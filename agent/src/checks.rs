@@ -3,11 +3,13 @@
 mod command;
 mod grpc;
 mod http;
-pub(crate) mod transport;
+pub(crate) mod tls;
+mod transport;
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::RangeInclusive;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -54,15 +56,17 @@ pub struct Check {
     pub name: Option<String>,
     /// A text for people, which Consul's clients read back.
     pub notes: String,
-    /// A URL that must answer with an expected status. No redirect is followed.
+    /// A URL that must answer with an expected status. It may have `USER:PASSWORD@`.
     pub http: Option<String>,
+    /// Up to 10 redirects are followed, and the last answer counts.
+    pub follow_redirects: bool,
     /// `GET` by default.
     pub method: Option<String>,
     pub headers: BTreeMap<String, String>,
     pub body: String,
     /// The expected statuses; all from 200 to 299 if empty.
     pub status: Vec<u16>,
-    /// A text that the body of the answer must have.
+    /// A text that the first 4 MiB of the answer's body must have.
     pub contains: Option<String>,
     /// `HOST:PORT`, which must accept a connection.
     pub tcp: Option<String>,
@@ -74,6 +78,12 @@ pub struct Check {
     pub tls_skip_verify: bool,
     /// The name that the certificate must have; the host by default.
     pub tls_server_name: Option<String>,
+    /// The CAs that are trusted instead of the system's. Like the next two, it is in PEM format and
+    /// is read for each run.
+    pub ca_file: Option<PathBuf>,
+    /// A client certificate, with its chain.
+    pub cert_file: Option<PathBuf>,
+    pub key_file: Option<PathBuf>,
     /// A program with its arguments, which must exit with 0.
     pub command: Vec<String>,
     /// The service reports by itself at the agent's port, and fails if it is silent for this long.
@@ -158,7 +168,25 @@ impl Check {
         if self.http.is_none() && (self.contains.is_some() || !self.status.is_empty()) {
             return Err("a status or a text can be expected only of an HTTP check".into());
         }
+        if self.cert_file.is_some() != self.key_file.is_some() {
+            return Err("a client certificate needs both cert_file and key_file".into());
+        }
+        if self.ca_file.is_some() && self.tls_skip_verify {
+            return Err("tls_skip_verify leaves ca_file without effect; remove one of them".into());
+        }
+        if self.names_files() && self.http.is_none() && !self.tls {
+            return Err("ca_file, cert_file and key_file need http, or tls = true".into());
+        }
         Ok(())
+    }
+
+    /// Returns whether it runs a program or reads a file, with the rights of the agent.
+    pub(crate) fn is_privileged(&self) -> bool {
+        !self.command.is_empty() || self.names_files()
+    }
+
+    fn names_files(&self) -> bool {
+        self.ca_file.is_some() || self.cert_file.is_some() || self.key_file.is_some()
     }
 
     fn kind(&self) -> Result<Kind, String> {
@@ -179,16 +207,16 @@ impl Check {
 impl Probe {
     /// Runs the check once. The text begins with what was checked.
     async fn run(&self, limit: Duration) -> Outcome {
+        let mut if_late = Err(format!("no answer within {}", String::from(Span(limit))));
         let run = async {
             match self {
-                Self::Http(probe) => probe.run().await,
+                Self::Http(probe) => probe.run(&mut if_late).await,
                 Self::Tcp(address) => address.connect(&[]).await.map(|_| "connected".into()),
                 Self::Grpc(probe) => probe.run().await,
                 Self::Command(command) => command::run(command).await,
             }
         };
-        let late = |_| Err(format!("no answer within {}", String::from(Span(limit))));
-        let outcome = timeout(limit, run).await.unwrap_or_else(late);
+        let outcome = timeout(limit, run).await.unwrap_or(if_late);
         let label = |text: String| match self {
             Self::Http(probe) => format!("{probe}: {text}"),
             Self::Tcp(address) => format!("TCP {address}: {text}"),

@@ -20,10 +20,11 @@ pub enum AgentError {
     Damaged { path: PathBuf, source: serde_json::Error },
     #[error("another agent uses {}; stop that one, or give this one another --data-dir", path.display())]
     InUse { path: PathBuf },
-    /// Somebody else could choose what the agent runs, by changing `open`: the file or its folder.
+    /// Somebody else could choose what the agent runs or where it uses its keys, by changing `open`: the
+    /// file or its folder.
     #[error(
-        "{}:{line}: a check runs a command, so {} must belong to root or the agent's user, and not be \
-         writable for all",
+        "{}:{line}: a check runs a command or reads a file, so {} must belong to root or the agent's \
+         user, and not be writable for all",
         path.display(),
         open.display()
     )]

@@ -145,7 +145,7 @@ impl<'a> Sum<'a> {
         };
         let content = content.map_err(|(at, problem)| place(at).error(problem))?;
         let open = (!is_trusted(&metadata)).then_some(path).or(open_folder);
-        if let Some((open, at)) = open.zip(content.first_command()) {
+        if let Some((open, at)) = open.zip(content.first_privileged()) {
             let (path, line) = (path.into(), place(at).line);
             return Err(AgentError::Untrusted { path, line, open: open.into() });
         }
@@ -213,10 +213,10 @@ impl<'a> Sum<'a> {
 }
 
 impl Content {
-    /// Returns the offset of a service or a check that runs a command.
-    fn first_command(&self) -> Option<usize> {
-        let service = self.services.iter().find(|(_, service)| service.runs_commands());
-        let check = self.checks.iter().find(|(_, (_, check))| !check.command.is_empty());
+    /// Returns the offset of a service or a check that runs a command or reads a file.
+    fn first_privileged(&self) -> Option<usize> {
+        let service = self.services.iter().find(|(_, service)| service.is_privileged());
+        let check = self.checks.iter().find(|(_, (_, check))| check.is_privileged());
         service.map(|(at, _)| *at).or(check.map(|(at, _)| *at))
     }
 }

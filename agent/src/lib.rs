@@ -34,7 +34,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 pub use checks::Check;
-pub use checks::transport::tls_without_verification;
+pub use checks::tls::tls_without_verification;
 pub use error::AgentError;
 use futures::FutureExt;
 use parking_lot::Mutex;

@@ -101,8 +101,8 @@ impl Service {
         })
     }
 
-    pub(crate) fn runs_commands(&self) -> bool {
-        self.checks.iter().any(|check| !check.command.is_empty())
+    pub(crate) fn is_privileged(&self) -> bool {
+        self.checks.iter().any(Check::is_privileged)
     }
 
     /// Returns the checks with their ids. As in Consul, a single check is `service:ID`, and several

@@ -84,8 +84,9 @@ impl Store {
         let mut stored: Vec<Stored> = serde_json::from_slice(&json)
             .map_err(|source| AgentError::Damaged { path: path.clone(), source })?;
         stored.retain(|Stored { service, .. }| {
-            let refusal =
-                service.runs_commands().then(|| "only the agent's file may have commands".into());
+            let refusal = service
+                .is_privileged()
+                .then(|| "only the agent's file may name commands and files".into());
             let Some(why) = refusal.or_else(|| service.validate().err()) else { return true };
             tracing::error!(service = service.id(), "left out of {}: {why}", path.display());
             false

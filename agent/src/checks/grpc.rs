@@ -10,7 +10,7 @@ use http::{HeaderMap, Request};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 
-use super::transport::{Address, over};
+use super::transport::{Address, explain, over};
 use super::{Check, Outcome};
 
 /// The length of a longer name would take more than one byte in the request.
@@ -54,12 +54,12 @@ impl Probe {
         let stream = TokioIo::new(self.address.connect(&["h2"]).await?);
         let handshake = hyper::client::conn::http2::handshake(TokioExecutor::new(), stream);
         // Without the boxes, the compiler cannot prove that this function's future is `Send`.
-        let (mut sender, connection) = handshake.boxed().await.map_err(|e| e.to_string())?;
+        let (mut sender, connection) = handshake.boxed().await.map_err(|e| explain(&e))?;
         over(connection.boxed(), async {
-            let response = sender.send_request(request).await.map_err(|e| e.to_string())?;
+            let response = sender.send_request(request).await.map_err(|e| explain(&e))?;
             let (head, body) = response.into_parts();
             let body =
-                Limited::new(body, ANSWER_BYTES_MAX).collect().await.map_err(|e| e.to_string())?;
+                Limited::new(body, ANSWER_BYTES_MAX).collect().await.map_err(|e| explain(&*e))?;
             // An answer without a message has its status among the headers.
             call_status(body.trailers().unwrap_or(&head.headers))?;
             match body.to_bytes().get(5..) {

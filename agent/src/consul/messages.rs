@@ -16,15 +16,8 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Fields of a service and of a check that are accepted and have no effect.
 pub(super) const IGNORED_OF_SERVICE: [&str; 4] = ["Locality", "Namespace", "Partition", "Token"];
-pub(super) const IGNORED_OF_CHECK: [&str; 7] = [
-    "OutputMaxSize",
-    "ServiceID",
-    "DisableRedirects",
-    "FailuresBeforeWarning",
-    "Namespace",
-    "Partition",
-    "Token",
-];
+pub(super) const IGNORED_OF_CHECK: [&str; 6] =
+    ["OutputMaxSize", "ServiceID", "FailuresBeforeWarning", "Namespace", "Partition", "Token"];
 
 /// The fields of an object that are not taken yet, by their names in lower case.
 pub(super) struct Fields(BTreeMap<String, (String, Value)>);
@@ -172,6 +165,7 @@ pub(super) fn check_running(command: Vec<String>, mut fields: Fields) -> Result<
         name: fields.take("Name")?,
         notes: fields.take("Notes")?.unwrap_or_default(),
         http: fields.take("HTTP")?,
+        follow_redirects: !fields.take("DisableRedirects")?.unwrap_or(false),
         method: fields.take("Method")?,
         headers: headers.into_iter().map(|(name, values)| (name, values.join(", "))).collect(),
         body: fields.take("Body")?.unwrap_or_default(),

@@ -1,15 +1,22 @@
 //! What each kind of check counts as healthy, and the thresholds.
 
+use std::fs;
 use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
+use roster_agent::Service;
 use rustls::ServerConfig;
 use rustls::crypto::aws_lc_rs::default_provider;
 use serde_json::{Value, json};
 use simulator::{apply, simulated};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tempfile::TempDir;
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_rustls::TlsAcceptor;
 
@@ -17,6 +24,7 @@ use crate::{Local, any_port, service};
 
 const OK: &str = "HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nUP";
 const FAILING: &str = "HTTP/1.1 503 Service Unavailable\r\ncontent-length: 6\r\n\r\nsecret";
+const LOOPING: &str = "HTTP/1.1 302 Found\r\nlocation: /\r\n\r\n";
 
 /// Starts a server that sends `answer`, and then `again` without end. It closes no connection.
 fn server(answer: impl Fn() -> &'static str + Send + 'static, again: &'static [u8]) -> SocketAddr {
@@ -38,6 +46,39 @@ fn server(answer: impl Fn() -> &'static str + Send + 'static, again: &'static [u
     address
 }
 
+/// The requests that a server got, with `|` for each end of a line.
+type Requests = Arc<Mutex<Vec<String>>>;
+
+/// Starts a server that redirects `/STATUS?LOCATION`, and passes all else.
+fn recording_server() -> (SocketAddr, Requests) {
+    let listener = roster_world::listen(any_port()).expect("it listens");
+    let (address, requests) = (listener.local_addr().expect("an address"), Requests::default());
+    let of_server = requests.clone();
+    tokio::spawn(async move {
+        while let Ok((mut socket, _)) = listener.accept().await {
+            let mut request = Vec::with_capacity(4096);
+            socket.read_buf(&mut request).await.expect("a request");
+            let request = String::from_utf8(request).expect("a text").replace("\r\n", "|");
+            let target = request.split(' ').nth(1).expect("a target");
+            let answer = match target[1..].split_once('?') {
+                Some((status, to)) if status.starts_with('3') => {
+                    format!("HTTP/1.1 {status} Moved\r\nlocation: {to}\r\n\r\n")
+                }
+                _ => OK.into(),
+            };
+            of_server.lock().push(request);
+            socket.write_all(answer.as_bytes()).await.expect("sent");
+        }
+    });
+    (address, requests)
+}
+
+/// Runs a check once, and returns its result.
+async fn result_of(mut check: Value) -> String {
+    (check["timeout"], check["jitter"]) = ("1h".into(), "0s".into());
+    start([check]).first_result("service:pay").await
+}
+
 fn start(checks: impl IntoIterator<Item = Value>) -> Local {
     let local = Local::start();
     local
@@ -47,38 +88,53 @@ fn start(checks: impl IntoIterator<Item = Value>) -> Local {
 }
 
 #[apply(simulated)]
-async fn an_http_check_passes_only_with_a_whole_and_expected_answer_and_delays_no_other() {
-    let cases: [(_, &[u8], _, _); 10] = [
+async fn an_http_check_judges_the_status_and_what_it_searches_and_delays_no_other() {
+    let (stalling, endless) =
+        ("HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\nUP", "HTTP/1.1 200 OK\r\n\r\n");
+    let in_parts = "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n2\r\nis\r\n1\r\nU\r\n1\r\nP\r\n0\r\n\r\n";
+    let large = &*format!("{endless}{}UP", "x".repeat(2_000_000)).leak();
+    let crowded = &*format!("HTTP/1.1 204 No Content\r\n{}\r\n", "a: b\r\n".repeat(300)).leak();
+    let cases: [(_, &[u8], _, _); _] = [
         (OK, b"", json!({}), "passing 200 OK"),
         (OK, b"", json!({"contains": "UP"}), "passing 200 OK"),
         (OK, b"", json!({"contains": "up"}), "critical 200 OK, but without \"up\""),
         (OK, b"", json!({"status": [204]}), "critical 200 OK"),
         (FAILING, b"", json!({}), "critical 503 Service Unavailable"),
         (FAILING, b"", json!({"status": [200, 503]}), "passing 503 Service Unavailable"),
-        (
-            "HTTP/1.1 302 Found\r\nlocation: /\r\n\r\n",
-            b"",
-            json!({}),
-            "critical 302 Found; redirects are not followed",
-        ),
+        (LOOPING, b"", json!({}), "critical 302 Found, but follow_redirects is off"),
+        (LOOPING, b"", json!({"follow_redirects": true}), "critical more than 10 redirects"),
+        (LOOPING, b"", json!({"follow_redirects": true, "status": [302]}), "passing 302 Found"),
         ("", b"", json!({}), "critical no answer within 2s"),
+        (stalling, b"", json!({}), "passing 200 OK"),
         (
-            "HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\nUP",
+            stalling,
+            b"",
+            json!({"contains": "up"}),
+            "critical 200 OK, but without \"up\" until the timeout",
+        ),
+        (in_parts, b"", json!({"contains": "sUP"}), "passing 200 OK"),
+        (large, b"", json!({"contains": "UP"}), "passing 200 OK"),
+        (endless, &[b'x'; 65_536], json!({}), "passing 200 OK"),
+        (
+            endless,
+            &[b'x'; 65_536],
+            json!({"contains": "UP"}),
+            "critical 200 OK, but without \"UP\" in its first 4 MiB",
+        ),
+        ("HTTP/1.1 103 Early Hints\r\n\r\nHTTP/1.0 200\n\n", b"", json!({}), "passing 200 OK"),
+        ("HTTP/1.1 200 OK\r\na : b\r\n c\r\nd e: f\r\n\r\n", b"", json!({}), "passing 200 OK"),
+        (crowded, b"", json!({}), "passing 204 No Content"),
+        (
+            "SSH-2.0\r\n",
             b"",
             json!({}),
-            "critical no answer within 2s",
-        ),
-        (
-            "HTTP/1.1 200 OK\r\n\r\n",
-            &[b'x'; 65_536],
-            json!({}),
-            "critical 200 OK, but a body of more than 1 MiB",
+            "critical the answer is not valid HTTP/1: invalid HTTP version parsed",
         ),
     ];
     let addresses = cases.each_ref().map(|&(answer, again, ..)| server(move || answer, again));
     let local = start(cases.iter().zip(addresses).map(|((.., options, _), address)| {
         let mut check = options.clone();
-        check["http"] = format!("http://{address}/health?key=secret").into();
+        check["http"] = format!("http://me:secret@{address}/health?key=secret").into();
         check
     }));
     // Each check begins within its jitter of 0.5 s, so one after another would take longer.
@@ -86,6 +142,113 @@ async fn an_http_check_passes_only_with_a_whole_and_expected_answer_and_delays_n
     for (((.., expected), address), number) in cases.iter().zip(addresses).zip(1..) {
         let check = local.check(&format!("service:pay:{number}")).await;
         assert_eq!(check.replace(&format!("GET {address}/health: "), ""), *expected);
+    }
+}
+
+#[tokio::test]
+async fn a_request_has_what_consul_sends() {
+    let usual = "User-Agent: Roster health check|Accept: text/plain, text/*, */*|Connection: close";
+    for (url, mut check, expected) in [
+        ("HTTP://HOST#top", json!({}), "GET / HTTP/1.1|Host: HOST|USUAL||"),
+        ("http://:PORT?a", json!({}), "GET /?a HTTP/1.1|Host: localhost:PORT|USUAL||"),
+        (
+            "http://HOST/a \"é\"|%2F?b=\"c d\"",
+            json!({}),
+            "GET /a%20%22%C3%A9%22%7C%2F?b=%22c%20d%22 HTTP/1.1|Host: HOST|USUAL||",
+        ),
+        (
+            "http://u:p%40s$w@HOST",
+            json!({"method": "POST"}),
+            "POST / HTTP/1.1|Host: HOST|USUAL|Authorization: Basic dTpwQHMkdw==|Content-Length: 0||",
+        ),
+        (
+            "http://HOST",
+            json!({"body": "b", "headers": {"host": "pay", "Content-Length": "7"}}),
+            "GET / HTTP/1.1|Host: pay|USUAL|Content-Length: 1||b",
+        ),
+    ] {
+        let (address, requests) = recording_server();
+        let filled = |text: &str| {
+            text.replace("HOST", &address.to_string()).replace("PORT", &address.port().to_string())
+        };
+        check["http"] = filled(url).into();
+        let result = result_of(check).await;
+        assert!(result.starts_with("passing"), "{url}: {result}");
+        assert_eq!(requests.lock()[0], filled(expected).replace("USUAL", usual));
+    }
+}
+
+#[tokio::test]
+async fn a_redirect_takes_no_secret_to_another_server() {
+    let parts = ["POST", "Host: pay", "Authorization", "Cookie", "X-Key", "||body"];
+    for (path, expected) in [
+        ("307?/end", &parts[..]),
+        ("303?end", &["Host: pay", "Authorization", "Cookie", "X-Key"]),
+        ("308?//127.0.0.1:OTHER/end", &["POST", "X-Key", "||body"]),
+        ("307?http://localhost:OTHER/end?secret", &["POST"]),
+    ] {
+        let ((first, at_first), (other, at_other)) = (recording_server(), recording_server());
+        let path = path.replace("OTHER", &other.port().to_string());
+        let result = result_of(json!({
+            "follow_redirects": true,
+            "http": format!("http://me:secret@{first}/{path}"), "method": "POST", "body": "body",
+            "headers": {"Host": "pay", "cookie": "secret", "X-Key": "secret"},
+        }))
+        .await;
+        assert!(result.starts_with("passing") && result.ends_with("/end: 200 OK"), "{result}");
+        assert!(!result.contains("secret"), "{result}");
+        let requests = [at_first.lock().clone(), at_other.lock().clone()].concat();
+        let last = requests.iter().find(|it| it.contains(" /end")).expect("it has arrived");
+        assert_eq!(Vec::from_iter(parts.into_iter().filter(|it| last.contains(it))), expected);
+    }
+}
+
+#[apply(simulated)]
+async fn a_check_from_consuls_port_follows_redirects_unless_it_disables_them() {
+    let (local, url) = (Local::start(), format!("http://{}/302?/end", recording_server().0));
+    let checks =
+        [false, true].map(|it| json!({"HTTP": url, "Interval": "1s", "DisableRedirects": it}));
+    local.put("service/register", &json!({"Name": "pay", "Checks": checks}).to_string()).await;
+    assert!(local.first_result("service:pay:1").await.ends_with("/end: 200 OK"));
+    assert!(local.first_result("service:pay:2").await.ends_with("follow_redirects is off"));
+}
+
+#[apply(simulated)]
+async fn a_wrong_check_says_what_is_wrong_and_never_its_password() {
+    for (check, expected) in [
+        (json!({"http": "ftp://me:secret@db/"}), "\"…@db/\" is not a URL that begins with http://"),
+        (json!({"http": "http://db:99999/a b"}), "is not a URL: invalid port number"),
+        (json!({"http": "http://me:secret/1@db/"}), "in a password, write / ? # as %2F"),
+        (json!({"tcp": "postgres://me:secret@db:5432"}), "is not HOST:PORT"),
+        (json!({"http": "https://db", "cert_file": "a"}), "needs both cert_file and key_file"),
+        (json!({"http": "https://db", "ca_file": "a", "tls_skip_verify": true}), "remove one"),
+        (json!({"tcp": "db:1", "ca_file": "a"}), "need http, or tls = true"),
+    ] {
+        let service = serde_json::from_value::<Service>(json!({"name": "pay", "check": [check]}));
+        let error = service.expect_err(expected).to_string();
+        assert!(error.contains(expected) && !error.contains("secret"), "{error}");
+    }
+    // This password reads as a port and a path.
+    let result = result_of(json!({"http": "http://me:1/secret@db/"})).await;
+    assert!(result.starts_with("critical GET a URL with @ after its host: "), "{result}");
+    assert!(!result.contains("secret"), "{result}");
+}
+
+#[tokio::test]
+async fn a_server_may_answer_before_it_is_asked() {
+    let listener = roster_world::listen(any_port()).expect("it listens");
+    let url = format!("http://{}/", listener.local_addr().expect("an address"));
+    tokio::spawn(async move {
+        while let Ok((mut socket, _)) = listener.accept().await {
+            drop(socket.write_all(OK.as_bytes()).await);
+            drop(socket.read(&mut [0; 1024]).await);
+        }
+    });
+    let local =
+        start(vec![json!({"http": url, "timeout": "1h", "interval": "1h", "jitter": "0s"}); 16]);
+    for number in 1..=16 {
+        let result = local.first_result(&format!("service:pay:{number}")).await;
+        assert!(result.starts_with("passing"), "{result}");
     }
 }
 
@@ -137,7 +300,7 @@ async fn a_command_passes_by_its_exit_code_and_leaves_no_process_behind() {
 }
 
 #[tokio::test]
-async fn https_needs_a_trusted_certificate_unless_the_check_says_otherwise() {
+async fn https_needs_a_trusted_certificate_but_no_orderly_end() {
     let own = rcgen::generate_simple_self_signed(["localhost".to_owned()]).expect("a certificate");
     let key = own.signing_key.serialize_der().try_into().expect("a key");
     let config = ServerConfig::builder_with_provider(Arc::new(default_provider()));
@@ -151,13 +314,154 @@ async fn https_needs_a_trusted_certificate_unless_the_check_says_otherwise() {
         while let Ok((socket, _)) = listener.accept().await {
             let Ok(mut stream) = acceptor.accept(socket).await else { continue };
             drop(stream.read(&mut [0; 1024]).await);
-            drop(stream.write_all(OK.as_bytes()).await);
+            drop(stream.write_all(b"HTTP/1.0 200 OK\r\n\r\nUP").await);
         }
     });
-    let local = start(
-        [true, false].map(|skips| json!({"http": url, "tls_skip_verify": skips, "timeout": "1h"})),
-    );
+    let local = start([true, false].map(
+        |skips| json!({"http": url, "contains": "UP", "tls_skip_verify": skips, "timeout": "1h"}),
+    ));
     assert!(local.first_result("service:pay:1").await.starts_with("passing"));
     let untrusted = local.first_result("service:pay:2").await;
     assert!(untrusted.starts_with("critical") && untrusted.contains("certificate"), "{untrusted}");
+}
+
+/// A folder with `NAME.pem` and `NAME.key`, for servers of OpenSSL and their checks.
+struct Certificates(TempDir);
+
+impl Certificates {
+    /// `ca` and `stranger` are CAs, and `ca` has issued `server` and `client`. All are for `localhost`.
+    fn new() -> Self {
+        let folder = Self(tempfile::tempdir().expect("a folder"));
+        let new = |name: &str, is_ca| {
+            let mut params = CertificateParams::new(["localhost".to_owned()]).expect("a name");
+            params.distinguished_name.push(DnType::CommonName, name);
+            params.is_ca = is_ca;
+            let key = KeyPair::generate().expect("a key");
+            fs::write(folder.path(name, "key"), key.serialize_pem()).expect("written");
+            (params, key)
+        };
+        let [ca, _] = ["ca", "stranger"].map(|name| {
+            let (params, key) = new(name, IsCa::Ca(BasicConstraints::Unconstrained));
+            let pem = params.self_signed(&key).expect("signed").pem();
+            fs::write(folder.path(name, "pem"), pem).expect("written");
+            Issuer::new(params, key)
+        });
+        for name in ["server", "client"] {
+            let (params, key) = new(name, IsCa::NoCa);
+            let pem = params.signed_by(&key, &ca).expect("signed").pem();
+            fs::write(folder.path(name, "pem"), pem).expect("written");
+        }
+        folder
+    }
+
+    fn path(&self, name: &str, extension: &str) -> PathBuf {
+        self.0.path().join(name).with_extension(extension)
+    }
+
+    /// Starts `openssl s_server`, and returns it with its `localhost:PORT`.
+    async fn serve(&self, name: &str, options: &str) -> (Child, String) {
+        let line =
+            format!("s_server -accept 127.0.0.1:0 -www -cert {name}.pem -key {name}.key {options}");
+        let mut server = Command::new("openssl")
+            .args(line.split_whitespace())
+            .current_dir(&self.0)
+            .stdout(Stdio::piped())
+            .stderr(Stdio::null())
+            .kill_on_drop(true)
+            .spawn()
+            .expect("openssl is installed");
+        let mut lines = BufReader::new(server.stdout.as_mut().expect("a pipe")).lines();
+        loop {
+            let line = lines.next_line().await.expect("its output").expect("it listens");
+            if let Some(port) = line.strip_prefix("ACCEPT 127.0.0.1:") {
+                return (server, format!("localhost:{port}"));
+            }
+        }
+    }
+
+    /// Returns a check that trusts `ca`, unless `fields` say otherwise.
+    fn check(&self, kind: &str, target: &str, fields: &Value) -> Value {
+        let mut check = json!({
+            kind: target, "tls": true, "ca_file": self.path("ca", "pem"), "timeout": "1h", "jitter": "0s",
+        });
+        for (key, value) in fields.as_object().expect("fields") {
+            check[key] = value.clone();
+        }
+        check
+    }
+}
+
+const MUTUAL: &str = "-Verify 1 -verify_return_error -CAfile ca.pem";
+
+#[tokio::test]
+async fn a_failure_of_tls_names_the_way_out() {
+    let files = Certificates::new();
+    let client = |cert, key| json!({"cert_file": files.path(cert, "pem"), "key_file": files.path(key, "key")});
+    let mutual_in_tls_1_2 = format!("{MUTUAL} -tls1_2");
+    for (name, options, fields, expected) in [
+        ("server", "", json!({}), "200 OK"),
+        ("server", "-alpn h2", json!({}), "200 OK"),
+        ("server", MUTUAL, client("client", "client"), "200 OK"),
+        (
+            "server",
+            "-tls1_2 -cipher ECDHE-ECDSA-AES128-SHA",
+            json!({}),
+            "enable ECDHE with AES-GCM there, or check with a command",
+        ),
+        ("ca", "", json!({}), "issue one with basicConstraints=CA:FALSE, or set tls_skip_verify"),
+        ("ca", "", json!({"ca_file": null, "tls_skip_verify": true}), "200 OK"),
+        (
+            "server",
+            "",
+            json!({"ca_file": files.path("stranger", "pem")}),
+            "name that in ca_file or trust it on this system, or set tls_skip_verify",
+        ),
+        (
+            "server",
+            "",
+            json!({"tls_server_name": "pay"}),
+            "set tls_server_name to a name that is there, or set tls_skip_verify",
+        ),
+        (
+            "server",
+            mutual_in_tls_1_2.as_str(),
+            json!({}),
+            "set cert_file and key_file to one that it trusts",
+        ),
+        ("server", MUTUAL, json!({}), "set cert_file and key_file to one that it trusts"),
+        ("server", MUTUAL, client("client", "server"), "it is not the key of cert_file"),
+    ] {
+        let (_server, address) = files.serve(name, options).await;
+        let result = result_of(files.check("http", &format!("https://{address}"), &fields)).await;
+        assert!(result.ends_with(expected), "{options} {fields}: {result}");
+    }
+}
+
+#[tokio::test]
+async fn renewed_files_count_from_the_next_run() {
+    let files = Certificates::new();
+    let renew = |[ca, cert]: [&str; 2]| {
+        for (from, to, extension) in
+            [(ca, "trusted", "pem"), (cert, "own", "pem"), (cert, "own", "key")]
+        {
+            fs::copy(files.path(from, extension), files.path(to, extension)).expect("copied");
+        }
+    };
+    // With TLS 1.3, a server judges the client only after the handshake.
+    let (_server, address) = files.serve("server", &format!("{MUTUAL} -tls1_2")).await;
+    let fields = json!({
+        "ca_file": files.path("trusted", "pem"), "interval": "50ms",
+        "cert_file": files.path("own", "pem"), "key_file": files.path("own", "key"),
+    });
+    let local = start([files.check("tcp", &address, &fields)]);
+    for (names, expected) in [
+        (["stranger", "client"], "from an unknown CA"),
+        (["ca", "client"], "passing"),
+        (["ca", "stranger"], "wants a client certificate"),
+    ] {
+        renew(names);
+        while !local.check("service:pay").await.contains(expected) {
+            sleep(Duration::from_millis(10)).await;
+        }
+    }
 }

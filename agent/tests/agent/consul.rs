@@ -91,6 +91,12 @@ async fn wrong_requests_are_refused_with_their_reason_and_change_nothing() {
             400,
             "unknown field \"command\"",
         ),
+        (
+            register,
+            r#"{"Name":"a","Check":{"HTTP":"https://db","ca_file":"/a"}}"#,
+            400,
+            "unknown field \"ca_file\"",
+        ),
         (register, r#"{"Name":"a","Kind":"connect-proxy"}"#, 400, "no service mesh"),
         (register, r#"{"Name":"a","Connect":{"Native":true}}"#, 400, "no service mesh"),
         (register, r#"{"Name":"a","Weights":{"Passing":65536}}"#, 400, "Passing"),
@@ -191,11 +197,12 @@ async fn a_service_that_registers_again_gets_the_whole_time_before_its_removal()
 }
 
 #[apply(simulated)]
-async fn the_data_folder_serves_one_agent_and_gives_it_no_commands() {
+async fn the_data_folder_serves_one_agent_and_gives_it_no_commands_or_files() {
     let folder = with_data_dir().data_dir.expect("a folder");
     std::fs::create_dir_all(&folder).expect("created");
     let stored = json!([
         {"service": {"name": "planted", "check": [{"command": ["true"]}]}},
+        {"service": {"name": "reading", "check": [{"http": "https://db", "ca_file": "/a"}]}},
         {"service": {"name": "pay"}},
     ]);
     std::fs::write(folder.join("services.json"), stored.to_string()).expect("written");

@@ -247,12 +247,17 @@ async fn a_script_runs_only_if_nobody_else_may_change_its_file_or_its_folder() {
         allow(shared.path(), 0o1777).expect("it is changed");
         let error = read_folder(&shared).expect_err("anybody may have made the link");
         let folder = shared.path().display();
-        let expected = format!("link.hcl:{line}: a check runs a command, so {folder} must belong");
+        let expected = format!(
+            "link.hcl:{line}: a check runs a command or reads a file, so {folder} must belong"
+        );
         assert!(error.starts_with(&expected), "{error}");
 
         allow(&file, 0o666).expect("it is changed");
         let error = read_folder(&own).expect_err("anybody may have written it");
-        assert!(error.contains("a check runs a command, so db.hcl must belong"), "{error}");
+        assert!(
+            error.contains("a check runs a command or reads a file, so db.hcl must belong"),
+            "{error}"
+        );
     }
 
     let services = read_folder(&folder(&[("db.hcl", inside)])).expect("it is valid").services;
