@@ -54,9 +54,11 @@ impl Probe {
         let stream = TokioIo::new(self.address.connect(&["h2"]).await?);
         let handshake = hyper::client::conn::http2::handshake(TokioExecutor::new(), stream);
         // Without the boxes, the compiler cannot prove that this function's future is `Send`.
-        let (mut sender, connection) = handshake.boxed().await.map_err(|e| explain(&e))?;
+        let (mut sender, connection) =
+            handshake.boxed().await.map_err(|e| self.address.explain(&e))?;
         over(connection.boxed(), async {
-            let response = sender.send_request(request).await.map_err(|e| explain(&e))?;
+            let response =
+                sender.send_request(request).await.map_err(|e| self.address.explain(&e))?;
             let (head, body) = response.into_parts();
             let body =
                 Limited::new(body, ANSWER_BYTES_MAX).collect().await.map_err(|e| explain(&*e))?;

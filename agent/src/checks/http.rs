@@ -19,7 +19,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, duplex, join, split};
 use tokio_util::io::InspectWriter;
 use url::{ParseError, Position, Url};
 
-use super::transport::{Address, explain, over, without_password};
+use super::transport::{Address, over, without_password};
 use super::{Check, Outcome};
 
 /// Reading ends after this much of a body, so that an endless one costs little.
@@ -104,10 +104,10 @@ impl Probe {
             .ignore_invalid_headers_in_responses(true)
             .max_headers(HEADERS_MAX)
             .handshake(stream);
-        let (mut sender, connection) = handshake.await.map_err(|e| explain(&e))?;
+        let (mut sender, connection) = handshake.await.map_err(|e| self.address.explain(&e))?;
         over(connection, async {
             let response = sender.send_request(self.request.clone()).await;
-            self.judge(response.map_err(|e| explain(&e))?, if_late).await
+            self.judge(response.map_err(|e| self.address.explain(&e))?, if_late).await
         })
         .await
     }

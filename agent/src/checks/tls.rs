@@ -25,8 +25,8 @@ use super::{Check, transport};
 const NOTHING_IN_COMMON: &str = "the server may have only CBC ciphers, RSA key exchange or TLS \
     before 1.2, which Roster lacks; enable ECDHE with AES-GCM there, or check with a command";
 
-const WANTS_CERTIFICATE: &str =
-    "the server wants a client certificate; set cert_file and key_file to one that it trusts";
+pub(super) const WANTS_CERTIFICATE: &str =
+    "the server asks for a client certificate; set cert_file and key_file to one that it trusts";
 
 #[derive(Clone)]
 pub(super) struct Tls {
@@ -34,6 +34,8 @@ pub(super) struct Tls {
     skips_verify: bool,
     ca_file: Option<PathBuf>,
     cert_and_key_file: Option<(PathBuf, PathBuf)>,
+    /// The server of the last connection has asked for a client certificate.
+    is_asked: Arc<AtomicBool>,
 }
 
 impl Tls {
@@ -46,7 +48,12 @@ impl Tls {
             skips_verify: check.tls_skip_verify,
             ca_file: check.ca_file.clone(),
             cert_and_key_file: check.cert_file.clone().zip(check.key_file.clone()),
+            is_asked: Arc::default(),
         })
+    }
+
+    pub fn is_asked_for_certificate(&self) -> bool {
+        self.is_asked.load(Ordering::Relaxed)
     }
 
     /// Offers these application protocols (ALPN). Reads the files anew, so that renewed ones count.
@@ -58,13 +65,14 @@ impl Tls {
         let tls = self.clone();
         let read = roster_world::blocking(move || Ok::<_, String>((tls.trust()?, tls.key()?)));
         let (mut config, key) = read.await.map_err(|e| e.to_string())??;
-        let identity = Arc::new(Identity { key, is_asked_for: AtomicBool::new(false) });
-        config.client_auth_cert_resolver = identity.clone();
+        self.is_asked.store(false, Ordering::Relaxed);
+        config.client_auth_cert_resolver =
+            Arc::new(Identity { key, is_asked_for: self.is_asked.clone() });
         config.alpn_protocols = protocols.iter().map(|it| it.as_bytes().to_vec()).collect();
         // A resumed session would pass with a certificate that has expired since.
         config.resumption = Resumption::disabled();
         let stream = TlsConnector::from(Arc::new(config)).connect(self.name.clone(), socket).await;
-        stream.map_err(|e| explain_handshake(&e, identity.is_asked_for.load(Ordering::Relaxed)))
+        stream.map_err(|e| explain_handshake(&e, self.is_asked_for_certificate()))
     }
 
     fn trust(&self) -> Result<ClientConfig, String> {
@@ -105,7 +113,7 @@ impl Tls {
 #[derive(Debug)]
 struct Identity {
     key: Option<Arc<CertifiedKey>>,
-    is_asked_for: AtomicBool,
+    is_asked_for: Arc<AtomicBool>,
 }
 
 impl ResolvesClientCert for Identity {
@@ -129,21 +137,17 @@ fn explain_handshake(error: &io::Error, has_asked_for_certificate: bool) -> Stri
             AlertReceived(HandshakeFailure | InsufficientSecurity | ProtocolVersion)
             | PeerIncompatible(_),
         ) => format!("TLS: {why}"),
+        Some(error @ AlertReceived(_)) if has_asked_for_certificate => {
+            format!("{}; {why}", explain(error))
+        }
         Some(error) => explain(error),
         None => format!("TLS: {}; {why}", transport::explain(error)),
     }
 }
 
 pub(super) fn explain(error: &rustls::Error) -> String {
-    use AlertDescription::{
-        BadCertificate, CertificateExpired, CertificateRequired, CertificateUnknown, UnknownCA,
-    };
     let why = match error {
         rustls::Error::InvalidCertificate(fault) => explain_certificate(fault),
-        rustls::Error::AlertReceived(
-            alert @ (BadCertificate | CertificateExpired | CertificateRequired | CertificateUnknown
-            | UnknownCA),
-        ) => format!("{alert:?}: {WANTS_CERTIFICATE}"),
         rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType) => {
             "the server does not use it at this port".into()
         }

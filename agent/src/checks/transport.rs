@@ -46,6 +46,16 @@ impl Address {
         self.tls.is_some()
     }
 
+    /// Explains why a connection has brought no answer. With TLS 1.3, a server refuses a client only
+    /// after the handshake, and some do so by closing.
+    pub fn explain(&self, error: &hyper::Error) -> String {
+        let why = explain(error);
+        if self.tls.as_ref().is_some_and(Tls::is_asked_for_certificate) && !error.is_parse() {
+            return format!("{why}; {}", tls::WANTS_CERTIFICATE);
+        }
+        why
+    }
+
     /// Connects, and with TLS offers these application protocols (ALPN).
     pub async fn connect(&self, protocols: &[&str]) -> Result<Stream, String> {
         let addresses = match self.authority.parse::<SocketAddr>() {
@@ -80,7 +90,11 @@ pub(super) async fn over<T>(connection: impl Future, exchange: impl Future<Outpu
 /// Returns the first cause of an error, since hyper calls most of them "connection error".
 pub(super) fn explain(error: &(dyn Error + 'static)) -> String {
     if let Some(error) = error.downcast_ref::<io::Error>() {
-        return error.get_ref().map_or_else(|| error.kind().to_string(), |inner| explain(inner));
+        return match (error.kind(), error.get_ref()) {
+            (io::ErrorKind::UnexpectedEof, _) => "the server has closed the connection".into(),
+            (_, Some(inner)) => explain(inner),
+            (kind, None) => kind.to_string(),
+        };
     }
     if let Some(error) = error.downcast_ref() {
         return tls::explain(error);

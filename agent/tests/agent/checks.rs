@@ -457,7 +457,7 @@ async fn renewed_files_count_from_the_next_run() {
     for (names, expected) in [
         (["stranger", "client"], "from an unknown CA"),
         (["ca", "client"], "passing"),
-        (["ca", "stranger"], "wants a client certificate"),
+        (["ca", "stranger"], "asks for a client certificate"),
     ] {
         renew(names);
         while !local.check("service:pay").await.contains(expected) {
