@@ -134,3 +134,23 @@ def test_a_grpc_server_that_runs_already_is_asked_about_one_of_its_services(clus
     assert running.wait() == 0
     wait_until("it is deregistered", lambda: not cluster.get("/v1/instances")["instances"])
     server.stop(None)
+
+
+def test_a_grpc_server_that_wants_a_client_certificate_passes_only_with_one(cluster: Cluster, programs: Programs) -> None:
+    create = "openssl req -x509 -newkey rsa:2048 -nodes -keyout own.key -out own.pem -subj /CN=pay"
+    extensions = ["-addext", "subjectAltName=IP:127.0.0.1", "-addext", "basicConstraints=CA:FALSE"]
+    subprocess.run([*create.split(), *extensions], cwd=programs.folder, check=True, capture_output=True)
+    key, certificate = ((programs.folder / name).read_bytes() for name in ("own.key", "own.pem"))
+    server = grpc.server(ThreadPoolExecutor(2))
+    health_pb2_grpc.add_HealthServicer_to_server(health.HealthServicer(), server)
+    port = server.add_secure_port("127.0.0.1:0", grpc.ssl_server_credentials([(key, certificate)], certificate, True))
+    server.start()
+    check = [f"--check=grpcs://127.0.0.1:{port}", "--check-ca-file=own.pem"]
+    programs.roster("run", "with", *check, "--check-cert-file=own.pem", "--check-key-file=own.key")
+    programs.roster("run", "without", *check)
+
+    def texts(app: str) -> str:
+        return "".join(one["health"]["detail"] for one in cluster.get("/v1/instances")["instances"] if one["app"] == app)
+
+    wait_until("one passes", lambda: "SERVING" in texts("with"))
+    wait_until("the other is told why not", lambda: "asks for a client certificate" in texts("without"))

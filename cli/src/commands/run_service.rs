@@ -1,6 +1,7 @@
 //! `roster run`: an agent for one service, which it can also start.
 
 use std::ffi::OsString;
+use std::path::PathBuf;
 use std::pin::pin;
 use std::process::ExitStatus;
 
@@ -68,8 +69,8 @@ pub struct RunService {
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Health checks")]
 struct CheckOptions {
-    /// What must answer: http://…, https://…, tcp://HOST:PORT or grpc://HOST:PORT[/SERVICE]; can be
-    /// repeated. Without any check, the service is healthy as long as this command runs
+    /// What must answer: http://…, https://…, tcp://HOST:PORT, grpc://HOST:PORT[/SERVICE] or with TLS
+    /// grpcs://…; can be repeated. Without any check, the service is healthy as long as this command runs
     #[arg(long, value_name = "URL")]
     check: Vec<String>,
     /// Shell command that must exit with 0; can be repeated
@@ -84,6 +85,18 @@ struct CheckOptions {
     /// Accept any certificate in a check
     #[arg(long, requires = "check")]
     check_skip_verify: bool,
+    /// CAs that a check trusts instead of the system's
+    #[arg(long, value_name = "FILE", requires = "check", conflicts_with = "check_skip_verify")]
+    check_ca_file: Option<PathBuf>,
+    /// Client certificate of a check
+    #[arg(long, value_name = "FILE", requires_all = ["check", "check_key_file"])]
+    check_cert_file: Option<PathBuf>,
+    /// Key of that certificate
+    #[arg(long, value_name = "FILE", requires = "check_cert_file")]
+    check_key_file: Option<PathBuf>,
+    /// Follow redirects in an HTTP check
+    #[arg(long, requires = "check")]
+    check_follow_redirects: bool,
     /// Time from one run of a check to the next [default: 5s]
     #[arg(long, value_name = "DURATION")]
     check_interval: Option<Span>,
@@ -112,14 +125,24 @@ impl CheckOptions {
             tls_skip_verify: self.check_skip_verify,
             ..Check::default()
         };
+        let with_files = Check {
+            ca_file: self.check_ca_file.clone(),
+            cert_file: self.check_cert_file.clone(),
+            key_file: self.check_key_file.clone(),
+            ..common.clone()
+        };
         let of_urls = self.check.iter().map(|url| match url.split_once("://") {
             Some(("tcp", address)) => Check { tcp: Some(address.into()), ..common.clone() },
             Some(("grpc", target)) => Check { grpc: Some(target.into()), ..common.clone() },
+            Some(("grpcs", target)) => {
+                Check { grpc: Some(target.into()), tls: true, ..with_files.clone() }
+            }
             _ => Check {
                 http: Some(url.clone()),
                 status: self.check_status.clone(),
                 contains: self.check_contains.clone(),
-                ..common.clone()
+                follow_redirects: self.check_follow_redirects,
+                ..with_files.clone()
             },
         });
         let of_commands = self.check_command.iter().map(|line| Check {
