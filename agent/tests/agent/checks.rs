@@ -1,11 +1,11 @@
 //! What each kind of check counts as healthy, and the thresholds.
 
-use std::fs;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fs, io};
 
 use parking_lot::Mutex;
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
@@ -236,16 +236,19 @@ async fn a_wrong_check_says_what_is_wrong_and_never_its_password() {
 
 #[tokio::test]
 async fn a_server_may_answer_before_it_is_asked() {
-    let listener = roster_world::listen(any_port()).expect("it listens");
-    let url = format!("http://{}/", listener.local_addr().expect("an address"));
-    tokio::spawn(async move {
-        while let Ok((mut socket, _)) = listener.accept().await {
-            drop(socket.write_all(OK.as_bytes()).await);
-            drop(socket.read(&mut [0; 1024]).await);
-        }
-    });
-    let local =
-        start(vec![json!({"http": url, "timeout": "1h", "interval": "1h", "jitter": "0s"}); 16]);
+    let listeners = [(); 16].map(|()| std::net::TcpListener::bind(any_port()).expect("it listens"));
+    let local = start(listeners.iter().map(|it| {
+        let url = format!("http://{}/", it.local_addr().expect("an address"));
+        json!({"http": url, "timeout": "1h", "interval": "1h", "jitter": "0s"})
+    }));
+    // On threads of their own, some answer before the agent has seen that it is connected.
+    for listener in listeners {
+        drop(roster_world::blocking(move || {
+            let (mut socket, _) = listener.accept()?;
+            io::Write::write_all(&mut socket, OK.as_bytes())?;
+            io::copy(&mut socket, &mut io::sink())
+        }));
+    }
     for number in 1..=16 {
         let result = local.first_result(&format!("service:pay:{number}")).await;
         assert!(result.starts_with("passing"), "{result}");
