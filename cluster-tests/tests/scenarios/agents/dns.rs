@@ -147,7 +147,7 @@ async fn every_form_of_a_name_gets_the_answer_that_resolvers_need() {
 async fn a_tag_selects_instances_in_any_case_and_may_have_dots() {
     let (_cluster, zone) = zone(vec![
         json!({"app": "db", "port": 1, "tags": ["Primary", "v1.2", "primary", "node"]}),
-        json!({"app": "db", "ip": "10.0.0.2", "port": 2, "tags": ["replica", "v1.2"]}),
+        json!({"app": "db", "ip": "10.0.0.2", "port": 2, "tags": ["Replica", "v1.2"]}),
         json!({"app": "db", "ip": "10.0.0.3", "tags": ["old"], "health": {"status": "unhealthy"}}),
         json!({"app": "service", "tags": ["service"]}),
     ])
@@ -225,8 +225,11 @@ async fn a_host_has_its_address_whatever_its_health_and_also_in_an_outage() {
 
     cluster.kill(1);
     sleep(Duration::from_secs(60)).await;
-    assert_eq!(ask(&one.zone, "host-2.node.roster", A).await, "10.0.0.2");
-    assert_eq!(ask(&one.zone, "host-3.node.roster", A).await, "Server Failure");
+    // The second time, the look-ups of the first have failed.
+    for _ in 0..2 {
+        assert_eq!(ask(&one.zone, "host-2.node.roster", A).await, "10.0.0.2");
+        assert_eq!(ask(&one.zone, "host-3.node.roster", A).await, "Server Failure");
+    }
 }
 
 #[apply(simulated)]
