@@ -31,7 +31,7 @@ pub const APP: &str = "on-hosts";
 
 const HOSTS: [Host; 2] = [106, 107];
 const TWIN_HOST: Host = 108;
-/// All services have it, and half of the questions ask for it.
+/// All services have it, so a question gets the same answer with it and without.
 const TAG: &str = "Tagged";
 const AGENT_PORT: u16 = 8500;
 const TTL: Duration = Duration::from_secs(8);
@@ -71,8 +71,8 @@ struct Machine {
     restarts: Cell<bool>,
     /// The time since which its agent has run, but for short absences; `None` during a longer one.
     present_since: Cell<Option<Duration>>,
-    /// The services that its agent has last given by DNS and to a client of Consul.
-    answers: RefCell<[Option<Targets>; 2]>,
+    /// The services that its agent has last given by DNS and to a client of Consul, without a tag and with.
+    answers: RefCell<[Option<Targets>; 4]>,
     has_faults: Cell<bool>,
     is_calm: Cell<bool>,
     checker: Checker,
@@ -245,7 +245,12 @@ impl Machine {
         let asking = async {
             let port = self.plain_client([(0, port)]);
             loop {
-                let answers = [resolve(&zone).await, passing(&port).await];
+                let answers = [
+                    resolve(&zone, "").await,
+                    passing(&port, "").await,
+                    resolve(&zone, "tagged.").await,
+                    passing(&port, TAG).await,
+                ];
                 *self.answers.borrow_mut() = answers;
                 sleep(ASKED_EVERY).await;
             }
@@ -449,11 +454,10 @@ fn listen(address: SocketAddr) -> AbortOnDropHandle<()> {
     AbortOnDropHandle::new(tokio::spawn(async move { while listener.accept().await.is_ok() {} }))
 }
 
-/// Returns the targets of the app in DNS.
-async fn resolve(zone: &Zone) -> Option<Targets> {
+/// Returns the targets of the app in DNS, whose name has `prefix` before it.
+async fn resolve(zone: &Zone, prefix: &str) -> Option<Targets> {
     let mut query = Message::query();
-    let name =
-        Name::from_ascii(format!("{}{APP}.service.roster.", any(["", "tagged."]))).expect("a name");
+    let name = Name::from_ascii(format!("{prefix}{APP}.service.roster.")).expect("a name");
     query.add_query(Query::query(name, RecordType::SRV));
     let answer = zone.answer(&query.to_vec().ok()?, [127, 0, 0, 1].into(), Transport::Tcp).await?;
     let target = |data: &RData| {
@@ -464,8 +468,8 @@ async fn resolve(zone: &Zone) -> Option<Targets> {
 }
 
 /// Returns the same as a client of Consul gets it.
-async fn passing(port: &Client) -> Option<Targets> {
-    let path = format!("/v1/health/service/{APP}?passing&tag={}", any(["", TAG]));
+async fn passing(port: &Client, tag: &str) -> Option<Targets> {
+    let path = format!("/v1/health/service/{APP}?passing&tag={tag}");
     let list = port.at(0).get(&path).await.ok()?.json();
     let target = |entry: &serde_json::Value| {
         let host = entry["Service"]["Address"].as_str()?.rsplit('.').next()?.parse().ok()?;
