@@ -23,7 +23,7 @@ use roster_registry::names::AppName;
 use roster_wire::subscriber::LEASE;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::host::Wanted;
 use crate::publish::Progress;
@@ -38,6 +38,9 @@ const ABSENT_FOR: Duration = Duration::from_secs(1);
 const FIRST_WAIT: Duration = Duration::from_secs(3);
 const REFRESH_WAIT: Duration = Duration::from_millis(500);
 
+/// Age beyond which a question about the name of the datacentre has it looked up again.
+const DATACENTER_FOR: Duration = Duration::from_secs(60);
+
 /// Maximum number of apps, and of names without one. The least recently asked are dropped.
 const APPS_MAX: usize = 10_000;
 const ABSENT_MAX: usize = 1_000;
@@ -51,6 +54,8 @@ pub(crate) struct Cache {
     pub changed: Arc<Notify>,
     /// Wakes all that wait when a watch has left its node. A long poll would notice such a failure later.
     pub moved: Notify,
+    /// The name of the cluster's datacentre, which each round brings.
+    datacenter: watch::Sender<Result<String, Unknown>>,
     wanted: watch::Receiver<Arc<Wanted>>,
     progress: watch::Receiver<Progress>,
 }
@@ -68,6 +73,9 @@ struct State {
     /// The oldest and the newest revision whose acknowledgement is owed.
     owed: Option<(Revision, Revision)>,
     began_after: Revision,
+    /// The end of the last round that has succeeded, and whether one is wanted even without a name.
+    looked_up_at: Option<Instant>,
+    wants_datacenter: bool,
 }
 
 /// A name, in any case.
@@ -140,7 +148,7 @@ pub(crate) struct View {
 /// The reason why nothing can be said about a name.
 #[derive(Clone, Debug, thiserror::Error)]
 pub(crate) enum Unknown {
-    #[error("the agent's token may not read it: {0}")]
+    #[error("the token may not read it: {0}")]
     Refused(String),
     #[error("no node of Roster answers: {0}")]
     Unreachable(String),
@@ -154,6 +162,7 @@ struct Question(Instant, u64);
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct KeptCache {
     began_after: Revision,
+    datacenter: Option<String>,
     names: BTreeMap<String, (Revision, BTreeMap<AppName, Instances>)>,
 }
 
@@ -185,14 +194,37 @@ impl Cache {
         let (entries, began_after) = (valid.map(entry).collect(), kept.began_after);
         let state = Mutex::new(State { entries, began_after, floor: 1, ..State::default() });
         let (wants, regrouped, changed, moved) = Default::default();
-        Self { state, wants, regrouped, changed, moved, wanted, progress }
+        let late = Unknown::Unreachable(format!("not within {FIRST_WAIT:?}"));
+        let datacenter = watch::Sender::new(kept.datacenter.ok_or(late));
+        Self { state, wants, regrouped, changed, moved, datacenter, wanted, progress }
     }
 
     pub fn to_keep(&self) -> KeptCache {
         let state = self.state.lock();
         let known = state.entries.iter().filter(|(_, entry)| !entry.apps.is_empty());
         let names = known.map(|(key, entry)| (key.clone(), (entry.changed, entry.instances())));
-        KeptCache { began_after: state.began_after, names: names.collect() }
+        let datacenter = self.datacenter.borrow().clone().ok();
+        KeptCache { began_after: state.began_after, datacenter, names: names.collect() }
+    }
+
+    /// Returns the name of the cluster's datacentre, if that takes no wait.
+    pub fn datacenter_at_once(&self) -> Option<String> {
+        let mut state = self.state.lock();
+        if state.looked_up_at.is_none_or(|at| at.elapsed() > DATACENTER_FOR) {
+            state.wants_datacenter = true;
+            self.wants.notify_one();
+        }
+        self.datacenter.borrow().clone().ok()
+    }
+
+    /// Returns the name of the cluster's datacentre. Takes at most [`FIRST_WAIT`]. There is no default,
+    /// since clients keep what they are told first.
+    pub async fn datacenter(&self) -> Result<String, Unknown> {
+        let mut news = self.datacenter.subscribe();
+        if self.datacenter_at_once().is_none() {
+            drop(timeout(FIRST_WAIT, news.changed()).await);
+        }
+        news.borrow().clone()
     }
 
     /// Follows a valid name from now on, whether anybody asks or not.

@@ -102,6 +102,8 @@ pub struct Check {
     pub starts_healthy: bool,
     /// The service is removed once the check has not passed for this long, at least a minute.
     pub deregister_after: Option<Span>,
+    /// It must not call a loopback address, since it came from a caller that could not do that itself.
+    pub avoids_loopback: bool,
 }
 
 /// Deserializes and validates checks. An error gets its position in a file only from within a visitor.

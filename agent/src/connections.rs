@@ -159,6 +159,10 @@ fn close_one(open: &mut Vec<Arc<Connection>>) {
     }
 }
 
+/// The address from which a request has come. It is among the request's extensions.
+#[derive(Clone, Copy)]
+pub(crate) struct Caller(pub IpAddr);
+
 /// Serves HTTP on a connection.
 pub(crate) async fn serve_http(
     socket: Box<dyn Socket>,
@@ -166,7 +170,8 @@ pub(crate) async fn serve_http(
     router: Router,
 ) {
     let router = TowerToHyperService::new(router);
-    let service = service_fn(move |request| {
+    let service = service_fn(move |mut request: http::Request<_>| {
+        request.extensions_mut().insert(Caller(connection.client));
         let (connection, answer) = (connection.clone(), router.call(request));
         async move { connection.busy_with(answer).await }
     });

@@ -1,10 +1,13 @@
 //! Consul's agent API, for programs on this host: registrations, checks and maintenance are the
 //! agent's own, and reads come from its cache or the nodes. docs/from-consul.md lists the differences.
 //!
-//! Whoever reaches the port acts with the agent's token. So it listens only on a loopback address,
-//! refuses what a browser sends for another site, and takes no check that runs a command.
+//! Whoever reaches a port on a loopback address acts with the agent's token. So such a port refuses what a
+//! browser sends for another site. At any other address, callers are `guests`, and bring their own tokens. No
+//! port takes a check that runs a command.
 
+mod catalog;
 pub(crate) mod files;
+mod guests;
 mod messages;
 mod reads;
 mod relay;
@@ -12,13 +15,19 @@ mod services;
 mod views;
 
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
+use axum::Router;
 use axum::extract::{DefaultBodyLimit, Request};
 use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
+pub(crate) use guests::Guest;
 use http::header::{HOST, ORIGIN};
 use http::{HeaderMap, Method, StatusCode, Uri};
+use roster_client::{Call, Client, Error};
+use roster_registry::access::Grants;
+use roster_wire::token::WhoamiView;
+use tokio::sync::oneshot;
 
 use crate::connections::{Outbox, Turns, accept, serve_http};
 use crate::{Agent, AgentError, status};
@@ -26,27 +35,84 @@ use crate::{Agent, AgentError, status};
 /// Maximum size of a request's body, as in Consul.
 const BODY_BYTES_MAX: usize = 512 * 1024;
 
-/// Maximum number of connections. Each blocking query has one.
+/// Maximum number of connections of a port. Each blocking query has one.
 const CONNECTIONS_MAX: u64 = 2_048;
 
 /// An error as Consul sends it: a status and a plain text.
 type Refusal = (StatusCode, String);
 
-/// Answers at `address` until the agent stops, and returns that address with its port, which is a
-/// free one for 0.
-///
-/// # Errors
-/// The address is not a loopback address, or the port is not available.
-pub fn serve(agent: &Agent, address: SocketAddr) -> Result<SocketAddr, AgentError> {
-    if !address.ip().is_loopback() {
-        return Err(AgentError::NotLoopback { address });
+/// The API of an agent, for any number of ports. An agent has at most one.
+pub struct Server {
+    agent: Agent,
+    limits: Limits,
+    for_host: OnceLock<Router>,
+    for_guests: OnceLock<Router>,
+}
+
+/// What all callers share.
+#[derive(Clone)]
+struct Limits {
+    turns: Arc<Turns>,
+    outbox: Arc<Outbox>,
+}
+
+impl Server {
+    pub fn new(agent: &Agent) -> Self {
+        let limits = Limits { turns: Arc::new(Turns::new()), outbox: Arc::default() };
+        Self {
+            agent: agent.clone(),
+            limits,
+            for_host: OnceLock::new(),
+            for_guests: OnceLock::new(),
+        }
     }
-    let failed = |source| AgentError::Listen { callers: "Consul's clients", address, source };
-    let listener = roster_world::listen(address).map_err(failed)?;
-    let address = listener.local_addr().map_err(failed)?;
-    let (turns, outbox) = (Arc::new(Turns::new()), Arc::<Outbox>::default());
-    let reads =
-        reads::router(agent, turns.clone(), outbox.clone()).merge(relay::router(agent, outbox));
+
+    /// Answers at `address` until the agent stops, and returns that address with its port, which is a
+    /// free one for 0. Unless it is a loopback address, this is [`Self::listen_with_tokens`].
+    ///
+    /// # Errors
+    /// The port is not available.
+    pub fn listen(&self, address: SocketAddr) -> Result<SocketAddr, AgentError> {
+        if !address.ip().is_loopback() {
+            return self.listen_with_tokens(address);
+        }
+        let for_host = || router(&self.agent, &self.limits).layer(from_fn(refuse_pages));
+        self.open(address, self.for_host.get_or_init(for_host), |client| client.is_loopback())
+    }
+
+    /// Like [`Self::listen`], for callers that each send a token of Roster and act with its grants.
+    ///
+    /// # Errors
+    /// The port is not available.
+    pub fn listen_with_tokens(&self, address: SocketAddr) -> Result<SocketAddr, AgentError> {
+        let for_guests = || guests::router(&self.agent, self.limits.clone());
+        self.open(address, self.for_guests.get_or_init(for_guests), |_| true)
+    }
+
+    fn open(
+        &self,
+        address: SocketAddr,
+        router: &Router,
+        may_call: fn(IpAddr) -> bool,
+    ) -> Result<SocketAddr, AgentError> {
+        let failed = |source| AgentError::Listen { callers: "Consul's clients", address, source };
+        let listener = roster_world::listen(address).map_err(failed)?;
+        let (address, router) = (listener.local_addr().map_err(failed)?, router.clone());
+        accept(&self.agent, listener, CONNECTIONS_MAX, move |socket, connection| {
+            let router = router.clone();
+            async move {
+                if may_call(connection.client) {
+                    serve_http(socket, connection, router).await;
+                }
+            }
+        });
+        Ok(address)
+    }
+}
+
+fn router(agent: &Agent, Limits { turns, outbox }: &Limits) -> Router {
+    let reads = reads::router(agent, turns.clone(), outbox.clone());
+    let turns = turns.clone();
     let in_turn = from_fn(move |request: Request, next: Next| {
         let turns = turns.clone();
         async move {
@@ -55,24 +121,16 @@ pub fn serve(agent: &Agent, address: SocketAddr) -> Result<SocketAddr, AgentErro
         }
     });
     // The reports of TTL checks wait behind no other request.
-    let router = services::router(agent)
+    services::router(agent)
         .merge(views::router(agent))
         .merge(reads)
+        .merge(relay::router(agent, outbox.clone()))
+        .merge(catalog::router(agent))
         .merge(status::router(agent))
         .fallback(not_served)
         .layer(in_turn)
         .merge(services::reports(agent))
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
-        .layer(from_fn(refuse_pages));
-    accept(agent, listener, CONNECTIONS_MAX, move |socket, connection| {
-        let router = router.clone();
-        async move {
-            if connection.client.is_loopback() {
-                serve_http(socket, connection, router).await;
-            }
-        }
-    });
-    Ok(address)
 }
 
 async fn refuse_pages(request: Request, next: Next) -> Response {
@@ -116,6 +174,41 @@ async fn not_served(method: Method, uri: Uri) -> Refusal {
 
 fn bad_request(why: impl std::fmt::Display) -> Refusal {
     (StatusCode::BAD_REQUEST, format!("{why}\n"))
+}
+
+fn forbidden(why: impl std::fmt::Display) -> Refusal {
+    (StatusCode::FORBIDDEN, format!("{why}\n"))
+}
+
+/// Returns the answer for a call to the nodes that has failed. Consul's clients know 403 for every problem
+/// with a token.
+fn failed(why: Error) -> Refusal {
+    match why {
+        Error::Refused(problem) if problem.status == 401 => forbidden(problem.detail),
+        Error::Refused(problem) if problem.status < 500 => {
+            let status = StatusCode::from_u16(problem.status).unwrap_or(StatusCode::BAD_REQUEST);
+            (status, format!("{}\n", problem.detail))
+        }
+        Error::Invalid(why) => bad_request(why),
+        why => (StatusCode::INTERNAL_SERVER_ERROR, format!("no node of Roster answers: {why}\n")),
+    }
+}
+
+/// Returns the name of a client's token, if the nodes check tokens, and its grants.
+async fn identify(client: &Client) -> Result<(Option<String>, Grants), Error> {
+    let WhoamiView { name, grants, .. } =
+        client.send(Call::get("/v1/whoami".into())).await?.json()?;
+    Ok((name, Grants(grants.iter().filter_map(|grant| grant.parse().ok()).collect())))
+}
+
+/// Runs a change in a task of its own, since a client that hangs up cancels its request.
+async fn detached<T: Send + 'static>(
+    agent: &Agent,
+    change: impl Future<Output = Result<T, Refusal>> + Send + 'static,
+) -> Result<T, Refusal> {
+    let (answer, answered) = oneshot::channel();
+    agent.spawn(async move { drop(answer.send(change.await)) });
+    answered.await.map_err(|_| (StatusCode::SERVICE_UNAVAILABLE, "the agent stops\n".into()))?
 }
 
 /// Spring Cloud Consul registers again if the text is this one.

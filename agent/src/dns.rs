@@ -71,16 +71,16 @@ impl Settings {
 /// free one for 0.
 ///
 /// # Errors
-/// The settings are not valid, or the port is not available.
+/// The port is not available.
 pub async fn serve(
     agent: &Agent,
     address: SocketAddr,
-    settings: Settings,
+    zone: Arc<Zone>,
 ) -> Result<SocketAddr, AgentError> {
     let failed = |source| AgentError::Listen { callers: "DNS", address, source };
     let (tcp, udp) = bind(address).await.map_err(failed)?;
     let address = tcp.local_addr().map_err(failed)?;
-    start(agent, tcp, udp, Zone::new(agent, settings)?);
+    start(agent, tcp, udp, zone);
     Ok(address)
 }
 

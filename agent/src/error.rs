@@ -31,14 +31,15 @@ pub enum AgentError {
     Untrusted { path: PathBuf, line: usize, open: PathBuf },
     #[error("cannot listen for {callers} on {address}: {source}")]
     Listen { callers: &'static str, address: SocketAddr, source: io::Error },
-    #[error(
-        "Consul's API is only for this host, since it needs no token; use 127.0.0.1:{} instead of {address}",
-        address.port()
-    )]
-    NotLoopback { address: SocketAddr },
 }
 
 impl AgentError {
+    /// Returns whether another program has a port, or its address does not exist yet.
+    pub fn is_port_unavailable(&self) -> bool {
+        let kinds = [io::ErrorKind::AddrInUse, io::ErrorKind::AddrNotAvailable];
+        matches!(self, Self::Listen { source, .. } if kinds.contains(&source.kind()))
+    }
+
     pub(crate) fn io(action: &'static str, path: impl Into<PathBuf>, source: io::Error) -> Self {
         Self::Io { action, path: path.into(), source }
     }

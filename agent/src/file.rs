@@ -76,18 +76,22 @@ impl std::fmt::Display for Place<'_> {
     }
 }
 
-/// Reads a file, or the `*.toml`, `*.json` and `*.hcl` of a folder in the order of their names. A
+/// Reads files, and the `*.toml`, `*.json` and `*.hcl` of folders in the order of their names. A
 /// single file with another name is TOML.
 ///
 /// # Errors
 /// `FILE:LINE: PROBLEM`, or why a file cannot be read or trusted.
-pub fn read(path: &Path) -> Result<Definitions, AgentError> {
-    let metadata = fs::metadata(path).map_err(|e| AgentError::io("read", path, e))?;
-    let files = if metadata.is_dir() { files_in(path)? } else { vec![path.into()] };
-    // Whoever may write to the folder could put a link to any file of root there.
-    let open_folder = (metadata.is_dir() && !is_trusted(&metadata)).then_some(path);
+pub fn read(paths: &[impl AsRef<Path>]) -> Result<Definitions, AgentError> {
+    let mut files = Vec::new();
+    for path in paths.iter().map(AsRef::as_ref) {
+        let metadata = fs::metadata(path).map_err(|e| AgentError::io("read", path, e))?;
+        let found = if metadata.is_dir() { files_in(path)? } else { vec![path.into()] };
+        // Whoever may write to the folder could put a link to any file of root there.
+        let open_folder = (metadata.is_dir() && !is_trusted(&metadata)).then_some(path);
+        files.extend(found.into_iter().map(|file| (file, open_folder)));
+    }
     let mut sum = Sum::default();
-    files.iter().try_for_each(|file| sum.add(file, open_folder))?;
+    files.iter().try_for_each(|(file, open_folder)| sum.add(file, *open_folder))?;
     sum.end()
 }
 

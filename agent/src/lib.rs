@@ -39,6 +39,7 @@ pub use error::AgentError;
 use futures::FutureExt;
 use parking_lot::Mutex;
 use roster_client::{Client, Code, DrainView, Error, Health, HealthStatus, new_subscriber_id_on};
+use roster_registry::names::TokenName;
 use roster_wire::instance::id_on_host;
 use serde::{Deserialize, Serialize};
 pub use service::Service;
@@ -49,6 +50,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::cache::{Cache, Follower};
 use crate::checks::LastResult;
+use crate::consul::Guest;
 use crate::host::{Host, Origin, Wanted};
 use crate::publish::{Progress, Publisher};
 use crate::status::Counters;
@@ -102,6 +104,8 @@ struct Shared {
     cache: Arc<Cache>,
     store: Store,
     counters: Counters,
+    /// The agents that work for the tokens of callers.
+    guests: Mutex<BTreeMap<TokenName, Arc<Guest>>>,
     /// Wakes [`Agent::follow_checks`].
     changed: Arc<Notify>,
     /// Has the [`State`] written.
@@ -165,6 +169,7 @@ impl Agent {
             cache,
             store,
             counters: Counters::default(),
+            guests: Mutex::default(),
             changed,
             remember,
             wanted,

@@ -137,7 +137,7 @@ impl Service {
 }
 
 pub(crate) fn validate_host(settings: &Settings) -> Result<(), String> {
-    validate_id("the name of the agent", &settings.name, NAME_BYTES_MAX)?;
+    validate_id("the name of the host", &settings.name, NAME_BYTES_MAX)?;
     let ttls = u128::from(TTL_MS_MIN)..=TTL_MS_MAX.into();
     if settings.ttl.is_some_and(|ttl| !ttls.contains(&ttl.as_millis())) {
         return Err("the TTL must be from 1s to 24h".into());

@@ -86,7 +86,10 @@ async fn ready(State(agent): State<Agent>) -> (StatusCode, String) {
 }
 
 async fn metrics(State(agent): State<Agent>) -> impl IntoResponse {
-    let (mut registry, cache) = (Registry::with_prefix("roster_agent"), agent.0.cache.figures());
+    let mut registry = Registry::with_prefix("roster_agent");
+    let guests = Vec::from_iter(agent.0.guests.lock().values().map(|guest| guest.agent.clone()));
+    let all = || guests.iter().chain([&agent]).map(|agent| &agent.0);
+    let caches = Vec::from_iter(all().map(|it| it.cache.figures()));
     let gauge = |count: usize| ConstGauge::new(count as i64);
     let host = agent.0.settings.name.replace('\\', "\\\\").replace('"', "\\\"");
     let info = Info::new([("host", host), ("version", env!("CARGO_PKG_VERSION").into())]);
@@ -94,21 +97,22 @@ async fn metrics(State(agent): State<Agent>) -> impl IntoResponse {
     let is_in_touch = gauge(in_touch(&agent).is_ok().into());
     registry.register("ready", "1 while the agent is in touch with the cluster", is_in_touch);
     let services = Family::<Label, Gauge>::default();
-    let wanted = agent.0.wanted.borrow().clone();
+    let wanted = Vec::from_iter(all().map(|it| it.wanted.borrow().clone()));
     for status in HealthStatus::ALL {
-        let count = wanted.instances.values().filter(|it| it.health.status == status).count();
+        let instances = wanted.iter().flat_map(|it| it.instances.values());
+        let count = instances.filter(|it| it.health.status == status).count();
         services.get_or_create(&[("health", status.as_str())]).set(count as i64);
     }
     registry.register("services", "Services of this host", services);
-    let (refused, replaced) = {
-        let progress = agent.0.progress.borrow();
-        (gauge(progress.refusals.len()), gauge(progress.replaced.len()))
-    };
+    let refused = gauge(all().map(|it| it.progress.borrow().refusals.len()).sum());
+    let replaced = gauge(all().map(|it| it.progress.borrow().replaced.len()).sum());
     registry.register("services_refused", "Services that the cluster refuses", refused);
     registry.register("services_replaced", "Services whose id another process has", replaced);
-    registry.register("cache_apps", "Apps that the agent follows", gauge(cache.apps));
-    registry.register("cache_instances", "Instances of these apps", gauge(cache.instances));
-    let look_ups = ConstCounter::new(cache.rounds);
+    let apps = gauge(caches.iter().map(|it| it.apps).sum());
+    registry.register("cache_apps", "Apps that the agent follows", apps);
+    let instances = gauge(caches.iter().map(|it| it.instances).sum());
+    registry.register("cache_instances", "Instances of these apps", instances);
+    let look_ups = ConstCounter::new(caches.iter().map(|it| it.rounds).sum::<u64>());
     registry.register("cache_look_ups", "Requests to the nodes for the apps of names", look_ups);
     let Counters { dns_answers, closed_connections } = &agent.0.counters;
     registry.register("dns_answers", "Answers of DNS", dns_answers.clone());

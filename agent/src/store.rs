@@ -19,6 +19,9 @@ use crate::{AgentError, Service};
 
 const SERVICES: &str = "services.json";
 
+/// The texts of the token for which this agent works as a guest, one in each line.
+const SECRETS: &str = "secrets";
+
 /// A file that may be lost, and the shortest pause between two writes of it.
 #[derive(Clone, Copy)]
 pub(crate) struct Kept(&'static str, Duration);
@@ -99,6 +102,13 @@ impl Store {
         self.write(SERVICES, true, services, |it| Ok(serde_json::to_vec(it)?)).await.map(drop)
     }
 
+    pub async fn save_secrets(
+        &self,
+        secrets: impl FnOnce() -> Vec<String>,
+    ) -> Result<(), AgentError> {
+        self.write(SECRETS, true, secrets, |it| Ok(it.join("\n").into())).await.map(drop)
+    }
+
     /// Returns what was kept in a file; the default if that is missing or damaged.
     pub fn recall<T: DeserializeOwned + Default>(&self, Kept(name, _): Kept) -> T {
         let parse = |(path, bytes): (PathBuf, Vec<u8>)| {
@@ -174,6 +184,13 @@ impl Store {
         });
         written.await.flatten().map_err(|e| AgentError::io("write", path, e))
     }
+}
+
+/// Reads what [`Store::save_secrets`] has written to a data folder.
+pub(crate) fn secrets_in(folder: &Path) -> Result<Vec<String>, AgentError> {
+    let path = folder.join(SECRETS);
+    let text = fs::read_to_string(&path).map_err(|e| AgentError::io("read", path, e))?;
+    Ok(text.lines().map(Into::into).collect())
 }
 
 fn replace(path: &Path, bytes: &[u8], is_durable: bool) -> io::Result<()> {

@@ -32,10 +32,10 @@ def fetch(url: str) -> str:
 
 
 class Programs:
-    def __init__(self, cluster: Cluster, folder: Path) -> None:
+    def __init__(self, folder: Path, cluster: Cluster | None = None) -> None:
         self.folder = folder
         self.started: list[subprocess.Popen[bytes]] = []
-        self._endpoints = ",".join(f"127.0.0.1:{port}" for port in cluster.api.values())
+        self._endpoints = ",".join(f"127.0.0.1:{port}" for port in (cluster.api.values() if cluster else []))
 
     def file(self, name: str, text: str) -> Path:
         (self.folder / name).write_text(text)
@@ -88,11 +88,20 @@ def cluster() -> Iterator[Cluster]:
 
 @pytest.fixture
 def programs(cluster: Cluster, tmp_path: Path) -> Iterator[Programs]:
-    programs = Programs(cluster, tmp_path)
+    yield from running(Programs(tmp_path, cluster))
+
+
+@pytest.fixture
+def alone(tmp_path: Path) -> Iterator[Programs]:
+    """For a test that starts its own nodes."""
+    yield from running(Programs(tmp_path))
+
+
+def running(programs: Programs) -> Iterator[Programs]:
     yield programs
     for number, process in enumerate(programs.started):
         with contextlib.suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)
         process.wait()
-        first, *lines = (tmp_path / f"{number}.log").read_text().splitlines()
+        first, *lines = (programs.folder / f"{number}.log").read_text().splitlines()
         print(first, *lines[-15:], sep="\n    ")

@@ -1,5 +1,5 @@
 """Sends the same generated registrations, reports and restarts to an agent of Consul and to one of Roster, and compares their
-answers field by field. The arguments are the address of a new node, and a seed.
+answers field by field. The arguments are the address of a new node with the datacentre `east`, and a seed.
 
 It fails on a difference that docs/from-consul.md does not list, and on a line there that it has not seen.
 """
@@ -20,7 +20,7 @@ from cluster import end_with_parent, free_ports, wait_until
 from compare import PATIENCE, http, is_ready
 
 MANUAL = Path(__file__).parents[2] / "docs" / "from-consul.md"
-ROUNDS = 120
+ROUNDS = 150
 RESTART_EVERY = 50
 
 # A service is removed after this many changes, since Roster holds back one that flaps.
@@ -29,13 +29,15 @@ CHANGES_MAX = 5
 HOST = "host-1"
 IDS = ["pay-1", "db/one", "cart:80", "pay"]
 NAMES = ["pay", "ORDERS"]
+OUTSIDE = "rds"
+OUTSIDE_IDS = ["managed", "managed/2"]
 ABSENT = object()
 
 # The routes of Consul 1.7.3 that are not compared below.
 ROUTES = """
     acl/tokens agent/connect/ca/roots agent/force-leave/x agent/host agent/join/x agent/leave agent/maintenance agent/metrics
-    agent/monitor agent/reload agent/token/default catalog/connect/x catalog/datacenters catalog/deregister catalog/node-services/x
-    catalog/register config/x connect/intentions coordinate/nodes discovery-chain/x event/list health/connect/x internal/ui/nodes
+    agent/monitor agent/reload agent/token/default catalog/connect/x catalog/node-services/x
+    config/x connect/intentions coordinate/nodes discovery-chain/x event/list health/connect/x internal/ui/nodes
     kv/x operator/raft/configuration query session/list snapshot status/leader status/peers txn
 """.split()
 
@@ -97,6 +99,7 @@ class Writes:
 
     def __init__(self, seed):
         self.chance, self.changes, self.kinds = random.Random(seed), {}, {}
+        self.outside_ids = set()
 
     def some(self, **choices):
         return {name: self.chance.choice(values) for name, values in choices.items() if self.chance.random() < 0.5}
@@ -113,15 +116,20 @@ class Writes:
             Name=["disk"], Notes=["ask Ann", ""], Timeout=["1s"], OutputMaxSize=[8192], DeregisterCriticalServiceAfter=["1h"],
         )  # fmt: skip
 
-    def service(self, service):
-        one, two = (self.check(service, "numbered") for _ in range(2))
-        return {"ID": service, "Name": NAMES[IDS.index(service) % len(NAMES)]} | self.some(
+    def fields(self):
+        """Returns some of the fields that a service has at an agent and in the catalogue."""
+        return self.some(
             Address=["", "127.0.0.7", "::1", "db.example"],
             Port=[0, 80, 65535],
             Tags=[None, [], ["metrics"], ["v1.2", "Blue", "a=1", "Blue", "", "x,y"]],
             Meta=[None, {}, {"metrics": "/m", "empty": ""}],
             TaggedAddresses=[{}, {"grpc": {"Address": "grpc://127.0.0.7:9000", "Port": 9000}}],
             Weights=[{"Passing": 3, "Warning": 3}, {"Passing": 2000}, {"Passing": 65535, "Warning": 1}],
+        )
+
+    def service(self, service):
+        one, two = (self.check(service, "numbered") for _ in range(2))
+        return {"ID": service, "Name": NAMES[IDS.index(service) % len(NAMES)]} | self.fields() | self.some(
             # With it, Consul may undo a change of tags: see findings/consul-undoes-new-tags.sh.
             EnableTagOverride=[False, self.changes[service] == 1],
             Kind=[""],
@@ -131,8 +139,35 @@ class Writes:
             Checks=[None, [], [two], [two, self.check(service, "own") | {"CheckID": f"own:{service}"}]],
         )
 
+    def outside(self):
+        """Returns a path and a body for the catalogue. Its node ends with the last service, as it does in Roster."""
+        pick, node = self.chance.choice, {"Node": OUTSIDE} | self.some(Datacenter=["east", ""])
+        service = pick(OUTSIDE_IDS)
+        if service in self.outside_ids and self.chance.random() < 0.3:
+            if self.chance.random() < 0.3:
+                return "catalog/deregister", node | {"CheckID": f"{service}:a"}
+            self.outside_ids.remove(service)
+            return "catalog/deregister", node | ({"ServiceID": service} if self.outside_ids else {})
+        self.outside_ids.add(service)
+        check = {"CheckID": f"{service}:{pick('ab')}", "Name": "by hand", "ServiceID": service}
+        return "catalog/register", node | {
+            "Address": pick(["127.0.0.8", "rds.example"]),
+            "Service": {"ID": service, "Service": NAMES[OUTSIDE_IDS.index(service)]} | self.fields(),
+        } | self.some(
+            NodeMeta=[{"external-node": "true"}],
+            TaggedAddresses=[{"lan": "127.0.0.8", "wan": "127.0.0.9"}],
+            SkipNodeUpdate=[True],
+            Check=[check | self.some(Status=["passing", "critical"], Output=["seen"], Definition=[{"TCP": "127.0.0.1:1"}])],
+        )  # fmt: skip
+
     def next(self, checks):
         """Returns a path and a body. `checks` is the answer of `agent/checks`."""
+        if self.chance.random() < 0.2:
+            return self.outside()
+        path, body = self.of_agent(checks)
+        return f"agent/{path}", body
+
+    def of_agent(self, checks):
         pick = self.chance.choice
         service = pick(IDS)
         changes = self.changes[service] = self.changes.get(service, 0) + 1
@@ -163,16 +198,16 @@ class Writes:
 
 def reads():
     """Yields each read, as its route and the rest of its path."""
-    for route in ["agent/self", "agent/members", "agent/services", "agent/checks", "catalog/services", "catalog/nodes"]:
+    for route in ["agent/self", "agent/members", "agent/services", "agent/checks", "catalog/services", "catalog/nodes", "catalog/datacenters"]:
         yield route, ""
     yield "health/state", "/any"
-    for node in [HOST, HOST.upper(), "missing"]:
+    for node in [HOST, HOST.upper(), OUTSIDE, "missing"]:
         yield from [("catalog/node", f"/{node}"), ("health/node", f"/{node}")]
     for service in IDS:
         yield from [("agent/service", f"/{service}"), ("agent/health/service/id", f"/{service}")]
     for name in [*NAMES, "orders"]:
         yield from [("agent/health/service/name", f"/{name}{query}") for query in ["", "?format=text"]]
-        yield from [(route, f"/{name}{query}") for route in ["health/service", "catalog/service"] for query in ["", "?tag=blue&tag=a%3D1"]]
+        yield from [(route, f"/{name}{query}") for route in ["health/service", "catalog/service"] for query in ["", "?tag=blue&tag=a%3D1&dc=east"]]
         yield "health/checks", f"/{name}"
 
 
@@ -190,6 +225,8 @@ def by_name(route, body):
             return {name: sorted(tags) for name, tags in body.items() if name != "consul"}
         case "catalog/node", dict():
             body["Services"].pop("consul", None)
+        case "catalog/nodes", list():
+            return sorted(body, key=lambda node: node["Node"])
         case "catalog/service", list():
             return {entry["ServiceID"]: entry for entry in body}
         case "health/service", list():
@@ -208,7 +245,7 @@ def named(field, key, value):
     if isinstance(value, dict) and "CheckID" in value:
         of_service = "Check" if field.startswith("agent/") else "WorstCheck"
         key = "Serf" if not key else "Maintenance" if value["CheckID"].startswith("_") else of_service
-    return field if key in IDS else f"{field}.{key}"
+    return field if key in IDS + OUTSIDE_IDS else f"{field}.{key}"
 
 
 def differences(field, theirs, ours):
@@ -265,9 +302,9 @@ def compare(consul, roster, seed):
                 agent.start()
         else:
             path, body = writes.next(consul.call("GET", "agent/checks")[1])
-            done.append(f"PUT agent/{path} {json.dumps(body)}")
-            answers = [agent.call("PUT", f"agent/{path}", body) for agent in (consul, roster)]
-            if answers != [(200, "")] * 2:
+            done.append(f"PUT {path} {json.dumps(body)}")
+            answers = [agent.call("PUT", path, body) for agent in (consul, roster)]
+            if answers[0] != answers[1] or answers[0][0] != 200:
                 sys.exit(f"compare: {done[-1]}\n  Consul: {answers[0]}\n  Roster: {answers[1]}")
         try:
             # Both agents tell their catalogue of a change after they have answered.
@@ -288,6 +325,7 @@ def main(node, seed="1"):
     with tempfile.TemporaryDirectory() as folder:
         consul = Agent([
             "consul", "agent", "-server", "-bootstrap", f"-node={HOST}", f"-data-dir={folder}/consul", "-bind=127.0.0.1",
+            "-datacenter=east",
             f"-http-port={web}", f"-server-port={server}", f"-serf-lan-port={serf}", "-serf-wan-port=-1", "-dns-port=-1",
             "-hcl=disable_update_check=true performance { raft_multiplier=1 }",
         ], web)  # fmt: skip

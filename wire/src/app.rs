@@ -181,6 +181,8 @@ pub struct SpellingList {
     /// The revision after which the cluster was created or restored.
     #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub began_after: Revision,
+    /// The name of the cluster's datacentre.
+    pub datacenter: String,
 }
 
 /// An app in a list.

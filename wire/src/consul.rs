@@ -6,11 +6,12 @@ mod messages;
 
 use std::time::Duration;
 
-pub use extras::{Extras, TaggedAddress, Weights};
+pub use extras::{Extras, OutsideNode, TaggedAddress, Weights};
 use http::HeaderName;
 pub use members::{AgentSelf, MemberEntry};
 pub use messages::*;
 
+use crate::app::dns_label;
 use crate::discovery::{Member, push_item};
 use crate::scalar::{Millis, parse_millis};
 
@@ -32,6 +33,35 @@ const TAGS_MAX: usize = 16;
 /// The metadata key of the instances of Sentinel's transports.
 const OF_TRANSPORTS: &str = "app_type";
 
+/// Labels that have another meaning in the names of DNS.
+const NO_DATACENTERS: [&str; 4] = ["addr", "node", "query", "service"];
+
+/// Returns the name of a datacentre as answers have it, which is in lower case.
+///
+/// # Errors
+/// It could not be a part of the names in DNS.
+pub fn datacenter_name(text: &str) -> Result<String, String> {
+    match dns_label(text) {
+        Some(name) if NO_DATACENTERS.contains(&name.as_str()) => {
+            Err(format!("{name:?} has another meaning in the names of DNS; choose another name"))
+        }
+        Some(name) => Ok(name),
+        None => Err(format!(
+            "{text:?} must be 1 to 63 letters, digits, - and _, and begin and end with a letter or a digit"
+        )),
+    }
+}
+
+/// Fails if a client has asked for another datacentre than the cluster's `own`.
+pub fn check_datacenter(asked: Option<&str>, own: &str) -> Result<(), Invalid> {
+    match asked {
+        Some(asked) if asked != own => {
+            Err(("dc", format!("must be {own}, the --datacenter of the nodes: there is no other")))
+        }
+        Some(_) | None => Ok(()),
+    }
+}
+
 /// The parameters of a query, read by Consul's rules: most unknown and empty ones are ignored, and
 /// the last of several values counts.
 #[derive(Debug)]
@@ -40,6 +70,8 @@ pub struct Query {
     pub index: u64,
     pub wait: Duration,
     pub selection: Selection,
+    /// See [`check_datacenter`].
+    pub datacenter: Option<String>,
     pub is_stale: bool,
     pub is_consistent: bool,
 }
@@ -51,13 +83,13 @@ impl Query {
     /// Reads the decoded names and values of a query.
     pub fn parse(pairs: impl Iterator<Item = (String, String)>) -> Result<Self, Invalid> {
         let (mut index, mut wait, mut selection) = (0, WAIT, Selection::default());
-        let (mut is_stale, mut is_consistent) = (false, false);
+        let (mut datacenter, mut is_stale, mut is_consistent) = (None, false, false);
         for (name, value) in pairs {
             match (name.as_str(), value.as_str()) {
                 ("passing", value) => selection.passing = flag("passing", value)?,
                 ("stale", value) => is_stale = flag("stale", value)?,
                 ("consistent", value) => is_consistent = flag("consistent", value)?,
-                (_, "") | ("dc" | "datacenter", DATACENTER) | ("ns" | "partition", "default") => {}
+                (_, "") | ("ns" | "partition", "default") => {}
                 // Only a linearizable read is sure to be new enough.
                 ("max_stale", _) => is_consistent = true,
                 ("index", value) => {
@@ -68,10 +100,7 @@ impl Query {
                     return Err(("tag", format!("must not be given more than {TAGS_MAX} times")));
                 }
                 ("tag", value) => selection.tags.push(value.to_lowercase()),
-                ("dc" | "datacenter", _) => {
-                    let why = format!("must be {DATACENTER}: Roster has no other datacentre");
-                    return Err(("dc", why));
-                }
+                ("dc" | "datacenter", value) => datacenter = Some(value.into()),
                 ("filter", _) => {
                     let why =
                         "is not supported here; GET /v1/instances?filter= takes a label selector";
@@ -85,7 +114,7 @@ impl Query {
             }
         }
         let wait = Duration::from_millis(wait.0.min(WAIT_MAX.0));
-        Ok(Self { index, wait, selection, is_stale, is_consistent })
+        Ok(Self { index, wait, selection, datacenter, is_stale, is_consistent })
     }
 }
 

@@ -127,7 +127,7 @@ impl Follower {
             let failure = self.round(&client, &keys, true).await.err();
             let is_outage = failure.as_ref().is_some_and(|why| !why.is_about_access());
             let unknown = self.cache.state.lock().unknown_of(&keys);
-            if is_outage && !unknown.is_empty() {
+            if is_outage && (!unknown.is_empty() || self.cache.datacenter.borrow().is_err()) {
                 // Without a leader, what a node has in its memory is better than nothing.
                 drop(self.round(&client.stale(), &unknown, false).await);
             }
@@ -157,10 +157,14 @@ impl Follower {
         let call =
             keys.iter().fold(Call::get("/v1/spellings".into()), |it, key| it.query("app", key));
         let answer = client.send(call).await?;
-        let SpellingList { mut names, began_after } = answer.json()?;
+        let SpellingList { mut names, began_after, datacenter } = answer.json()?;
+        if self.cache.datacenter.send_replace(Ok(datacenter.clone())).ok() != Some(datacenter) {
+            self.cache.changed.notify_one();
+        }
         let mut new = Vec::new();
         {
             let mut state = self.cache.state.lock();
+            (state.looked_up_at, state.wants_datacenter) = (Some(Instant::now()), false);
             for (key, apps) in &mut names {
                 apps.retain(|app, _| key_of(app) == *key);
                 let is_new =
@@ -205,15 +209,19 @@ impl Follower {
 
     /// Tells the readers how a round has ended. Returns whether a name has no app.
     fn end_round(&self, number: u64, keys: &[String], failure: Option<&Error>) -> bool {
+        let failure = failure.map(|why| {
+            let unknown =
+                if why.is_about_access() { Unknown::Refused } else { Unknown::Unreachable };
+            unknown(why.to_string())
+        });
+        if let Some(why) = failure.clone().filter(|_| self.cache.datacenter.borrow().is_err()) {
+            self.cache.datacenter.send_modify(|it| *it = Err(why));
+        }
         let (mut state, mut has_missed) = (self.cache.state.lock(), false);
         for key in keys {
             let Some(entry) = state.entries.get_mut(key) else { continue };
-            let failure = match failure {
-                None if entry.is_readable => None,
-                None => Some(Unknown::Refused(format!("it needs the grant \"read {key}\""))),
-                Some(why) if why.is_about_access() => Some(Unknown::Refused(why.to_string())),
-                Some(why) => Some(Unknown::Unreachable(why.to_string())),
-            };
+            let unreadable = || Unknown::Refused(format!("it needs the grant \"read {key}\""));
+            let failure = failure.clone().or_else(|| (!entry.is_readable).then(unreadable));
             match &failure {
                 None => (entry.verified, entry.wanted_at) = (number, None),
                 // Drains do not wait for an agent that may not follow the app.
@@ -369,7 +377,9 @@ impl State {
     /// Returns the number and the names of the next round; `None` if no name wants one. Names that would
     /// want one soon come along.
     fn begin_round(&mut self) -> Option<(u64, Vec<String>)> {
-        self.entries.values().find(|entry| entry.wanted_at.is_some())?;
+        if !take(&mut self.wants_datacenter) {
+            self.entries.values().find(|entry| entry.wanted_at.is_some())?;
+        }
         let is_due = |entry: &Entry| {
             entry.wanted_at.is_some()
                 || if entry.apps.is_empty() {
@@ -386,7 +396,7 @@ impl State {
             (it.wanted_at.is_none(), as_new, last, it.wanted_at)
         });
         let keys = Vec::from_iter(due.into_iter().take(NAMES_AT_ONCE).map(|(key, _)| key.clone()));
-        let keys = in_queries(&keys).next()?.into();
+        let keys = in_queries(&keys).next().unwrap_or_default().into();
         self.round += 1;
         Some((self.round, keys))
     }

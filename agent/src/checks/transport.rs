@@ -1,7 +1,7 @@
 //! The connections of checks. Each run opens a new one, so that it notices a closed port.
 
 use std::error::Error;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
 use std::{fmt, io};
 
@@ -21,6 +21,7 @@ pub(super) struct Address {
     tls: Option<Tls>,
     /// The addresses of a name share this time.
     timeout: std::time::Duration,
+    avoids_loopback: bool,
 }
 
 impl Address {
@@ -39,6 +40,7 @@ impl Address {
             authority: format!("{host}:{port}"),
             tls: is_tls.then(|| Tls::new(host, check)).transpose()?,
             timeout,
+            avoids_loopback: check.avoids_loopback,
         })
     }
 
@@ -58,12 +60,23 @@ impl Address {
 
     /// Connects, and with TLS offers these application protocols (ALPN).
     pub async fn connect(&self, protocols: &[&str]) -> Result<Stream, String> {
-        let addresses = match self.authority.parse::<SocketAddr>() {
+        let mut addresses = match self.authority.parse::<SocketAddr>() {
             Ok(address) => vec![address],
             Err(_) => {
                 roster_world::look_up(self.authority.clone()).await.map_err(|e| e.to_string())?
             }
         };
+        if self.avoids_loopback {
+            let is_here = |ip: IpAddr| ip.is_loopback() || ip.is_unspecified();
+            addresses.retain(|address| !is_here(address.ip().to_canonical()));
+            if addresses.is_empty() {
+                return Err(
+                    "a check from another address may not call the loopback addresses of the \
+                            agent's host; give it the address of its service"
+                        .into(),
+                );
+            }
+        }
         let socket = roster_world::connect(&addresses, self.timeout).await;
         let socket = socket.map_err(|e| explain(&e))?;
         let Some(tls) = &self.tls else { return Ok(Either::Left(socket)) };

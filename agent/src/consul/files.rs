@@ -16,7 +16,9 @@ use tree::{Node, Object, Shape, is_named};
 const COMMAND_TIMEOUT: &str = "30s";
 
 /// Settings of Consul's agent, and the options that take their place.
-const OPTIONS: [(&str, &str); 6] = [
+const OPTIONS: [(&str, &str); 8] = [
+    ("datacenter", "the nodes --datacenter"),
+    ("client_addr", "--listen and --dns"),
     ("node_name", "--hostname"),
     ("advertise_addr", "--ip"),
     ("retry_join", "--endpoint"),

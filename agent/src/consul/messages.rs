@@ -32,11 +32,13 @@ impl Fields {
     /// Clients send the zero values of the fields that they do not use.
     pub fn of(object: Map<String, Value>) -> Self {
         let given = object.into_iter().filter(|(_, value)| !is_zero(value));
-        Self(
-            given
-                .map(|(name, value)| (name.to_lowercase().replace('_', ""), (name, value)))
-                .collect(),
-        )
+        Self(given.map(|(name, value)| (plain(&name), (name, value))).collect())
+    }
+
+    /// Returns whether a body has a field, even with a zero value.
+    pub fn names(body: &[u8], name: &str) -> bool {
+        let object = serde_json::from_slice::<Map<_, _>>(body).unwrap_or_default();
+        object.keys().any(|key| plain(key) == plain(name))
     }
 
     pub fn take<T: DeserializeOwned>(&mut self, name: &str) -> Result<Option<T>, String> {
@@ -59,7 +61,7 @@ impl Fields {
     }
 
     /// Takes fields that may only have zero values, at any depth.
-    fn refuse(&mut self, names: &[&str], why: &str) -> Result<(), String> {
+    pub fn refuse(&mut self, names: &[&str], why: &str) -> Result<(), String> {
         let mut is_given =
             |name: &str| self.0.remove(&name.to_lowercase()).is_some_and(|it| !is_blank(&it.1));
         names
@@ -68,13 +70,21 @@ impl Fields {
             .map_or(Ok(()), |name| Err(format!("{name}: {why}")))
     }
 
+    pub fn ignore(&mut self, names: &[&str]) {
+        self.0.retain(|key, _| !names.iter().any(|name| name.eq_ignore_ascii_case(key)));
+    }
+
     pub fn end(mut self, ignored: &[&str]) -> Result<(), String> {
-        self.0.retain(|key, _| !ignored.iter().any(|name| name.eq_ignore_ascii_case(key)));
+        self.ignore(ignored);
         self.0
             .into_values()
             .next()
             .map_or(Ok(()), |(name, _)| Err(format!("unknown field {name:?}")))
     }
+}
+
+fn plain(name: &str) -> String {
+    name.to_lowercase().replace('_', "")
 }
 
 pub(super) fn is_zero(value: &Value) -> bool {
@@ -93,7 +103,12 @@ fn is_blank(value: &Value) -> bool {
 }
 
 /// Parses the body of `agent/service/register`.
-pub(super) fn service(mut fields: Fields) -> Result<Service, String> {
+pub(super) fn service(fields: Fields) -> Result<Service, String> {
+    service_named_by("Name", fields)
+}
+
+/// Parses a service whose name is in this field.
+pub(super) fn service_named_by(name: &str, mut fields: Fields) -> Result<Service, String> {
     fields.refuse(&["Kind", "Connect", "Proxy"], "Roster has no service mesh")?;
     let weights = fields.take("Weights")?.map(Fields::of).map(weights).transpose()?;
     let addresses: BTreeMap<String, Map<_, _>> =
@@ -104,7 +119,7 @@ pub(super) fn service(mut fields: Fields) -> Result<Service, String> {
     let more = fields.take::<Vec<Map<_, _>>>("Checks")?.unwrap_or_default();
     let checks = one.into_iter().chain(more).map(Fields::of).filter(|check| !check.0.is_empty());
     let service = Service {
-        name: fields.take("Name")?.ok_or("Name is missing")?,
+        name: fields.take(name)?.ok_or_else(|| format!("{name} is missing"))?,
         id: fields.take("ID")?,
         ip: fields.take("Address")?,
         port: fields.take("Port")?.unwrap_or_default(),
@@ -112,10 +127,10 @@ pub(super) fn service(mut fields: Fields) -> Result<Service, String> {
         metadata: fields.take("Meta")?.unwrap_or_default(),
         tags: fields.take("Tags")?.unwrap_or_default(),
         consul: Extras {
-            node_address: None,
             tagged_addresses: addresses.collect::<Result<_, String>>()?,
             weights: weights.filter(|it| [it.passing, it.warning] != [it.of_instance(); 2]),
             enable_tag_override: fields.take("EnableTagOverride")?.unwrap_or_default(),
+            ..Extras::default()
         },
         checks: checks.map(check).collect::<Result<_, _>>()?,
         ..Service::default()

@@ -12,7 +12,8 @@ use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderValue, StatusCode, Uri};
 use roster_registry::names::AppName;
 use roster_wire::consul::{
-    Form, INDEX, Indexes, KNOWN_LEADER, LAST_CONTACT, Query, Selection, Service,
+    Form, INDEX, Indexes, Invalid, KNOWN_LEADER, LAST_CONTACT, Query, Selection, Service,
+    check_datacenter,
 };
 use tokio::time::Instant;
 
@@ -44,9 +45,36 @@ pub(super) fn router(agent: &Agent, turns: Arc<Turns>, outbox: Arc<Outbox>) -> R
         .route("/v1/catalog/service/{name}", of_service(Form::Catalog))
 }
 
-pub(super) fn query(uri: &Uri) -> Result<Query, Refusal> {
+/// Parses the query of a request, which must be for the cluster's datacentre.
+pub(super) async fn query(agent: &Agent, uri: &Uri) -> Result<Query, Refusal> {
     let pairs = form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes());
-    Query::parse(pairs.into_owned()).map_err(|(name, why)| bad_request(format!("{name} {why}")))
+    let query = Query::parse(pairs.into_owned()).map_err(invalid)?;
+    require_own(agent, query.datacenter.as_deref()).await?;
+    Ok(query)
+}
+
+/// Fails if a client has named another datacentre than the cluster's.
+pub(super) async fn require_own(agent: &Agent, asked: Option<&str>) -> Result<(), Refusal> {
+    if asked.is_some() {
+        check_datacenter(asked, &datacenter(agent).await?).map_err(invalid)?;
+    }
+    Ok(())
+}
+
+pub(super) async fn datacenter(agent: &Agent) -> Result<String, Refusal> {
+    agent.0.cache.datacenter().await.map_err(|why| not_known("the name of the datacentre", &why))
+}
+
+fn invalid((name, why): Invalid) -> Refusal {
+    bad_request(format!("{name} {why}"))
+}
+
+fn not_known(what: &str, why: &Unknown) -> Refusal {
+    let status = match why {
+        Unknown::Refused(_) => StatusCode::FORBIDDEN,
+        Unknown::Unreachable(_) => StatusCode::INTERNAL_SERVER_ERROR,
+    };
+    (status, format!("{what}: {why}\n"))
 }
 
 /// Returns the answer with a list. `old_for` is set while no node confirms it.
@@ -72,7 +100,7 @@ pub(super) fn answer(
 impl Reads {
     async fn read(&self, name: &str, form: Form, uri: &Uri) -> Result<Response, Refusal> {
         AppName::check(name).map_err(|why| bad_request(format!("the name {why}")))?;
-        let (query, cache) = (query(uri)?, &self.agent.0.cache);
+        let (query, cache) = (query(&self.agent, uri).await?, &self.agent.0.cache);
         let need = if query.is_consistent { Need::Consistent } else { Need::Ordered };
         let until = Instant::now() + query.wait;
         let mut view = match query.index {
@@ -85,15 +113,12 @@ impl Reads {
             // A drain may have been acknowledged meanwhile.
             view = cache.get(name, Need::Followed).await;
         }
-        let View { listing, old_for } = view.map_err(|why| {
-            let is_refused = matches!(why, Unknown::Refused(_));
-            let status =
-                if is_refused { StatusCode::FORBIDDEN } else { StatusCode::INTERNAL_SERVER_ERROR };
-            (status, format!("service {name:?}: {why}\n"))
-        })?;
-        let selection = query.selection.of(form);
-        let body = listing
-            .derived(&format!("{form:?} {selection:?}"), || encode(&listing, form, &selection));
+        let View { listing, old_for } =
+            view.map_err(|why| not_known(&format!("service {name:?}"), &why))?;
+        let (selection, datacenter) = (query.selection.of(form), datacenter(&self.agent).await?);
+        let body = listing.derived(&format!("{form:?} {selection:?} {datacenter}"), || {
+            encode(&listing, form, &selection, &datacenter)
+        });
         answer(&self.outbox, Bytes::clone(&body), Some(index(&listing)), old_for)
     }
 }
@@ -102,12 +127,13 @@ fn index(listing: &Listing) -> u64 {
     Indexes::new(listing.began_after).index(listing.revision)
 }
 
-fn encode(listing: &Listing, form: Form, selection: &Selection) -> Bytes {
+fn encode(listing: &Listing, form: Form, selection: &Selection, datacenter: &str) -> Bytes {
     let is_whole = listing.apps.values().filter(|instances| !instances.is_empty()).count() == 1;
     let (indexes, mut list) = (Indexes::new(listing.began_after), Vec::new());
     for (app, instances) in &listing.apps {
         for (id, listed) in instances {
-            let service = Service::of((app, id), &listed.instance, listed.state, indexes);
+            let service =
+                Service::of((app, id), &listed.instance, listed.state, indexes, datacenter);
             if let Some(service) = service.filter(|it| selection.matches(&it.member, is_whole)) {
                 form.push(&mut list, service);
             }

@@ -23,7 +23,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::reads::{self, query};
-use super::{Refusal, bad_request};
+use super::{Refusal, bad_request, failed};
 use crate::Agent;
 use crate::connections::Outbox;
 use crate::store::ANSWERS;
@@ -35,6 +35,14 @@ const PATHS: [&str; 6] = [
     "/v1/catalog/datacenters",
     "/v1/status/leader",
     "/v1/status/peers",
+];
+
+/// The lists of checks. The last is empty, and stands for every other status.
+const STATE_PATHS: [&str; 4] = [
+    "/v1/health/state/any",
+    "/v1/health/state/passing",
+    "/v1/health/state/critical",
+    "/v1/health/state/warning",
 ];
 
 /// Time for which the nodes are tried before an old answer is given.
@@ -122,18 +130,13 @@ async fn checks(
     Path(state): Path<String>,
     uri: Uri,
 ) -> Result<Response, Refusal> {
-    let path = match state.to_lowercase().as_str() {
-        "any" => "/v1/health/state/any",
-        "passing" => "/v1/health/state/passing",
-        "critical" => "/v1/health/state/critical",
-        // No check has another status.
-        _ => "/v1/health/state/warning",
-    };
+    let ([.., other], wanted) = (STATE_PATHS, format!("/v1/health/state/{}", state.to_lowercase()));
+    let path = STATE_PATHS.into_iter().find(|it| *it == wanted).unwrap_or(other);
     read(relay, path, uri).await
 }
 
 async fn read(relay: Arc<Relay>, path: &str, uri: Uri) -> Result<Response, Refusal> {
-    let Query { index, wait, is_consistent, .. } = query(&uri)?;
+    let Query { index, wait, is_consistent, .. } = query(&relay.agent, &uri).await?;
     let wait = if wait.is_zero() { WAIT_MAX } else { wait.min(WAIT_MAX) };
     let kept = || relay.kept.lock().get(path).cloned();
     let answer = match relay.poll(path, index, is_consistent, wait) {
@@ -154,18 +157,12 @@ async fn read(relay: Arc<Relay>, path: &str, uri: Uri) -> Result<Response, Refus
             if relay.kept.lock().remove(path).is_some() {
                 relay.changed.notify_one();
             }
-            // Consul's clients know 403 for every problem with a token.
-            let status =
-                StatusCode::from_u16(if problem.status == 401 { 403 } else { problem.status });
-            return Err((
-                status.unwrap_or(StatusCode::BAD_REQUEST),
-                format!("{}\n", problem.detail),
-            ));
+            return Err(failed(Error::Refused(problem)));
         }
         Err(why) => {
-            let failed =
+            let late =
                 (StatusCode::INTERNAL_SERVER_ERROR, format!("no node of Roster answers: {why}\n"));
-            let old = kept().filter(|_| !is_consistent).ok_or(failed)?;
+            let old = kept().filter(|_| !is_consistent).ok_or(late)?;
             if old.index == Some(index) {
                 sleep(wait.min(WAIT_WITHOUT_NODES)).await;
             }
@@ -255,8 +252,8 @@ impl Relay {
             return Err(Error::Background("the cache has not got the change yet".into()));
         }
         let mut kept = self.kept.lock();
-        let has_room =
-            kept.len() < KEPT_MAX || kept.contains_key(&path) || !path.contains("/node/");
+        let is_fixed = PATHS.contains(&path.as_str()) || STATE_PATHS.contains(&path.as_str());
+        let has_room = is_fixed || kept.len() < KEPT_MAX || kept.contains_key(&path);
         if has_room && kept.insert(path, answer.clone()).is_none_or(|old| old.body != answer.body) {
             self.changed.notify_one();
         }

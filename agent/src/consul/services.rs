@@ -1,16 +1,16 @@
 //! The writes of `/v1/agent/…`: the services and checks of this host. An id may have slashes, which clients do
 //! not escape.
 
-use axum::Router;
 use axum::extract::{Path, State};
 use axum::routing::put;
+use axum::{Extension, Router};
 use bytes::Bytes;
 use http::{StatusCode, Uri};
 use roster_client::{Error, Health, HealthStatus};
-use tokio::sync::oneshot;
 
 use super::messages::{self, Fields, passes};
-use super::{Refusal, bad_request, parameter, unknown};
+use super::{Refusal, bad_request, detached, parameter, unknown};
+use crate::connections::Caller;
 use crate::host::{Host, Origin};
 use crate::store::STATE;
 use crate::{Agent, Check, Service};
@@ -87,9 +87,15 @@ async fn settle(agent: &Agent, id: &str) -> Result<Option<Error>, Refusal> {
     Ok(refusal)
 }
 
-async fn register(State(agent): State<Agent>, uri: Uri, body: Bytes) -> Result<(), Refusal> {
+async fn register(
+    State(agent): State<Agent>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+    body: Bytes,
+) -> Result<(), Refusal> {
     let mut service =
         with_check_ids(Fields::parse(&body).and_then(messages::service).map_err(bad_request)?);
+    service.checks.iter_mut().for_each(|check| check.avoids_loopback = !caller.0.is_loopback());
     let id = service.id().to_owned();
     let replaces_checks =
         parameter(&uri, "replace-existing-checks").is_some_and(|it| it != "false");
@@ -102,10 +108,7 @@ async fn register(State(agent): State<Agent>, uri: Uri, body: Bytes) -> Result<(
         service.checks.extend(kept);
         put_service(host, service).map(|()| before)
     })?;
-    // In a task of its own, since a client that hangs up cancels its request.
-    let (answer, answered) = oneshot::channel();
-    agent.clone().spawn(async move { drop(answer.send(keep_or_undo(&agent, &id, before).await)) });
-    answered.await.map_err(|_| (StatusCode::SERVICE_UNAVAILABLE, "the agent stops\n".into()))?
+    detached(&agent.clone(), async move { keep_or_undo(&agent, &id, before).await }).await
 }
 
 /// Stores a registration, or goes back to what was `before` it if the cluster refuses it.
@@ -141,13 +144,17 @@ async fn maintenance(
     settle(&agent, &id).await.map(drop)
 }
 
-async fn register_check(State(agent): State<Agent>, body: Bytes) -> Result<(), Refusal> {
+async fn register_check(
+    State(agent): State<Agent>,
+    Extension(caller): Extension<Caller>,
+    body: Bytes,
+) -> Result<(), Refusal> {
     let (id, check) =
         Fields::parse(&body).and_then(messages::check_of_service).map_err(bad_request)?;
     agent.change(|host| {
         let mut service = changeable(host, &id)?.ok_or_else(|| unknown("service", &id))?;
         service.checks.retain(|old| old.id != check.id);
-        service.checks.push(check);
+        service.checks.push(Check { avoids_loopback: !caller.0.is_loopback(), ..check });
         put_service(host, service)
     })?;
     settle(&agent, &id).await.map(drop)

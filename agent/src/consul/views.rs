@@ -13,7 +13,7 @@ use roster_wire::consul::{AgentSelf, MAINTENANCE};
 use serde_json::{Map, Value, json};
 use tokio::time::{Instant, timeout_at};
 
-use super::reads::query;
+use super::reads::{datacenter, query};
 use super::{Refusal, bad_request, parameter, unknown};
 use crate::host::Entry;
 use crate::{Agent, Check, Service};
@@ -29,8 +29,9 @@ pub(super) fn router(agent: &Agent) -> Router {
         .with_state(agent.clone())
 }
 
-async fn describe(State(agent): State<Agent>) -> Response {
-    Json(AgentSelf::new(&agent.0.settings.name, &agent.0.settings.ip)).into_response()
+async fn describe(State(agent): State<Agent>) -> Result<Response, Refusal> {
+    let (host, datacenter) = (&agent.0.settings, datacenter(&agent).await?);
+    Ok(Json(AgentSelf::new(&host.name, &host.ip, &datacenter)).into_response())
 }
 
 /// Ignoring a filter would list what the client wants left out, and perhaps then removes.
@@ -54,7 +55,8 @@ async fn service(
     Path(id): Path<String>,
     uri: Uri,
 ) -> Result<Response, Refusal> {
-    let (known, until) = (parameter(&uri, "hash"), Instant::now() + query(&uri)?.wait);
+    let (known, until) =
+        (parameter(&uri, "hash"), Instant::now() + query(&agent, &uri).await?.wait);
     let mut changes = agent.0.wanted.subscribe();
     loop {
         let view = agent.0.host.lock().services.get(&id).map(|it| service_view(&it.service));

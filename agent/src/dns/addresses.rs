@@ -1,7 +1,7 @@
 //! The addresses that no watch follows: those of hosts, and of the host names that instances have. They are
 //! looked up when somebody asks, and kept for some seconds.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -38,6 +38,9 @@ const PAUSE_AFTER_MISS: Duration = Duration::from_millis(400);
 /// Maximum number of names that are kept. The oldest is dropped.
 const NAMES_MAX: usize = 10_000;
 
+/// Maximum number of names whose failure is in the log, and not repeated there.
+const LOGGED_MAX: usize = 100;
+
 /// The addresses of a name; none if there is no such name.
 pub(super) type Found = Arc<[Host]>;
 
@@ -61,11 +64,20 @@ struct State {
 impl Addresses {
     /// Finds names with the resolver of the system.
     pub fn of_names(agent: &Agent) -> Arc<Self> {
-        let look_up = async |name| {
-            let found = roster_world::look_up(format!("{name}:0")).await.unwrap_or_default();
-            Ok(found.iter().map(|address| Host::Ip(address.ip())).collect())
+        let look_up = async |name: String, logged: Arc<Mutex<BTreeSet<String>>>| {
+            let found = roster_world::look_up(format!("{name}:0")).await;
+            let mut logged = logged.lock();
+            match &found {
+                Ok(_) => drop(logged.remove(&name)),
+                Err(why) if logged.len() < LOGGED_MAX && logged.insert(name.clone()) => {
+                    tracing::warn!("DNS has no address to add to the CNAME for {name}: {why}");
+                }
+                Err(_) => {}
+            }
+            Ok(found.iter().flatten().map(|address| Host::Ip(address.ip())).collect())
         };
-        Self::new(agent, Box::new(move |name| look_up(name).boxed()))
+        let logged = Arc::<Mutex<BTreeSet<String>>>::default();
+        Self::new(agent, Box::new(move |name| look_up(name, logged.clone()).boxed()))
     }
 
     /// Finds hosts at the nodes.

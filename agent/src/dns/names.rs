@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use hickory_proto::rr::Name;
 use hickory_proto::rr::RecordType::{self, A, AAAA, SRV};
-use roster_wire::consul::DATACENTER;
+use roster_wire::consul::datacenter_name;
 
 use crate::service::is_host_name;
 
@@ -26,21 +26,21 @@ pub(super) enum Node {
 }
 
 impl Node {
-    /// Returns `None` if the zone `origin` has no such name.
-    pub fn of(name: &Name, origin: &Name) -> Option<Self> {
+    /// Returns `None` if the zone `origin` has no such name. Otherwise it also returns the datacentre, if
+    /// the name has one before the zone.
+    pub fn of(name: &Name, origin: &Name) -> Option<(Self, Option<String>)> {
         if !origin.zone_of(name) {
-            return Some(Self::Foreign(
-                name.to_lowercase().to_ascii().trim_end_matches('.').into(),
-            ));
+            let name = name.to_lowercase().to_ascii();
+            return Some((Self::Foreign(name.trim_end_matches('.').into()), None));
         }
         let labels = name.iter().take(name.iter().len() - origin.iter().len());
         let labels = labels.map(|label| String::from_utf8(label.to_ascii_lowercase()).ok());
         let labels: Vec<_> = labels.collect::<Option<_>>()?;
-        let labels: Vec<_> = labels.iter().map(String::as_str).collect();
+        let mut labels: Vec<_> = labels.iter().map(String::as_str).collect();
+        let datacenter = labels.pop_if(|last| datacenter_name(last).is_ok());
         let app = |label: &str, tag, types| Self::App { label: label.into(), tag, types };
-        // Consul's names may have its datacentre.
-        Some(match labels.strip_suffix(&[DATACENTER]).unwrap_or(&labels) {
-            [] if labels.is_empty() => Self::Apex,
+        let node = match &labels[..] {
+            [] if datacenter.is_none() => Self::Apex,
             [] | ["service" | "addr" | "node" | "_tcp"] | ["_tcp", "service"] => Self::Empty,
             [hex, "addr"] => Self::Address(address_of(hex)?),
             [host @ .., "node"] => Self::Host(Some(host.join(".")).filter(|it| is_host_name(it))?),
@@ -54,7 +54,8 @@ impl Node {
             [port, "_tcp", label, "service"] if port.starts_with('_') => app(label, None, &[SRV]),
             [tag @ .., label, "service"] => app(label, Some(tag.join(".")), &[A, AAAA, SRV]),
             _ => return None,
-        })
+        };
+        Some((node, datacenter.map(Into::into)))
     }
 }
 

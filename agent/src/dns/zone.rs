@@ -85,8 +85,10 @@ pub(super) struct Reply {
     pub lacks: Option<Lack>,
 }
 
-/// What an answer may have to wait for: an app by its label, or the addresses of a name.
+/// What an answer may have to wait for: the name of the datacentre, an app by its label, or the addresses
+/// of a name.
 pub(super) enum Lack {
+    Datacenter,
     App(String),
     Addresses(Arc<Addresses>, String),
 }
@@ -94,6 +96,7 @@ pub(super) enum Lack {
 /// What one query has waited for, with `None` for what cannot be known, and what it lacks next.
 #[derive(Default)]
 struct Search {
+    has_awaited_datacenter: bool,
     apps: BTreeMap<String, Option<View>>,
     addresses: BTreeMap<String, Option<Found>>,
     lacks: Option<Lack>,
@@ -124,6 +127,12 @@ struct Data {
 }
 
 impl Search {
+    fn datacenter(&mut self, cache: &Cache) -> Option<String> {
+        let known = cache.datacenter_at_once();
+        self.lacks = (known.is_none() && !self.has_awaited_datacenter).then_some(Lack::Datacenter);
+        known
+    }
+
     fn app(&mut self, cache: &Cache, label: &str) -> Option<View> {
         cache.at_once(label).or_else(|| {
             let fetched = self.apps.get(label).cloned();
@@ -193,6 +202,10 @@ impl Zone {
                 .take()
                 .filter(|_| search.apps.len() + search.addresses.len() <= ALIASES_MAX)
             {
+                Some(Lack::Datacenter) => {
+                    drop(self.cache.datacenter().await);
+                    search.has_awaited_datacenter = true;
+                }
                 Some(Lack::App(label)) => {
                     let view = self.cache.get(&label, Need::Followed).await;
                     search.apps.insert(label, view.ok());
@@ -312,16 +325,21 @@ impl Zone {
             let target = |host: &Host| Target { host: host.clone(), port: 0, weight: 1 };
             (Arc::new(self.records(&Vec::from_iter(found.iter().map(target)))), &[A, AAAA][..])
         };
-        let (records, types) = match Node::of(name, &self.origin) {
-            None => return Some(false),
-            Some(Node::Empty) => return Some(true),
-            Some(Node::Apex) if wanted == RecordType::SOA => return only(self.soa()),
-            Some(Node::Apex) => return only(record(0, RData::NS(NS(self.origin.clone())))),
-            Some(Node::Address(ip)) => return only(record(ADDRESS_TTL, ip.into())),
-            Some(Node::App { label, tag, types }) => (self.of_app(&label, tag, search)?, types),
-            Some(Node::Host(host)) if host == self.own.0 => at(self.own.1.clone()),
-            Some(Node::Host(host)) => at(search.addresses(&self.hosts, host)?),
-            Some(Node::Foreign(name)) => at(search.addresses(&self.foreign, name)?),
+        let Some((node, datacenter)) = Node::of(name, &self.origin) else { return Some(false) };
+        if let Some(asked) = datacenter
+            && asked != search.datacenter(&self.cache)?
+        {
+            return Some(false);
+        }
+        let (records, types) = match node {
+            Node::Empty => return Some(true),
+            Node::Apex if wanted == RecordType::SOA => return only(self.soa()),
+            Node::Apex => return only(record(0, RData::NS(NS(self.origin.clone())))),
+            Node::Address(ip) => return only(record(ADDRESS_TTL, ip.into())),
+            Node::App { label, tag, types } => (self.of_app(&label, tag, search)?, types),
+            Node::Host(host) if host == self.own.0 => at(self.own.1.clone()),
+            Node::Host(host) => at(search.addresses(&self.hosts, host)?),
+            Node::Foreign(name) => at(search.addresses(&self.foreign, name)?),
         };
         let ttl = self.settings.ttl.as_secs().min(ADDRESS_TTL.into()) as u32;
         let takes_alias = types.contains(&A) && [A, AAAA, RecordType::CNAME].contains(&wanted);

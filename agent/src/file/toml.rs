@@ -26,6 +26,9 @@ enum Table {
 
 pub(super) fn parse(text: &str) -> Result<Content, At<String>> {
     let file: File = toml::from_str(text).map_err(|e| explain(text, &e))?;
+    // Only keys that the data folder has, too, can still be wrong.
+    let top = DeTable::parse(text).ok();
+    top.and_then(|top| first_slip(Table::Top, top.get_ref())).map_or(Ok(()), Err)?;
     let services = file.service.into_iter().map(|it| (it.span().start, it.into_inner()));
     Ok(Content { services: services.collect(), ..Content::default() })
 }
@@ -88,6 +91,9 @@ fn mend(table: Table, key: &str, value: &DeValue<'_>) -> Option<String> {
         }
         (Table::Check, "ip" | "port" | "version" | "zone" | "weight" | "metadata" | "tags") => {
             format!("`{key}` belongs to the service; move it above `[[service.check]]`")
+        }
+        (Table::Service, "consul") | (Table::Check, "avoids_loopback") => {
+            format!("unknown field `{key}`; docs/agent.md lists the keys")
         }
         (Table::Service, "address") => instead("ip"),
         (Table::Service, "meta") => instead("metadata"),

@@ -139,10 +139,12 @@ async fn the_port_is_for_programs_on_this_host() {
         ("host: localhost\r\norigin: http://other.example", 403),
         ("host: localhost\r\nsec-fetch-site: cross-site", 403),
     ] {
-        assert_eq!(local.call_with("GET /v1/agent/self", headers, "").await.0, status, "{headers}");
+        assert_eq!(
+            local.call_with("GET /v1/agent/services", headers, "").await.0,
+            status,
+            "{headers}"
+        );
     }
-    let everywhere = roster_agent::consul::serve(&local.agent, ([0, 0, 0, 0], 8500).into());
-    assert!(matches!(everywhere, Err(AgentError::NotLoopback { .. })), "{everywhere:?}");
 }
 
 #[apply(simulated)]

@@ -22,7 +22,7 @@ fn folder(files: &[(&str, &str)]) -> TempDir {
 /// Reads a folder, and leaves its path out of all texts.
 fn read_folder(folder: &TempDir) -> Result<Definitions, String> {
     let short = |text: &str| text.replace(&format!("{}/", folder.path().display()), "");
-    let mut read = read(folder.path()).map_err(|e| short(&e.to_string()))?;
+    let mut read = read(&[folder.path()]).map_err(|e| short(&e.to_string()))?;
     read.without_effect.iter_mut().for_each(|line| *line = short(line));
     Ok(read)
 }
@@ -56,7 +56,7 @@ fn a_wrong_file_names_the_line() {
         ("[[service]", "5: "),
     ] {
         fs::write(&path, format!("{good}{more}")).expect("it is written");
-        let error = read(&path).expect_err(more).to_string();
+        let error = read(&[&path]).expect_err(more).to_string();
         assert!(error.contains(&format!("agent.toml:{expected}")), "{more}: {error}");
     }
 }
@@ -135,7 +135,7 @@ fn what_has_no_effect_is_listed_without_its_value() {
     assert_eq!(
         read.without_effect,
         [
-            "agent.hcl:1: `datacenter` has no effect: only services and checks are read",
+            "agent.hcl:1: `datacenter` has no effect: give the nodes --datacenter instead",
             "agent.hcl:2: `retry_join` has no effect: give --endpoint instead",
             "agent.hcl:3: `acl` has no effect: only services and checks are read",
             "agent.hcl:6: a check without `service_id` has no effect: Roster has no checks of a \
@@ -228,7 +228,7 @@ fn no_file_is_too_deep_or_too_long_for_an_error() {
     ] {
         assert!(error_of(name, &text).starts_with(&format!("{name}:")));
     }
-    let endless = read(Path::new("/dev/zero")).expect_err("it has no end").to_string();
+    let endless = read(&["/dev/zero"]).expect_err("it has no end").to_string();
     assert!(endless.contains("more than 4194304 bytes"), "{endless}");
 }
 

@@ -8,6 +8,7 @@ mod file;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use roster_agent::consul::Server;
 use roster_agent::{Agent, Service, Settings};
 use roster_client::Client;
 use serde_json::Value;
@@ -49,7 +50,7 @@ impl Local {
         let nowhere = Client::new(&SocketAddr::new(any_port().ip(), 1).to_string());
         let agent =
             Agent::start(nowhere.expect("a client"), settings, services).expect("it starts");
-        Self { port: roster_agent::consul::serve(&agent, any_port()).expect("it listens"), agent }
+        Self { port: Server::new(&agent).listen(any_port()).expect("it listens"), agent }
     }
 
     async fn call(&self, line: &str, body: &str) -> (u16, String) {

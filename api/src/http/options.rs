@@ -35,6 +35,8 @@ pub struct ApiOptions {
     pub limits: NodeLimits,
     /// The version reported by `/version`.
     pub version: String,
+    /// The name of the cluster's datacentre, in lower case.
+    pub datacenter: String,
     /// The counters of requests.
     pub traffic: Traffic,
     /// The clients that follow apps at this node.
@@ -55,6 +57,7 @@ impl Default for ApiOptions {
             body_bytes_max: BODY_BYTES_MAX,
             limits: NodeLimits::default(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
+            datacenter: "dc1".into(),
             traffic: Traffic::default(),
             subscribers: Subscribers::default(),
             settings: Map::new(),

@@ -452,11 +452,11 @@ pub(crate) fn key_of_cursor(text: &str) -> Result<InstanceKey, Invalid> {
 }
 
 /// Encodes the instances of an app.
-type Encode = fn(&Catalog, &AppName, &App) -> Bytes;
+type Encode = dyn Fn(&Catalog, &AppName, &App) -> Bytes + Send + Sync;
 
 /// A cache of encoded instance lists of whole apps, valid until an instance of the app changes.
 pub struct ListCache {
-    encode: Encode,
+    encode: Box<Encode>,
     cached: RwLock<CachedLists>,
 }
 
@@ -474,8 +474,8 @@ struct CachedList {
 }
 
 impl ListCache {
-    pub fn new(encode: Encode) -> Self {
-        Self { encode, cached: RwLock::default() }
+    pub fn new(encode: impl Fn(&Catalog, &AppName, &App) -> Bytes + Send + Sync + 'static) -> Self {
+        Self { encode: Box::new(encode), cached: RwLock::default() }
     }
 
     /// Returns the app's encoded instance list if it is cached and up to date.

@@ -74,7 +74,8 @@ async fn spellings(
             names.insert(name.to_string(), apps.iter().filter_map(changed).collect());
         }
     }
-    let list = SpellingList { names, began_after: catalog.clock().began_after };
+    let datacenter = api.options.datacenter.clone();
+    let list = SpellingList { names, began_after: catalog.clock().began_after, datacenter };
     Ok(Answer::json(&list).at(version.revision()))
 }
 

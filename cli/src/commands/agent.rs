@@ -3,11 +3,15 @@
 
 use std::io::{self, IsTerminal};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
 
+use futures::future::try_join_all;
 use roster_agent::{Agent, AgentError, Service, Settings, consul, dns, file, status};
 use roster_registry::duration::Span;
 use rustix::process::Signal;
+use tokio::time::sleep;
 
 use crate::connect::connection::{Connection, ConnectionOptions};
 use crate::show::output::{CommandError, print};
@@ -17,12 +21,15 @@ use crate::supervise::shutdown::Signals;
 /// An address that only the default route has (RFC 5737).
 const FAR_AWAY: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), 9);
 
+/// Interval at which --wait-for-ports tries a port.
+const PORTS_TRIED_EVERY: Duration = Duration::from_millis(100);
+
 #[derive(Debug, clap::Args)]
 pub struct AgentCommand {
     /// File with services and their checks, or a folder of them: *.toml, and Consul's *.json and *.hcl;
-    /// read again on SIGHUP
+    /// read again on SIGHUP; can be repeated
     #[arg(long, value_name = "PATH")]
-    file: Option<PathBuf>,
+    file: Vec<PathBuf>,
     /// Only check the files, list what in them has no effect, and exit
     #[arg(long, requires = "file")]
     validate: bool,
@@ -33,18 +40,22 @@ pub struct AgentCommand {
     /// none]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// Loopback address for Consul's agent API
+    /// Address for Consul's agent API; can be repeated. At any other than a loopback address, each caller
+    /// must send a token of Roster, and acts with its grants
     #[arg(long, default_value = "127.0.0.1:8500", value_name = "ADDRESS")]
-    listen: SocketAddr,
+    listen: Vec<SocketAddr>,
     /// Do not serve Consul's agent API
     #[arg(long, conflicts_with = "listen")]
     no_listen: bool,
+    /// Do not exit if a port is in use or its address does not exist yet, but take it as soon as possible
+    #[arg(long)]
+    wait_for_ports: bool,
     /// Also serve /metrics and /readyz at this address, which may be one that other hosts reach
     #[arg(long, value_name = "ADDRESS")]
     metrics_listen: Option<SocketAddr>,
-    /// Answer DNS at this address, by UDP and TCP, such as 127.0.0.1:8600 [default: off]
+    /// Answer DNS at this address, by UDP and TCP, such as 127.0.0.1:8600; can be repeated [default: off]
     #[arg(long, value_name = "ADDRESS", requires = "dns_app")]
-    dns: Option<SocketAddr>,
+    dns: Vec<SocketAddr>,
     /// App that DNS shows to everybody who asks: a name, a beginning such as 'pay-*', or '*'; can be
     /// repeated
     #[arg(long, value_name = "APP", requires = "dns")]
@@ -147,10 +158,17 @@ fn own_address(connection: &Connection) -> Option<IpAddr> {
     own.or_else(|| towards(FAR_AWAY))
 }
 
+/// What is served at an address.
+enum Port {
+    Consul,
+    Dns(Arc<dns::Zone>),
+    Metrics,
+}
+
 impl AgentCommand {
     pub async fn run(self) -> Result<(), CommandError> {
-        let read = self.file.as_deref().map(file::read).transpose().map_err(CommandError::usage)?;
-        let file::Definitions { services, without_effect } = read.unwrap_or_default();
+        let file::Definitions { services, without_effect } =
+            file::read(&self.file).map_err(CommandError::usage)?;
         if self.validate {
             without_effect.iter().try_for_each(|line| print(line))?;
             return print(&format!("the files are valid; services: {}", services.len()));
@@ -158,50 +176,78 @@ impl AgentCommand {
         let mut signals = Signals::to_stop_or_reload()?;
         let agent = self.host.start("agent".into(), self.data_dir.clone(), services)?;
         without_effect.iter().for_each(|line| tracing::warn!("{line}"));
-        let listening = self.listen(&agent).await;
-        let mut signal = Signal::HUP;
-        while listening.is_ok() && signal == Signal::HUP {
-            signal = reaping(signals.next()).await;
-            self.file
-                .iter()
-                .filter(|_| signal == Signal::HUP)
-                .for_each(|file| reload(&agent, file));
-        }
-        if signal == Signal::INT {
+        let stopped = async {
+            loop {
+                match reaping(signals.next()).await {
+                    Signal::HUP if self.file.is_empty() => {}
+                    Signal::HUP => reload(&agent, &self.file),
+                    signal => return signal,
+                }
+            }
+        };
+        let ended = tokio::select! {
+            biased;
+            Err(why) = self.listen(&agent) => Err(why),
+            signal = stopped => Ok(signal),
+        };
+        if ended.as_ref().is_ok_and(|signal| *signal == Signal::INT) {
             agent.stop().await;
         } else {
             agent.stop_for_restart().await;
         }
-        listening.map_err(CommandError::failed)
+        ended.map(drop).map_err(CommandError::failed)
     }
 
-    async fn listen(&self, agent: &Agent) -> Result<(), AgentError> {
-        if !self.no_listen {
-            let address = consul::serve(agent, self.listen)?;
-            tracing::info!("serving Consul's agent API on {address}");
-        }
-        if let Some(address) = self.dns {
+    fn ports(&self, agent: &Agent) -> Result<Vec<(SocketAddr, Port)>, AgentError> {
+        let for_consul = self.listen.iter().filter(|_| !self.no_listen);
+        let mut ports = Vec::from_iter(for_consul.map(|address| (*address, Port::Consul)));
+        if !self.dns.is_empty() {
             let settings = dns::Settings {
                 zone: self.dns_zone.clone(),
                 apps: self.dns_app.clone(),
                 ttl: self.dns_ttl.0,
                 truncates: !self.dns_no_truncate,
             };
-            let address = dns::serve(agent, address, settings).await?;
-            tracing::info!("answering DNS on {address}");
+            let zone = dns::Zone::new(agent, settings)?;
+            ports.extend(self.dns.iter().map(|address| (*address, Port::Dns(zone.clone()))));
         }
-        if let Some(address) = self.metrics_listen {
-            tracing::info!("serving metrics on {}", status::serve(agent, address)?);
-        }
-        Ok(())
+        ports.extend(self.metrics_listen.map(|address| (address, Port::Metrics)));
+        Ok(ports)
+    }
+
+    /// Returns once all ports are open.
+    async fn listen(&self, agent: &Agent) -> Result<(), AgentError> {
+        let consul = &consul::Server::new(agent);
+        let open = |(address, port): (SocketAddr, Port)| async move {
+            let mut is_first = true;
+            loop {
+                let (what, opened) = match &port {
+                    Port::Consul => ("serving Consul's agent API", consul.listen(address)),
+                    Port::Dns(zone) => {
+                        ("answering DNS", dns::serve(agent, address, zone.clone()).await)
+                    }
+                    Port::Metrics => ("serving metrics", status::serve(agent, address)),
+                };
+                match opened {
+                    Err(why) if self.wait_for_ports && why.is_port_unavailable() => {
+                        if std::mem::take(&mut is_first) {
+                            tracing::warn!("{why}; waiting for it");
+                        }
+                        sleep(PORTS_TRIED_EVERY).await;
+                    }
+                    opened => return opened.map(|address| tracing::info!("{what} on {address}")),
+                }
+            }
+        };
+        try_join_all(self.ports(agent)?.into_iter().map(open)).await.map(drop)
     }
 }
 
-fn reload(agent: &Agent, path: &Path) {
-    match file::read(path) {
+fn reload(agent: &Agent, paths: &[PathBuf]) {
+    match file::read(paths) {
         Ok(file::Definitions { services, without_effect }) => {
             without_effect.iter().for_each(|line| tracing::warn!("{line}"));
-            tracing::info!("read {} again; services: {}", path.display(), services.len());
+            tracing::info!("read the files again; services: {}", services.len());
             agent.set_services(services);
         }
         Err(why) => tracing::error!("{why}; the services stay as they were"),

@@ -27,13 +27,13 @@ impl DevAgent {
         let agent = Agent::start(client, settings, Vec::new())?;
         let at =
             |port| SocketAddr::from((Ipv4Addr::LOCALHOST, if has_usual_ports { port } else { 0 }));
-        let all = dns::Settings::of(vec!["*".into()]);
+        let all = dns::Zone::new(&agent, dns::Settings::of(vec!["*".into()]))?;
         let dns = match dns::serve(&agent, at(DNS_PORT), all.clone()).await {
             Ok(address) => address,
             Err(_) => dns::serve(&agent, at(0), all).await?,
         };
-        let consul =
-            || consul::serve(&agent, at(CONSUL_PORT)).or_else(|_| consul::serve(&agent, at(0)));
+        let server = consul::Server::new(&agent);
+        let consul = || server.listen(at(CONSUL_PORT)).or_else(|_| server.listen(at(0)));
         let consul = (!is_secured).then(consul).transpose()?;
         Ok(Self { agent, dns, consul })
     }

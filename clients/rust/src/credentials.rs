@@ -92,6 +92,13 @@ impl Authorization {
         self.header.load().as_deref().cloned()
     }
 
+    pub fn replace(&self, token: &Token) -> Result<(), Error> {
+        // A client without a token may have learned addresses to which none must go.
+        self.token.as_ref().ok_or_else(|| Error::Invalid("the client has no token".into()))?;
+        self.header.store(Some(Arc::new(token.header()?)));
+        Ok(())
+    }
+
     /// Reloads the token file after a node refused the header `sent`. Returns whether the client
     /// now has a different token, so that a retry may succeed.
     pub fn read_again(&self, sent: Option<&HeaderValue>) -> bool {

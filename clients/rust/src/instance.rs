@@ -220,16 +220,29 @@ impl Client {
     pub async fn instances(&self, app: &str, states: &[&str]) -> Result<Vec<Instance>, Error> {
         let list = Call::get(path(&["v1", "apps", app, "instances"])?);
         let state = (!states.is_empty()).then(|| states.join(","));
-        let search = SearchParams { state, ..SearchParams::default() };
+        self.whole_list(&list, &SearchParams { state, ..SearchParams::default() }).await
+    }
+
+    /// Lists the instances of all readable apps that have a text, in any case, in their app, id, address,
+    /// host name, zone, version, tags or metadata. All of them are as of one revision.
+    ///
+    /// # Errors
+    /// See [`Client::send`].
+    pub async fn search(&self, text: &str) -> Result<Vec<Instance>, Error> {
+        let search = SearchParams { q: Some(text.into()), ..SearchParams::default() };
+        self.whole_list(&Call::get("/v1/instances".into()), &search).await
+    }
+
+    async fn whole_list(&self, list: &Call, search: &SearchParams) -> Result<Vec<Instance>, Error> {
         for _ in 1..LIST_ATTEMPTS_MAX {
-            match self.all_pages(&list, &search).await {
+            match self.all_pages(list, search).await {
                 // The request for a later page went to another node, but only the node that sent
                 // the first page keeps the list at that revision. Start again.
                 Err(error) if error.is(Code::Compacted) => {}
                 result => return result,
             }
         }
-        self.all_pages(&list, &search).await
+        self.all_pages(list, search).await
     }
 
     async fn all_pages(&self, list: &Call, search: &SearchParams) -> Result<Vec<Instance>, Error> {

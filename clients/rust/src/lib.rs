@@ -257,6 +257,31 @@ impl Client {
         Self { options: Arc::new(options), ..self.clone() }
     }
 
+    /// Returns a client with another token, which shares the connections of this one.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] if the token cannot be used.
+    pub fn with_token(&self, token: Token) -> Result<Self, Error> {
+        let authorization = Arc::new(Authorization::new(Some(token.clone()))?);
+        let options = Arc::new(Options { token: Some(token), ..Options::clone(&self.options) });
+        let mut client = Self { authorization, options, ..self.clone() };
+        let exposes_token = |client: &Self| client.options.exposes_token(&self.endpoints);
+        if exposes_token(&client) && !exposes_token(self) {
+            client.endpoints = Arc::new(Endpoints::new(self.endpoints.configured().into()));
+            client.member_refresh = Arc::new(MemberRefreshTimer::new(false));
+            client.liveness_checks = Arc::default();
+        }
+        Ok(client)
+    }
+
+    /// Lets this client and its clones send another secret of their token from now on.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] if the client has no token, or the new one cannot be used.
+    pub fn replace_token(&self, token: &Token) -> Result<(), Error> {
+        self.authorization.replace(token)
+    }
+
     /// Returns the time limits of a call that may be retried on other nodes.
     fn timeouts(&self) -> Timeouts {
         let Options { call_timeout, retry_timeout, .. } = *self.options;

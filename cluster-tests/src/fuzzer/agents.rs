@@ -1,5 +1,5 @@
 //! Hosts with an agent, whose services fail, return and change. Beside the faults of the nodes, each
-//! agent is restarted, killed, frozen, doubled, cut off and drained (S21, L8).
+//! agent is restarted, killed, frozen, doubled, cut off and drained (S21, S22, L8).
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,6 +23,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::checker::{ANSWERS_WITHIN, ASKED_EVERY, Checker, Departure};
 use super::model::{Key, Record, is_serving};
 use super::probe::Probe;
+use super::setup::DATACENTER;
 use super::{Fuzzer, TICK, any, any_ms};
 use crate::client::{Client, instance};
 use crate::simulation::addresses;
@@ -34,14 +35,18 @@ const TWIN_HOST: Host = 108;
 /// All services have it, so a question gets the same answer with it and without.
 const TAG: &str = "Tagged";
 const AGENT_PORT: u16 = 8500;
+const TOKEN_PORT: u16 = 8501;
 const TTL: Duration = Duration::from_secs(8);
 
 /// The ids of the services, with their ports. Only the first two ever fail or change. The last one
-/// registers itself, and reports for a TTL check.
+/// registers itself, with a token if the run has any, and reports for a TTL check.
 const SERVICES: [(&str, u16); 5] =
     [("fickle", 1), ("changing", 2), ("steady", 3), (TWINNED, 4), (REPORTING, 5)];
 const TWINNED: &str = "twinned";
 const REPORTING: &str = "reporting";
+
+/// The port of a service that each host puts into the catalogue, for one node that they share.
+const OUTSIDE_PORT: u16 = 6;
 
 /// The roles of a twin that may replace the service, and of one that must not.
 const RIVAL: &str = "rival";
@@ -71,7 +76,8 @@ struct Machine {
     restarts: Cell<bool>,
     /// The time since which its agent has run, but for short absences; `None` during a longer one.
     present_since: Cell<Option<Duration>>,
-    /// The services that its agent has last given by DNS and to a client of Consul, without a tag and with.
+    /// The services that its agent has last given by DNS and to a client of Consul, without a tag and a
+    /// datacentre, and with them.
     answers: RefCell<[Option<Targets>; 4]>,
     has_faults: Cell<bool>,
     is_calm: Cell<bool>,
@@ -142,6 +148,8 @@ impl Fuzzer {
         self.until("L8: exactly the healthy services have to be listed", async |it: &Self| {
             let (mut expected, mut targets) = (BTreeSet::new(), BTreeSet::new());
             for machine in &it.agents.0 {
+                expected.insert(format!("{}@outside 0", machine.name()));
+                targets.insert((machine.host, OUTSIDE_PORT));
                 for (id, port) in SERVICES {
                     let Program { is_broken, is_removed, version, .. } =
                         machine.services.borrow()[id];
@@ -241,15 +249,17 @@ impl Machine {
         let mut file = self.file();
         let agent = self.start_agent(Settings { data_dir, ..self.settings() }, file.clone());
         let zone = Zone::new(&agent, dns::Settings::of(vec!["*".into()])).expect("a zone");
-        let port = consul::serve(&agent, address(self.host, AGENT_PORT)).expect("it listens");
+        let server = consul::Server::new(&agent);
+        let port = server.listen(address(self.host, AGENT_PORT)).expect("it listens");
+        server.listen_with_tokens(address(self.host, TOKEN_PORT)).expect("it listens");
         let asking = async {
             let port = self.plain_client([(0, port)]);
             loop {
                 let answers = [
-                    resolve(&zone, "").await,
+                    resolve(&zone, &format!("{APP}.service")).await,
                     passing(&port, "").await,
-                    resolve(&zone, "tagged.").await,
-                    passing(&port, TAG).await,
+                    resolve(&zone, &format!("tagged.{APP}.service.{DATACENTER}")).await,
+                    passing(&port, &format!("&tag={TAG}&dc={DATACENTER}")).await,
                 ];
                 *self.answers.borrow_mut() = answers;
                 sleep(ASKED_EVERY).await;
@@ -273,6 +283,8 @@ impl Machine {
     /// Keeps the ports of the healthy services open, and finds out which nodes work for this host.
     async fn run_services(self: Rc<Self>) {
         spawn_local(self.clone().report());
+        spawn_local(self.clone().register_outside());
+        spawn_local(self.clone().intrude());
         let (mut open, mut surveyed) = (BTreeMap::new(), BTreeSet::new());
         loop {
             for (id, port) in SERVICES {
@@ -289,9 +301,36 @@ impl Machine {
         }
     }
 
+    fn caller_at(&self, port: u16) -> Client {
+        self.plain_client([(0, address(self.host, port))]).with_timeout(TTL)
+    }
+
+    /// Repeats its registration, since a restored cluster may lack it. Both hosts give the node their own
+    /// address, so each changes the other's service, too.
+    async fn register_outside(self: Rc<Self>) {
+        let (client, ip) = (self.caller_at(AGENT_PORT), self.settings().ip);
+        let service = json!({"Service": APP, "ID": self.name(), "Address": ip, "Port": OUTSIDE_PORT, "Meta": {"v": "0"}, "Tags": [TAG]});
+        let body = json!({"Node": "outside", "Address": ip, "Service": service});
+        loop {
+            drop(client.at(0).put("/v1/catalog/register", &body).await);
+            sleep(any_ms(0..=8_000)).await;
+        }
+    }
+
+    /// S22: a wrong secret gets nothing, whatever state the agent and the nodes are in.
+    async fn intrude(self: Rc<Self>) {
+        let client = self.caller_at(TOKEN_PORT).with_token(Some("rst_plain_wrong".into()));
+        loop {
+            let answer = client.at(0).get("/v1/agent/services").await;
+            assert!(answer.is_err(), "S22: an agent has served a wrong token: {answer:?}");
+            sleep(any_ms(0..=4_000)).await;
+        }
+    }
+
     /// Acts as the service that registers itself, only once.
     async fn report(self: Rc<Self>) {
-        let client = self.plain_client([(0, address(self.host, AGENT_PORT))]).with_timeout(TTL);
+        let port = if self.token.is_some() { TOKEN_PORT } else { AGENT_PORT };
+        let client = self.caller_at(port).with_token(self.token.clone());
         let service = json!({"Name": APP, "ID": REPORTING, "Port": 5, "Meta": {"v": "0"}, "Tags": [TAG], "Check": {"TTL": "8s"}});
         while client.at(0).put("/v1/agent/service/register", &service).await.is_err() {
             sleep(ASKED_EVERY).await;
@@ -454,10 +493,10 @@ fn listen(address: SocketAddr) -> AbortOnDropHandle<()> {
     AbortOnDropHandle::new(tokio::spawn(async move { while listener.accept().await.is_ok() {} }))
 }
 
-/// Returns the targets of the app in DNS, whose name has `prefix` before it.
-async fn resolve(zone: &Zone, prefix: &str) -> Option<Targets> {
+/// Returns the targets of a name in the zone.
+async fn resolve(zone: &Zone, name: &str) -> Option<Targets> {
     let mut query = Message::query();
-    let name = Name::from_ascii(format!("{prefix}{APP}.service.roster.")).expect("a name");
+    let name = Name::from_ascii(format!("{name}.roster.")).expect("a name");
     query.add_query(Query::query(name, RecordType::SRV));
     let answer = zone.answer(&query.to_vec().ok()?, [127, 0, 0, 1].into(), Transport::Tcp).await?;
     let target = |data: &RData| {
@@ -468,8 +507,8 @@ async fn resolve(zone: &Zone, prefix: &str) -> Option<Targets> {
 }
 
 /// Returns the same as a client of Consul gets it.
-async fn passing(port: &Client, tag: &str) -> Option<Targets> {
-    let path = format!("/v1/health/service/{APP}?passing&tag={tag}");
+async fn passing(port: &Client, more: &str) -> Option<Targets> {
+    let path = format!("/v1/health/service/{APP}?passing{more}");
     let list = port.at(0).get(&path).await.ok()?.json();
     let target = |entry: &serde_json::Value| {
         let host = entry["Service"]["Address"].as_str()?.rsplit('.').next()?.parse().ok()?;

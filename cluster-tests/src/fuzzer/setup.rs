@@ -26,6 +26,8 @@ pub const PLAIN: &str = "plain";
 pub const SMALL: &str = "small";
 pub const FICKLE: &str = "fickle";
 
+pub const DATACENTER: &str = "east";
+
 /// The name of an app, a shard set and a lock to which only one job writes.
 pub const QUIET: &str = "quiet";
 
@@ -105,6 +107,7 @@ impl Setup {
                 ("--self-preservation-window", any(["3s", "1m"])),
                 ("--sentinel-ttl", "2s"),
                 ("--eureka", "true"),
+                ("--datacenter", DATACENTER),
             ],
             has_agents: fastrand::bool(),
         }

@@ -1,8 +1,11 @@
 //! Agents with a cluster: what they write, and what they put right after outages.
 
 mod cache;
+mod datacenter;
 mod dns;
+mod guests;
 mod hosts;
+mod outside;
 mod twins;
 
 use std::fs;
@@ -10,7 +13,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster_tests::client::{Client, instance};
+use cluster_tests::client::{CallError, Client, instance};
 use cluster_tests::cluster::Cluster;
 use cluster_tests::simulation::certificates;
 use cluster_tests::wait::{holds_throughout, until};
@@ -35,6 +38,8 @@ const AUDITS_WITHIN: Duration = Duration::from_secs(61);
 struct Host {
     agent: Agent,
     zone: Arc<Zone>,
+    server: consul::Server,
+    address: SocketAddr,
     port: Client,
 }
 
@@ -55,8 +60,9 @@ impl Host {
         let all = roster_agent::dns::Settings::of(vec!["*".into()]);
         let zone = Zone::new(&agent, all).expect("a zone");
         let any: SocketAddr = simulator::network::address(simulator::MAIN_HOST, 0);
-        let port = Client::new([(0, consul::serve(&agent, any).expect("it listens"))].into());
-        Self { agent, zone, port }
+        let server = consul::Server::new(&agent);
+        let address = server.listen(any).expect("it listens");
+        Self { agent, zone, server, address, port: Client::new([(0, address)].into()) }
     }
 
     /// Starts an agent with a healthy service `pay`.
@@ -135,6 +141,19 @@ async fn put_token(cluster: &Cluster, mut body: Value) -> Option<String> {
     }
     client.at(1).put("/v1/tokens/hosts", &body).await.expect("it is set");
     Some(token)
+}
+
+/// Creates a token or gives it another secret, which is made of `letter`, and returns it.
+async fn put_secret(cluster: &Cluster, name: &str, letter: &str, mut body: Value) -> String {
+    let token = format!("rst_{name}_{}", letter.repeat(43));
+    body["sha256"] = format!("{:x}", Sha256::digest(&token)).into();
+    cluster.client().at(1).put(&format!("/v1/tokens/{name}"), &body).await.expect("it is set");
+    token
+}
+
+/// Returns the status of an answer.
+fn status<T>(answer: Result<T, CallError>) -> u16 {
+    answer.map_or_else(|failure| failure.status().expect("an answer"), |_| 200)
 }
 
 async fn until_listed(cluster: &Cluster, limit: Duration, expected: &[&str]) {

@@ -14,7 +14,7 @@ use roster_registry::names::HostName;
 use roster_wire::consul::{CheckEntry, Indexes, MemberEntry, NodeEntry, NodeServices, Service};
 use roster_wire::host::HostLine;
 
-use super::routes::{list, services_of};
+use super::routes::{Cluster, list};
 use crate::discovery::{Apps, push_item};
 
 /// A host, with the index of the last change to its agents.
@@ -36,25 +36,26 @@ async fn hosts(catalog: &Catalog, apps: &Apps) -> Vec<Host> {
     hosts
 }
 
-pub(super) async fn encode_members(catalog: &Catalog, apps: &Apps) -> Bytes {
+pub(super) async fn encode_members(cluster: Cluster<'_>, apps: &Apps) -> Bytes {
     let mut list = Vec::new();
-    for (host, _) in &hosts(catalog, apps).await {
-        push_item(&mut list, &MemberEntry::from(host));
+    for (host, _) in &hosts(cluster.catalog, apps).await {
+        push_item(&mut list, &MemberEntry::of_host(host, cluster.datacenter));
     }
     list.into()
 }
 
 /// Encodes each node once. Of the instances of one that is no host, the first app's counts.
-pub(super) async fn encode_nodes(catalog: &Catalog, apps: &Apps) -> Vec<Bytes> {
+pub(super) async fn encode_nodes(cluster: Cluster<'_>, apps: &Apps) -> Vec<Bytes> {
+    let Cluster { catalog, datacenter } = cluster;
     let (hosts, mut of_hosts) = (hosts(catalog, apps).await, Vec::new());
     for (host, index) in &hosts {
-        push_item(&mut of_hosts, &NodeEntry::of_host(host, *index));
+        push_item(&mut of_hosts, &NodeEntry::of_host(host, *index, datacenter));
     }
     let (mut timer, mut lists) = (YieldTimer::within(Duration::MAX), vec![of_hosts.into()]);
     let mut seen = BTreeSet::from_iter(hosts.iter().map(|(host, _)| host.host.as_str()));
     for (name, app) in apps.of(catalog) {
         let _ = timer.maybe_yield().await;
-        let new = services_of(catalog, name, app).filter(|one| seen.insert(one.node));
+        let new = cluster.services_of(name, app).filter(|one| seen.insert(one.node));
         lists.push(list::<NodeEntry<'_>>(new));
     }
     lists
@@ -73,11 +74,13 @@ pub(super) fn may_be_on(event: &Event, node: &HostName) -> bool {
 pub(super) struct Node<'a> {
     host: Option<Host>,
     services: Vec<Service<'a>>,
+    datacenter: &'a str,
 }
 
 impl<'a> Node<'a> {
     /// Finds a node by its name in any case. Only for one that is no host, it looks at all instances.
-    pub async fn find(catalog: &'a Catalog, apps: &'a Apps, name: &HostName) -> Self {
+    pub async fn find(cluster: Cluster<'a>, apps: &'a Apps, name: &HostName) -> Self {
+        let Cluster { catalog, datacenter } = cluster;
         let is_it = |other: &str| other.eq_ignore_ascii_case(name.as_str());
         let in_other_case = || catalog.hosts_after(None).find(|it| is_it(it.as_str()));
         let name = catalog.known_host(name).ok().map(|()| name).or_else(in_other_case);
@@ -85,23 +88,27 @@ impl<'a> Node<'a> {
             let services = catalog.instances_on(name).filter_map(|key| {
                 let (name, app) = catalog.app_entry(&key.app).filter(|_| apps.covers(&key.app))?;
                 let (id, instance) = app.instances.get_key_value(&key.id)?;
-                Service::of((name, id), instance, catalog.state_of(&key), Indexes::of(catalog))
+                cluster.service((name, id), instance)
             });
             return Self {
                 host: Some(host),
                 services: services.filter(|it| is_it(it.node)).collect(),
+                datacenter,
             };
         }
         let (mut timer, mut services) = (YieldTimer::within(Duration::MAX), Vec::new());
         for (name, app) in apps.of(catalog) {
             let _ = timer.maybe_yield().await;
-            services.extend(services_of(catalog, name, app).filter(|it| is_it(it.node)));
+            services.extend(cluster.services_of(name, app).filter(|it| is_it(it.node)));
         }
-        Self { host: None, services }
+        Self { host: None, services, datacenter }
     }
 
     pub fn encode(&self) -> Bytes {
-        let of_host = self.host.as_ref().map(|(host, index)| NodeEntry::of_host(host, *index));
+        let of_host = self
+            .host
+            .as_ref()
+            .map(|(host, index)| NodeEntry::of_host(host, *index, self.datacenter));
         let node = of_host.or_else(|| self.services.first().map(|first| (*first).into()));
         let mut json = Vec::new();
         push_item(&mut json, &node.map(|node| NodeServices::new(node, &self.services)));

@@ -9,7 +9,7 @@ roster_api::parameters! {
     ConsulPoll [
         query("index", reference::<Number>(), "Answers when the list has changed after this `X-Consul-Index`, or unchanged when `wait` is over."),
         query("wait", reference::<Millis>(), "Maximum wait, at most 10m [default: 5m]."),
-        query("dc", text(), "The datacentre. There is only `dc1`."),
+        query("dc", text(), "The datacentre. There is only that of the cluster."),
     ]
     /// The status of Consul's checks.
     CheckStatus [

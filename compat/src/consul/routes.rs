@@ -25,15 +25,15 @@ use roster_api::reads::lists::ListCache;
 use roster_api::reads::long_poll::Poll;
 use roster_api::reads::shared_answers::{Compression, Question};
 use roster_api::route::{Routes, routes};
-use roster_api::state::Api;
+use roster_api::state::{Api, ApiState};
 use roster_api::subscribers::Protocol;
-use roster_registry::catalog::{App as AppEntry, Catalog};
+use roster_registry::catalog::{App as AppEntry, Catalog, Instance};
 use roster_registry::events::{Event, EventFilter, Kind};
-use roster_registry::names::{AppName, HostName, InstanceKey, Revision};
+use roster_registry::names::{AppName, HostName, InstanceId, InstanceKey, Revision};
 use roster_registry::version::Version;
 use roster_wire::consul::{
-    AgentSelf, CheckEntry, DATACENTER, Form, INDEX, Indexes, KNOWN_LEADER, LAST_CONTACT, Query,
-    SETTLES_IN, Selection, Service, ServiceEntry, status,
+    AgentSelf, CheckEntry, Form, INDEX, Indexes, KNOWN_LEADER, LAST_CONTACT, Query, SETTLES_IN,
+    Selection, Service, ServiceEntry, check_datacenter, status,
 };
 use roster_world::wall_ms;
 use serde::Serialize;
@@ -108,29 +108,50 @@ struct ConsulLists {
     tags: ListCache,
 }
 
-impl Default for ConsulLists {
-    fn default() -> Self {
-        Self {
-            services: ListCache::new(|catalog, name, app| {
-                list::<ServiceEntry<'_>>(services_of(catalog, name, app))
-            }),
-            checks: ListCache::new(|catalog, name, app| {
-                list::<CheckEntry<'_>>(services_of(catalog, name, app))
-            }),
-            tags: ListCache::new(encode_tags),
-        }
+impl ConsulLists {
+    fn of(api: &Api) -> Arc<Self> {
+        let cache = |encode: fn(&mut dyn Iterator<Item = Service<'_>>) -> Bytes| {
+            let datacenter = api.options.datacenter.clone();
+            ListCache::new(move |catalog, name, app| {
+                encode(&mut Cluster { catalog, datacenter: &datacenter }.services_of(name, app))
+            })
+        };
+        api.cache_with(|| Self {
+            services: cache(|services| list::<ServiceEntry<'_>>(services)),
+            checks: cache(|services| list::<CheckEntry<'_>>(services)),
+            tags: cache(encode_tags),
+        })
     }
 }
 
-pub(super) fn services_of<'a>(
-    catalog: &'a Catalog,
-    name: &'a AppName,
-    app: &'a AppEntry,
-) -> impl Iterator<Item = Service<'a>> {
-    app.instances.iter().filter_map(move |(id, instance)| {
-        let state = catalog.state_of(&InstanceKey::new(name.clone(), id.clone()));
-        Service::of((name, id), instance, state, Indexes::of(catalog))
-    })
+/// All that an answer is made from.
+#[derive(Clone, Copy)]
+pub(super) struct Cluster<'a> {
+    pub catalog: &'a Catalog,
+    pub datacenter: &'a str,
+}
+
+impl<'a> Cluster<'a> {
+    fn new(api: &'a Api, catalog: &'a Catalog) -> Self {
+        Self { catalog, datacenter: &api.options.datacenter }
+    }
+
+    pub fn service(
+        self,
+        (name, id): (&'a AppName, &'a InstanceId),
+        instance: &'a Instance,
+    ) -> Option<Service<'a>> {
+        let state = self.catalog.state_of(&InstanceKey::new(name.clone(), id.clone()));
+        Service::of((name, id), instance, state, Indexes::of(self.catalog), self.datacenter)
+    }
+
+    pub fn services_of(
+        self,
+        name: &'a AppName,
+        app: &'a AppEntry,
+    ) -> impl Iterator<Item = Service<'a>> {
+        app.instances.iter().filter_map(move |(id, instance)| self.service((name, id), instance))
+    }
 }
 
 /// Encodes instances as a fragment of a JSON array. `array` joins such fragments into a body.
@@ -144,11 +165,9 @@ pub(super) fn list<'a, T: Serialize + From<Service<'a>>>(
 
 /// Encodes `"app":[tags]` with the Consul tags of all the app's instances. [`object`] joins these
 /// fragments. Returns no bytes for an app without instances, since Consul omits those.
-fn encode_tags(catalog: &Catalog, name: &AppName, app: &AppEntry) -> Bytes {
-    let mut members = services_of(catalog, name, app).map(|service| service.member).peekable();
-    if members.peek().is_none() {
-        return Bytes::new();
-    }
+fn encode_tags(services: &mut dyn Iterator<Item = Service<'_>>) -> Bytes {
+    let mut members = services.map(|service| service.member).peekable();
+    let Some(name) = members.peek().map(|member| member.app) else { return Bytes::new() };
     let tags: BTreeSet<_> = members.flat_map(|m| m.instance.profile.tags()).collect();
     let mut list = Vec::new();
     push_item(&mut list, &name.as_str());
@@ -163,13 +182,19 @@ pub(crate) struct ConsulQuery {
     compression: Compression,
 }
 
-impl<S: Send + Sync> FromRequestParts<S> for ConsulQuery {
+impl FromRequestParts<Arc<ApiState>> for ConsulQuery {
     type Rejection = ApiError;
 
-    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ApiError> {
+    async fn from_request_parts(
+        parts: &mut Parts,
+        state: &Arc<ApiState>,
+    ) -> Result<Self, ApiError> {
         let Ok(compression) = Compression::from_request_parts(parts, state).await;
-        let params = Query::parse(form_pairs(counted_query(parts)?.as_bytes()));
-        Ok(Self { params: params.map_err(|(name, why)| Invalid::new(name, why))?, compression })
+        let invalid = |(name, why)| Invalid::new(name, why);
+        let params = Query::parse(form_pairs(counted_query(parts)?.as_bytes())).map_err(invalid)?;
+        check_datacenter(params.datacenter.as_deref(), &state.options.datacenter)
+            .map_err(invalid)?;
+        Ok(Self { params, compression })
     }
 }
 
@@ -290,11 +315,11 @@ async fn encode_service(
     let (mut timer, mut lists) = (YieldTimer::within(Duration::MAX), Vec::new());
     for (name, app) in found {
         if form == Form::Health && is_whole && *selection == Selection::default() {
-            lists.push(api.cache::<ConsulLists>().services.encoded(catalog, name, app));
+            lists.push(ConsulLists::of(api).services.encoded(catalog, name, app));
             continue;
         }
         let mut list = Vec::new();
-        for service in services_of(catalog, name, app) {
+        for service in Cluster::new(api, catalog).services_of(name, app) {
             // No cache has this list, so a client can ask for it again and again.
             let _ = timer.maybe_yield().await;
             if selection.matches(&service.member, is_whole) {
@@ -404,16 +429,17 @@ async fn of_all(api: Api, query: ConsulQuery, whole: Whole) -> HandlerResult {
     let version = query.read(&api, apps.subject()).await?;
     let question = Question::long(format!("consul {whole:?} {apps:?}"), query.compression);
     let answer = move |api: Api, version: Arc<Version>| async move {
-        let (cache, catalog) = (api.cache::<ConsulLists>(), &version.catalog);
+        let (cache, catalog) = (ConsulLists::of(&api), &version.catalog);
+        let cluster = Cluster::new(&api, catalog);
         let body = match whole {
             Whole::Services => object(cached_lists(&cache.tags, catalog, &apps).await),
             Whole::AllChecks => array(cached_lists(&cache.checks, catalog, &apps).await),
-            Whole::Checks(wanted) => array(encode_checks(catalog, &apps, &wanted).await),
-            Whole::Nodes => array(encode_nodes(catalog, &apps).await),
-            Whole::Members => array(vec![encode_members(catalog, &apps).await]),
-            Whole::Node(name) => Node::find(catalog, &apps, &name).await.encode().into(),
+            Whole::Checks(wanted) => array(encode_checks(cluster, &apps, &wanted).await),
+            Whole::Nodes => array(encode_nodes(cluster, &apps).await),
+            Whole::Members => array(vec![encode_members(cluster, &apps).await]),
+            Whole::Node(name) => Node::find(cluster, &apps, &name).await.encode().into(),
             Whole::NodeChecks(name) => {
-                array(vec![Node::find(catalog, &apps, &name).await.encode_checks()])
+                array(vec![Node::find(cluster, &apps, &name).await.encode_checks()])
             }
         };
         Ok(indexed(&version, version.revision(), body))
@@ -424,11 +450,11 @@ async fn of_all(api: Api, query: ConsulQuery, whole: Whole) -> HandlerResult {
     Ok(dated(&api, answer))
 }
 
-async fn encode_checks(catalog: &Catalog, apps: &Apps, wanted: &str) -> Vec<Bytes> {
+async fn encode_checks(cluster: Cluster<'_>, apps: &Apps, wanted: &str) -> Vec<Bytes> {
     let (mut timer, mut lists) = (YieldTimer::within(Duration::MAX), Vec::new());
-    for (name, app) in apps.of(catalog) {
+    for (name, app) in apps.of(cluster.catalog) {
         let _ = timer.maybe_yield().await;
-        let found = services_of(catalog, name, app).filter(|one| status(&one.member) == wanted);
+        let found = cluster.services_of(name, app).filter(|one| status(&one.member) == wanted);
         lists.push(list::<CheckEntry<'_>>(found));
     }
     lists
@@ -561,11 +587,11 @@ async fn members(api: Api, query: ConsulQuery) -> HandlerResult {
         Refused::<{ UNAUTHENTICATED | FORBIDDEN | NOT_READY | OVERLOADED }>,
     ),
 ))]
-async fn agent(_: Api) -> Answer {
-    Answer::json(&AgentSelf::new("", ""))
+async fn agent(api: Api) -> Answer {
+    Answer::json(&AgentSelf::new("", "", &api.options.datacenter))
 }
 
-/// Lists the datacentres. There is always one, `dc1`.
+/// Lists the datacentres. There is only that of the cluster.
 #[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/catalog/datacenters",
@@ -576,8 +602,8 @@ async fn agent(_: Api) -> Answer {
         Refused::<{ UNAUTHENTICATED | FORBIDDEN | NOT_READY | OVERLOADED }>,
     ),
 ))]
-async fn datacenters(_: Api) -> Answer {
-    Answer::json(&[DATACENTER])
+async fn datacenters(api: Api) -> Answer {
+    Answer::json(&[&api.options.datacenter])
 }
 
 /// Returns the address at which other nodes reach the leader; empty if there is no leader.

@@ -288,7 +288,10 @@ impl EurekaLists {
 
 impl Default for EurekaLists {
     fn default() -> Self {
-        let lists = |encode| EncodedLists { apps: ListCache::new(encode), delta: Mutex::default() };
+        let lists = |encode: fn(&Catalog, &AppName, &AppEntry) -> Bytes| EncodedLists {
+            apps: ListCache::new(encode),
+            delta: Mutex::default(),
+        };
         Self {
             json: lists(|catalog, name, app| encode(Format::Json, catalog, name, app)),
             xml: lists(|catalog, name, app| encode(Format::Xml, catalog, name, app)),

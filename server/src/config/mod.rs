@@ -57,6 +57,8 @@ pub struct Config {
     pub advertise_peer: String,
     /// The nodes of a new cluster, or only this node if it joins a running cluster.
     pub cluster: ClusterList,
+    /// In lower case.
+    pub datacenter: String,
     /// Peer addresses from `--join`, through which this node finds a running cluster. Empty if this
     /// node is on the `--cluster` list, unless `--replace-disk` is set.
     pub join: Vec<String>,
@@ -249,6 +251,7 @@ impl Settings {
             advertise_api,
             advertise_peer,
             cluster,
+            datacenter: self.datacenter()?,
             join,
             replace_disk: *self.replace_disk.get_or_insert(false),
             restore: self.restore.clone(),

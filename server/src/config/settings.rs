@@ -8,6 +8,7 @@ use std::path::PathBuf;
 
 use roster_registry::duration::Span;
 use roster_registry::names::NodeId;
+use roster_wire::consul::datacenter_name;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -135,6 +136,9 @@ settings! {
     /// All nodes of the cluster with their peer addresses, as ID=HOST:PORT,…; the same list on
     /// every node. A node uses it to find the others while its data folder is empty
     cluster: String as "LIST";
+    /// Name of the cluster's datacentre, as clients of Consul and the names in DNS have it; the same
+    /// on every node. Agents learn it from the nodes
+    datacenter: String as "NAME" = "dc1", |name: String| datacenter_name(&name);
     /// Add this node to a running cluster, whose nodes have these peer addresses (HOST:PORT,…). The
     /// node becomes a standby (non-voting member). Nodes on the --cluster list ignore this setting,
     /// except with --replace-disk

@@ -426,11 +426,12 @@ impl Monitoring for Node {
             .collect();
         let voters = || nodes.iter().filter(|node| node.votes);
         let answered = voters().filter(|node| node.answer.is_some()).count();
+        let of_datacenters = datacenters_alarm(&answers);
         let answers: Vec<_> = answers.into_iter().filter_map(|(.., answer)| answer).collect();
         let mut alarms =
             Vec::from_iter(running.replica.leader_status.alarm(answered, voters().count()));
         alarms.extend(running.replica.disk.full().majority.map(|full| full.alarm("read-only")));
-        alarms.extend(reported_alarms(&answers));
+        alarms.extend(reported_alarms(&answers).chain(of_datacenters));
         alarms.extend(running.replica.leader_status.elections.alarm());
         ClusterStatus {
             cluster_id,
@@ -443,6 +444,19 @@ impl Monitoring for Node {
             heartbeats_per_second: answers.iter().find_map(|answer| answer.heartbeats_per_second),
         }
     }
+}
+
+/// Returns an alarm if the nodes have different names for their datacentre.
+fn datacenters_alarm(answers: &[(NodeId, PeerNode, Option<StatusAnswer>)]) -> Option<Alarm> {
+    let all = || answers.iter().filter_map(|(id, _, it)| Some((id, &it.as_ref()?.datacenter)));
+    let (_, (newest, since_ms)) = all().max_by_key(|(_, (_, started_ms))| started_ms)?;
+    all().find(|(_, (name, _))| name != newest)?;
+    let names = Vec::from_iter(all().map(|(id, (name, _))| format!("node {id} has {name}")));
+    let detail = format!(
+        "{}, so clients and agents get one name or the other; give all nodes the same --datacenter",
+        names.join(", ")
+    );
+    Some(Alarm::new("datacenters-differ", *since_ms, detail))
 }
 
 /// Collects the alarms that the nodes reported when they were asked for their status.

@@ -210,6 +210,7 @@ fn api_options(node: &Node) -> roster_api::ApiOptions {
             background_tasks: (config.threads.background * TASKS_PER_THREAD) as u64,
         },
         version: crate::VERSION.into(),
+        datacenter: config.datacenter.clone(),
         authentication,
         host_names: config.host_names.clone(),
         settings: config.settings.clone(),

@@ -278,6 +278,8 @@ pub struct StatusAnswer {
     pub alarms: Vec<Alarm>,
     /// The term and the age of the last elections that this node knows of.
     pub elections: Vec<(u64, Duration)>,
+    /// The `--datacenter` of this node, and the wall clock at its start in milliseconds since 1970.
+    pub datacenter: (String, u64),
 }
 
 /// Header of a snapshot transfer. The stream has the header's length (four bytes), the header, and

@@ -45,6 +45,7 @@ pub struct Status {
     traffic: Traffic,
     round_trips: RoundTrips,
     voter_limits: VoterLimits,
+    datacenter: (String, u64),
     stopping: AtomicBool,
 }
 
@@ -67,6 +68,7 @@ impl Status {
             traffic,
             round_trips: RoundTrips::new(node.config.node_id, node.config.election_timeout),
             voter_limits: voter_limits(&node.config),
+            datacenter: (node.config.datacenter.clone(), wall_ms()),
             stopping: AtomicBool::new(false),
         }
     }
@@ -105,6 +107,7 @@ impl Status {
                 .then(|| self.leases.heartbeats_per_second()),
             alarms: self.own_alarms(),
             elections: self.replica.leader_status.elections.ages(),
+            datacenter: self.datacenter.clone(),
         }
     }
 

@@ -23,6 +23,29 @@ pub struct Extras {
     pub weights: Option<Weights>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub enable_tag_override: bool,
+    /// Only a service that came by `catalog/register` has the last two.
+    #[serde(skip_serializing_if = "OutsideNode::is_empty")]
+    pub node: OutsideNode,
+    /// The texts of its checks that fail, by their ids.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub failing: BTreeMap<String, String>,
+}
+
+/// A node without an agent. Each of its services has a copy.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct OutsideNode {
+    pub id: String,
+    pub meta: BTreeMap<String, String>,
+    pub tagged_addresses: BTreeMap<String, String>,
+    /// The texts of the checks that fail for all its services, by their ids.
+    pub failing: BTreeMap<String, String>,
+}
+
+impl OutsideNode {
+    fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 /// A further address of a service. It may be any text: Kratos has URLs there.

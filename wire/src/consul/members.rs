@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-use super::DATACENTER;
 use crate::host::HostLine;
 
 /// The version of Consul whose API is spoken. Clients choose their calls by it.
@@ -12,7 +11,6 @@ const VERSION: &str = "1.7.3";
 
 /// The states of a member.
 const ALIVE: u8 = 1;
-const LEFT: u8 = 3;
 const FAILED: u8 = 4;
 
 /// The description of a Consul agent. Clients read the names of their node and datacentre from it.
@@ -40,16 +38,17 @@ struct AgentConfig<'a> {
 
 impl<'a> AgentSelf<'a> {
     /// Describes the agent of a host. A node of Roster is no host, and has an empty name and address.
-    pub fn new(name: &'a str, address: &'a str) -> Self {
+    pub fn new(name: &'a str, address: &'a str, datacenter: &'a str) -> Self {
         let config = AgentConfig {
-            datacenter: DATACENTER,
+            datacenter,
             node_name: name,
             node_id: "",
             revision: "roster",
             server: name.is_empty(),
             version: VERSION,
         };
-        Self { config, member: MemberEntry::new(name, address, ALIVE), meta: BTreeMap::new() }
+        let member = MemberEntry::new(name, address, datacenter, ALIVE);
+        Self { config, member, meta: BTreeMap::new() }
     }
 }
 
@@ -63,7 +62,7 @@ pub struct MemberEntry<'a> {
     addr: &'a str,
     port: u16,
     tags: BTreeMap<&'a str, &'a str>,
-    /// 1 if it is alive, 3 if it has left, 4 if it misses its heartbeats.
+    /// 1 if it is alive, 4 if it misses its heartbeats.
     status: u8,
     protocol_min: u8,
     protocol_max: u8,
@@ -74,19 +73,13 @@ pub struct MemberEntry<'a> {
 }
 
 impl<'a> MemberEntry<'a> {
-    fn new(name: &'a str, addr: &'a str, status: u8) -> Self {
-        let tags = [("dc", DATACENTER), ("role", "node")].into();
-        Self { name, addr, tags, status, ..Self::default() }
+    pub fn of_host(host: &'a HostLine, datacenter: &'a str) -> Self {
+        let status = if host.state == "suspect" { FAILED } else { ALIVE };
+        Self::new(&host.host, &host.address, datacenter, status)
     }
-}
 
-impl<'a> From<&'a HostLine> for MemberEntry<'a> {
-    fn from(host: &'a HostLine) -> Self {
-        let status = match host.state.as_str() {
-            "absent" => LEFT,
-            "suspect" => FAILED,
-            _ => ALIVE,
-        };
-        Self::new(&host.host, &host.address, status)
+    fn new(name: &'a str, addr: &'a str, datacenter: &'a str, status: u8) -> Self {
+        let tags = [("dc", datacenter), ("role", "node")].into();
+        Self { name, addr, tags, status, ..Self::default() }
     }
 }

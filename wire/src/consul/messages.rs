@@ -8,16 +8,13 @@ use roster_registry::names::{AppName, InstanceId, Revision};
 use serde::Serialize;
 use smol_str::{SmolStr, format_smolstr};
 
-use super::{Extras, TaggedAddress, Weights};
+use super::{Extras, OutsideNode, TaggedAddress, Weights};
 use crate::discovery::{Endpoint, Member};
 use crate::host::HostLine;
 use crate::instance::service_id;
 
 #[cfg(feature = "openapi")]
 use crate::schemas::MetadataText;
-
-/// The name of the only Consul datacentre that Roster reports.
-pub const DATACENTER: &str = "dc1";
 
 /// The name of the check that stands for the maintenance of a service. Spring looks for it.
 pub const MAINTENANCE: &str = "Service Maintenance Mode";
@@ -60,6 +57,7 @@ pub struct Service<'a> {
     /// The name of the instance's agent, and its id there. Without an agent, both are its id.
     pub node: &'a str,
     pub id: &'a str,
+    datacenter: &'a str,
     create_index: u64,
     modify_index: u64,
 }
@@ -72,6 +70,7 @@ impl<'a> Service<'a> {
         instance: &'a Instance,
         state: State,
         indexes: Indexes,
+        datacenter: &'a str,
     ) -> Option<Self> {
         let (host, hostname) = (instance.profile.ip(), instance.profile.hostname());
         let on_host = service_id(id.as_str(), hostname);
@@ -81,13 +80,45 @@ impl<'a> Service<'a> {
             member: Member { app, id, instance, state, endpoint },
             node: on_host.map_or(id.as_str(), |_| hostname),
             id: on_host.unwrap_or(id.as_str()),
+            datacenter,
             create_index: indexes.index(Revision(instance.incarnation.0)),
             modify_index: indexes.index(instance.revision),
         })
     }
 
-    fn extras(&self) -> Extras {
-        Extras::of(self.member.instance.profile.payload())
+    fn entries(self) -> (NodeEntry<'a>, ServiceDetail<'a>) {
+        let Self {
+            member: Member { app, instance, endpoint, .. }, create_index, modify_index, ..
+        } = self;
+        let extras = Extras::of(instance.profile.payload());
+        let weights = extras.weights_at(instance.profile.weight());
+        let OutsideNode { id, meta, tagged_addresses, .. } = extras.node;
+        let node = NodeEntry {
+            id,
+            node: self.node,
+            address: extras.node_address.as_deref().unwrap_or(endpoint.host).into(),
+            datacenter: self.datacenter,
+            tagged_addresses: Some(tagged_addresses).filter(|it| !it.is_empty()),
+            meta,
+            create_index,
+            modify_index,
+        };
+        let service = ServiceDetail {
+            id: self.id,
+            service: app.as_str(),
+            address: endpoint.host,
+            port: endpoint.port,
+            tags: instance.profile.tags(),
+            meta: instance.profile.metadata(),
+            weights,
+            tagged_addresses: extras.tagged_addresses,
+            enable_tag_override: extras.enable_tag_override,
+            proxy: ProxySettings::default(),
+            connect: Unset {},
+            create_index,
+            modify_index,
+        };
+        (node, service)
     }
 }
 
@@ -127,19 +158,19 @@ pub struct ServiceEntry<'a> {
 }
 
 /// An instance as a node of Consul.
-#[derive(Serialize)]
+#[derive(Default, Serialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "PascalCase")]
 pub struct NodeEntry<'a> {
     #[serde(rename = "ID")]
-    id: &'a str,
+    id: String,
     node: &'a str,
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
     address: SmolStr,
     datacenter: &'a str,
-    /// Always null. Clients for Java cannot parse an object without `wan`.
-    tagged_addresses: Option<Unset>,
-    meta: Unset,
+    /// Null if there are none: clients for Java cannot parse an object without `wan`.
+    tagged_addresses: Option<BTreeMap<String, String>>,
+    meta: BTreeMap<String, String>,
     create_index: u64,
     modify_index: u64,
 }
@@ -155,7 +186,7 @@ pub struct NodeServices<'a> {
 
 impl<'a> NodeServices<'a> {
     pub fn new(node: NodeEntry<'a>, services: &[Service<'a>]) -> Self {
-        Self { node, services: services.iter().map(|it| (it.id, (*it).into())).collect() }
+        Self { node, services: services.iter().map(|it| (it.id, it.entries().1)).collect() }
     }
 }
 
@@ -215,14 +246,14 @@ pub struct CheckEntry<'a> {
 #[serde(rename_all = "PascalCase")]
 pub struct CatalogEntry<'a> {
     #[serde(rename = "ID")]
-    id: &'a str,
+    id: String,
     node: &'a str,
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
     address: SmolStr,
     datacenter: &'a str,
-    /// Always null. Clients for Java cannot parse an object without `wan`.
-    tagged_addresses: Option<Unset>,
-    node_meta: Unset,
+    /// Null if there are none: clients for Java cannot parse an object without `wan`.
+    tagged_addresses: Option<BTreeMap<String, String>>,
+    node_meta: BTreeMap<String, String>,
     service_kind: &'a str,
     #[serde(rename = "ServiceID")]
     service_id: &'a str,
@@ -246,60 +277,28 @@ pub struct CatalogEntry<'a> {
 
 impl<'a> NodeEntry<'a> {
     /// Returns a host as a node that has last changed at this index.
-    pub fn of_host(host: &'a HostLine, index: u64) -> Self {
-        Self::new(&host.host, &host.address, [index; 2])
-    }
-
-    fn new(node: &'a str, address: &str, [create_index, modify_index]: [u64; 2]) -> Self {
+    pub fn of_host(host: &'a HostLine, index: u64, datacenter: &'a str) -> Self {
         Self {
-            id: "",
-            node,
-            address: address.into(),
-            datacenter: DATACENTER,
-            tagged_addresses: None,
-            meta: Unset {},
-            create_index,
-            modify_index,
+            node: &host.host,
+            address: host.address.as_str().into(),
+            datacenter,
+            create_index: index,
+            modify_index: index,
+            ..Self::default()
         }
     }
 }
 
 impl<'a> From<Service<'a>> for NodeEntry<'a> {
     fn from(service: Service<'a>) -> Self {
-        let Service { member, node, create_index, modify_index, .. } = service;
-        let address = service.extras().node_address;
-        Self::new(
-            node,
-            address.as_deref().unwrap_or(member.endpoint.host),
-            [create_index, modify_index],
-        )
-    }
-}
-
-impl<'a> From<Service<'a>> for ServiceDetail<'a> {
-    fn from(service: Service<'a>) -> Self {
-        let (Member { app, instance, endpoint, .. }, extras) = (service.member, service.extras());
-        Self {
-            id: service.id,
-            service: app.as_str(),
-            address: endpoint.host,
-            port: endpoint.port,
-            tags: instance.profile.tags(),
-            meta: instance.profile.metadata(),
-            weights: extras.weights_at(instance.profile.weight()),
-            tagged_addresses: extras.tagged_addresses,
-            enable_tag_override: extras.enable_tag_override,
-            proxy: ProxySettings::default(),
-            connect: Unset {},
-            create_index: service.create_index,
-            modify_index: service.modify_index,
-        }
+        service.entries().0
     }
 }
 
 impl<'a> From<Service<'a>> for ServiceEntry<'a> {
-    fn from(service: Service<'a>) -> Self {
-        Self { node: service.into(), service: service.into(), checks: [service.into()] }
+    fn from(listed: Service<'a>) -> Self {
+        let (node, service) = listed.entries();
+        Self { node, service, checks: [listed.into()] }
     }
 }
 
@@ -329,7 +328,7 @@ impl<'a> CheckEntry<'a> {
 }
 
 impl<'a> From<Service<'a>> for CheckEntry<'a> {
-    fn from(Service { member, node, id, create_index, modify_index }: Service<'a>) -> Self {
+    fn from(Service { member, node, id, create_index, modify_index, .. }: Service<'a>) -> Self {
         let Member { app, instance, state, .. } = member;
         let detail = instance.profile.health().detail.as_str();
         // Clients recognize maintenance only by the prefix of the check's id, or by its name.
@@ -357,7 +356,7 @@ impl<'a> From<Service<'a>> for CheckEntry<'a> {
 
 impl<'a> From<Service<'a>> for CatalogEntry<'a> {
     fn from(service: Service<'a>) -> Self {
-        let (node, service) = (NodeEntry::from(service), ServiceDetail::from(service));
+        let (node, service) = service.entries();
         Self {
             id: node.id,
             node: node.node,

@@ -92,8 +92,7 @@ async fn an_instance_names_each_check_that_fails() {
 async fn silent_connections_make_room_for_others_and_leave_a_blocking_query_alone() {
     let cluster = three_nodes().nodes(1).start().await;
     let host = Host::with_pay(&cluster, 1).await;
-    let any = simulator::network::address(simulator::MAIN_HOST, 0);
-    let address = roster_agent::consul::serve(&host.agent, any).expect("it listens");
+    let address = host.address;
     let path = "/v1/health/service/pay";
     let index = host.port.at(0).get(path).await.expect("a list").consul_index.expect("an index");
     let send = async |path: String| {
@@ -121,7 +120,8 @@ async fn dns_answers_from_the_address_that_was_asked_and_beside_silent_connectio
     let nowhere = roster_client::Client::new("127.0.0.1:1").expect("a client");
     let agent = roster_agent::Agent::start(nowhere, settings(1), Vec::new()).expect("it starts");
     let all = roster_agent::dns::Settings::of(vec!["*".into()]);
-    let served = roster_agent::dns::serve(&agent, ([0, 0, 0, 0], 0).into(), all).await;
+    let zone = roster_agent::dns::Zone::new(&agent, all).expect("a zone");
+    let served = roster_agent::dns::serve(&agent, ([0, 0, 0, 0], 0).into(), zone).await;
     let asked = std::net::SocketAddr::from(([127, 0, 0, 2], served.expect("it listens").port()));
     let (query, mut answer) = (query("roster", RecordType::SOA, None), [0; 512]);
     let socket = UdpSocket::bind("127.0.0.1:0").await.expect("a port");

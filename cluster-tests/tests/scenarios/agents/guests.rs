@@ -1,0 +1,176 @@
+//! Callers that send a token to an agent, and act with its grants (S22).
+
+use std::time::Duration;
+
+use cluster_tests::client::Client;
+use cluster_tests::cluster::Cluster;
+use cluster_tests::wait::until;
+use cluster_tests::{apply, simulated};
+use reqwest::Method;
+use serde_json::{Value, json};
+use simulator::network::address;
+use tokio::time::sleep;
+
+use super::{Host, RECOVERS_WITHIN, lasting, node_with_tokens, put_secret, status, until_listed};
+use crate::three_nodes;
+
+/// Time in which an agent notices that a secret is no longer valid.
+const NOTICES_WITHIN: Duration = Duration::from_secs(6);
+
+/// Starts an agent whose own token may do everything with `cart`, and returns its port for tokens.
+async fn start(cluster: &Cluster) -> (Host, Client) {
+    let token = format!("rst_host_{}", "H".repeat(43));
+    let host =
+        Host::with(&format!("http://{}", cluster.api(1)), Some(token), lasting(1), Vec::new());
+    let port = host.server.listen_with_tokens(address(simulator::MAIN_HOST, 0));
+    (host, Client::new([(0, port.expect("it listens"))].into()))
+}
+
+async fn secured() -> Cluster {
+    let cluster = node_with_tokens().await;
+    put_secret(&cluster, "host", "H", json!({"grants": ["join cart"]})).await;
+    cluster
+}
+
+/// Returns a caller with a new secret of the token `team`, which may join `pay`.
+async fn team(cluster: &Cluster, port: &Client, letter: &str, overlap: &str) -> Client {
+    let body = json!({"grants": ["join pay"], "overlap": overlap});
+    port.with_token(Some(put_secret(cluster, "team", letter, body).await))
+}
+
+async fn register(caller: &Client, app: &str) -> u16 {
+    let body = json!({"Name": app, "Check": {"TTL": "1h", "Status": "passing"}});
+    status(caller.at(0).put("/v1/agent/service/register", &body).await)
+}
+
+async fn services(caller: &Client) -> Result<Vec<String>, u16> {
+    let answer =
+        caller.at(0).get("/v1/agent/services").await.map_err(|it| status::<()>(Err(it)))?;
+    Ok(answer.json().as_object().expect("a map").keys().cloned().collect())
+}
+
+#[apply(simulated)]
+async fn a_caller_has_the_grants_of_its_token_and_none_of_the_agent() {
+    let cluster = secured().await;
+    let (host, port) = start(&cluster).await;
+    let caller = team(&cluster, &port, "A", "0s").await;
+    assert_eq!([register(&host.port, "cart").await, register(&host.port, "pay").await], [200, 403]);
+    host.port.at(0).get("/v1/health/service/cart").await.expect("the agent's cache has it");
+    assert_eq!([register(&caller, "cart").await, register(&caller, "pay").await], [403, 200]);
+    until_listed(&cluster, Duration::ZERO, &["pay@host-1 up"]).await;
+    assert_eq!(host.metric("services{health=\"healthy\"}").await, 2);
+
+    let at = caller.at(0);
+    assert_eq!(services(&caller).await, Ok(vec!["pay".into()]));
+    assert_eq!(at.get("/v1/catalog/services").await.expect("a list").json(), json!({"pay": []}));
+    assert_eq!(status(at.get("/v1/health/service/pay").await), 200);
+    assert_eq!(status(at.get("/v1/health/service/cart").await), 403);
+    assert_eq!(status(at.put("/v1/agent/check/fail/service:cart", &()).await), 404);
+    let outside = json!({"Node": "rds", "Address": "10.0.0.9", "Service": {"Service": "cart"}});
+    assert_eq!(status(at.put("/v1/catalog/register", &outside).await), 403);
+    at.put("/v1/agent/service/deregister/cart", &()).await.expect("it has none");
+    assert_eq!(services(&host.port).await, Ok(vec!["cart".into()]));
+
+    cluster.client().at(1).put("/v1/hosts/host-1/drain", &json!({})).await.expect("drained");
+    until_listed(&cluster, Duration::ZERO, &["pay@host-1 draining"]).await;
+    host.agent.stop().await;
+    until_listed(&cluster, Duration::ZERO, &[]).await;
+}
+
+#[apply(simulated)]
+async fn a_token_is_taken_where_consul_takes_it_and_nothing_goes_without_a_valid_one() {
+    let cluster = secured().await;
+    let (_host, port) = start(&cluster).await;
+    let (token, at) =
+        (put_secret(&cluster, "reader", "A", json!({"grants": ["read *"]})).await, port.at(0));
+    let path = "/v1/catalog/services";
+    let in_header = at.request(Method::GET, path).header("x-consul-token", &token);
+    assert_eq!(status(at.send(in_header.header("host", "host.docker.internal")).await), 200);
+    assert_eq!(status(at.get(&format!("{path}?token={token}")).await), 200);
+    assert_eq!(register(&port.with_token(Some(token.clone())), "pay").await, 403);
+    for wrong in
+        [None, Some("secret".into()), Some(token.replace('A', "B")), Some("rst_x_y".into())]
+    {
+        for path in [path, "/v1/agent/services", "/metrics", "/v1/kv/a"] {
+            assert_eq!(
+                status(port.with_token(wrong.clone()).at(0).get(path).await),
+                403,
+                "{wrong:?}"
+            );
+        }
+    }
+}
+
+#[apply(simulated)]
+async fn no_text_passes_for_a_token_because_the_nodes_check_none() {
+    let cluster = three_nodes().nodes(1).start().await;
+    let (_host, port) = start(&cluster).await;
+    assert_eq!(register(&port.with_token(Some("rst_any_text".into())), "pay").await, 403);
+}
+
+#[apply(simulated)]
+async fn the_services_of_a_token_outlast_a_restart_of_the_agent_without_nodes() {
+    let mut cluster = secured().await;
+    let (host, port) = start(&cluster).await;
+    let token = put_secret(&cluster, "team", "A", json!({"grants": ["join pay"]})).await;
+    assert_eq!(register(&port.with_token(Some(token.clone())), "pay").await, 200);
+    host.agent.stop_for_restart().await;
+    cluster.kill_all();
+
+    let (_host, port) = start(&cluster).await;
+    sleep(RECOVERS_WITHIN).await;
+    let caller = port.with_token(Some(token.clone()));
+    caller.at(0).put("/v1/agent/check/fail/service:pay", &()).await.expect("it is taken");
+    assert_eq!(services(&port.with_token(Some(token.replace('A', "B")))).await, Err(500));
+    cluster.start_all();
+    until_listed(&cluster, RECOVERS_WITHIN, &["pay@host-1 unhealthy"]).await;
+    let events = cluster.client().at(1).events("app=pay&kind=instance").await.expect("events");
+    assert_eq!(events.len(), 2, "it has never left: {events:?}");
+}
+
+#[apply(simulated)]
+async fn a_rotation_keeps_the_services_and_locks_out_the_old_secret_even_in_a_blocking_query() {
+    let cluster = secured().await;
+    let (_host, port) = start(&cluster).await;
+    let old = team(&cluster, &port, "A", "0s").await.with_timeout(Duration::from_secs(90));
+    assert_eq!(register(&old, "pay").await, 200);
+    let path = "/v1/health/service/pay";
+    let index = old.at(0).get(path).await.expect("a list").consul_index.expect("an index");
+    let blocked = async { status(old.at(0).get(&format!("{path}?index={index}&wait=1m")).await) };
+    let rotate = async {
+        sleep(Duration::from_secs(1)).await;
+        let new = team(&cluster, &port, "B", "10s").await;
+        assert_eq!(services(&new).await, Ok(vec!["pay".into()]));
+        sleep(Duration::from_secs(10) + NOTICES_WITHIN).await;
+        assert_eq!(services(&old).await, Err(403));
+        new.at(0).put("/v1/agent/check/fail/service:pay", &()).await.expect("it is taken");
+    };
+    assert_eq!(tokio::join!(blocked, rotate).0, 403);
+    sleep(RECOVERS_WITHIN).await;
+    until_listed(&cluster, Duration::ZERO, &["pay@host-1 unhealthy"]).await;
+}
+
+#[apply(simulated)]
+async fn the_services_of_a_revoked_token_do_not_return_with_a_new_one_of_its_name() {
+    let cluster = secured().await;
+    let (host, port) = start(&cluster).await;
+    let revoke = async || cluster.client().at(1).delete("/v1/tokens/team").await.expect("revoked");
+    let old = team(&cluster, &port, "A", "0s").await;
+    assert_eq!(register(&old, "pay").await, 200);
+    revoke().await;
+    let new = team(&cluster, &port, "B", "0s").await;
+    assert_eq!((services(&new).await, services(&old).await), (Ok(Vec::new()), Err(403)));
+    sleep(RECOVERS_WITHIN).await;
+    until_listed(&cluster, Duration::ZERO, &[]).await;
+
+    assert_eq!(register(&new, "pay").await, 200);
+    revoke().await;
+    let folder = lasting(1).data_dir.expect("a folder").join("tokens/team");
+    assert!(folder.exists());
+    until("the agent has forgotten the token", NOTICES_WITHIN, async || {
+        if folder.exists() { Err("its folder exists") } else { Ok(()) }
+    })
+    .await;
+    assert_eq!(host.metric("services{health=\"healthy\"}").await, 0);
+    assert_eq!(status(new.at(0).put("/v1/agent/check/pass/service:pay", &Value::Null).await), 403);
+}
