@@ -3,6 +3,7 @@
 mod command;
 mod grpc;
 mod http;
+mod resolver;
 pub(crate) mod tls;
 mod transport;
 
@@ -25,6 +26,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
+pub(crate) use resolver::Resolver;
 use transport::Address;
 
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -208,13 +210,15 @@ impl Check {
 
 impl Probe {
     /// Runs the check once. The text begins with what was checked.
-    async fn run(&self, limit: Duration) -> Outcome {
+    async fn run(&self, limit: Duration, resolver: &Resolver) -> Outcome {
         let mut if_late = Err(format!("no answer within {}", String::from(Span(limit))));
         let run = async {
             match self {
-                Self::Http(probe) => probe.run(&mut if_late).await,
-                Self::Tcp(address) => address.connect(&[]).await.map(|_| "connected".into()),
-                Self::Grpc(probe) => probe.run().await,
+                Self::Http(probe) => probe.run(resolver, &mut if_late).await,
+                Self::Tcp(address) => {
+                    address.connect(resolver, &[]).await.map(|_| "connected".into())
+                }
+                Self::Grpc(probe) => probe.run(resolver).await,
                 Self::Command(command) => command::run(command).await,
             }
         };
@@ -236,6 +240,13 @@ pub(crate) fn short(text: &str) -> String {
     text.replace(char::is_control, " ")
 }
 
+/// What the checks of an agent share.
+pub(crate) struct Context {
+    /// Notified whenever the result of a check changes.
+    pub changed: Arc<Notify>,
+    pub resolver: Resolver,
+}
+
 /// A running check. Dropping it ends the check.
 pub(crate) struct Monitor {
     pub check: Check,
@@ -248,7 +259,7 @@ struct Verdict {
     tally: Mutex<Tally>,
     /// Restarts the TTL.
     reported: Notify,
-    changed: Arc<Notify>,
+    context: Arc<Context>,
 }
 
 #[derive(Clone)]
@@ -278,7 +289,7 @@ impl Tally {
 impl Monitor {
     /// Starts a check, which keeps the result of the one with its id until it has its own.
     /// Its time of failing begins anew, since whoever defines it again is alive.
-    pub fn replacing(before: Option<Self>, check: &Check, changed: &Arc<Notify>) -> Self {
+    pub fn replacing(before: Option<Self>, check: &Check, context: &Arc<Context>) -> Self {
         before.iter().for_each(|it| it.verdict.tally.lock().since = Instant::now());
         let tally = match before {
             Some(before) if (Check { id: check.id.clone(), ..before.check.clone() }) == *check => {
@@ -294,17 +305,17 @@ impl Monitor {
                 Tally::new(Health::new(status, ""), wall_ms())
             }
         };
-        Self::start(check, tally, Duration::MAX, changed)
+        Self::start(check, tally, Duration::MAX, context)
     }
 
     /// Starts a check without a result, and runs it at once.
-    pub fn probing_now(check: &Check, changed: &Arc<Notify>) -> Self {
+    pub fn probing_now(check: &Check, context: &Arc<Context>) -> Self {
         let tally = Tally::new(Health::new(HealthStatus::Starting, ""), wall_ms());
-        Self::start(check, tally, Duration::ZERO, changed)
+        Self::start(check, tally, Duration::ZERO, context)
     }
 
     /// Starts a check with its result from before a restart. A pass that is too old by now does not count.
-    pub fn resuming(last: LastResult, check: &Check, changed: &Arc<Notify>) -> Self {
+    pub fn resuming(last: LastResult, check: &Check, context: &Arc<Context>) -> Self {
         let LastResult { mut health, at_ms } = last;
         let counts_for =
             check.ttl.or(check.interval).map_or(INTERVAL, |Span(it)| it) + RESTART_GRACE;
@@ -313,13 +324,13 @@ impl Monitor {
         if health.status == HealthStatus::Healthy && left.is_zero() {
             health = Health::new(HealthStatus::Starting, "");
         }
-        Self::start(check, Tally::new(health, at_ms), left, changed)
+        Self::start(check, Tally::new(health, at_ms), left, context)
     }
 
     /// The first run or report is due `within` this time, if that is shorter than usual.
-    fn start(check: &Check, tally: Tally, within: Duration, changed: &Arc<Notify>) -> Self {
+    fn start(check: &Check, tally: Tally, within: Duration, context: &Arc<Context>) -> Self {
         let verdict =
-            Verdict { tally: Mutex::new(tally), reported: Notify::new(), changed: changed.clone() };
+            Verdict { tally: Mutex::new(tally), reported: Notify::new(), context: context.clone() };
         let verdict = Arc::new(verdict);
         let task = tokio::spawn(verdict.clone().follow(check.clone(), within));
         Self { check: check.clone(), verdict, _task: AbortOnDropHandle::new(task) }
@@ -379,7 +390,8 @@ impl Verdict {
         loop {
             let began = Instant::now();
             // Boxed, so that a check takes little memory between its runs.
-            let status = self.count(check, Box::pin(probe.run(limit)).await);
+            let status =
+                self.count(check, Box::pin(probe.run(limit, &self.context.resolver)).await);
             let mut pause = interval + jitter.mul_f64(fastrand::f64());
             if status == HealthStatus::Starting && first.elapsed() < STARTING_TIME {
                 pause = pause.min(STARTING_INTERVAL);
@@ -419,7 +431,7 @@ impl Verdict {
             tally.since = Instant::now();
         }
         if tally.health != health && !(was_healthy && is_healthy) {
-            self.changed.notify_one();
+            self.context.changed.notify_one();
         }
         (tally.health, tally.streak, tally.at_ms) = (health, 0, wall_ms());
     }

@@ -15,14 +15,14 @@ use hyper_util::service::TowerToHyperService;
 use parking_lot::Mutex;
 use roster_world::{Listener, Socket};
 use rustix::process::{Resource, getrlimit};
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedMutexGuard, Semaphore};
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::Agent;
 
-/// A port takes at most one in this many of the files that the process may open.
+/// A port, or the checks of one token, take at most one in this many of the files that the process may open.
 const FILE_PARTS: u64 = 4;
 
 /// Pause after a failure of a port, such as a lack of file descriptors.
@@ -91,6 +91,30 @@ impl Turns {
     }
 }
 
+/// Lets those with the same key go one at a time.
+pub(crate) struct TurnsBy<K>(Mutex<BTreeMap<K, Arc<tokio::sync::Mutex<()>>>>);
+
+impl<K: Ord> TurnsBy<K> {
+    pub fn new() -> Self {
+        Self(Mutex::default())
+    }
+
+    pub async fn take(&self, key: K) -> OwnedMutexGuard<()> {
+        let turn = {
+            let mut all = self.0.lock();
+            all.retain(|_, turn| Arc::strong_count(turn) > 1);
+            all.entry(key).or_default().clone()
+        };
+        turn.lock_owned().await
+    }
+}
+
+/// Returns `limit`, or less if the process may not open that many files for one purpose.
+pub(crate) fn share_of_files(limit: u64) -> usize {
+    let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    limit.min(files / FILE_PARTS) as usize
+}
+
 /// An open connection.
 pub(crate) struct Connection {
     pub client: IpAddr,
@@ -118,8 +142,7 @@ pub(crate) fn accept<F: Future<Output = ()> + Send + 'static>(
     limit: u64,
     serve: impl Fn(Box<dyn Socket>, Arc<Connection>) -> F + Send + 'static,
 ) {
-    let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-    let (limit, own) = (limit.min(files / FILE_PARTS) as usize, agent.clone());
+    let (limit, own) = (share_of_files(limit), agent.clone());
     agent.spawn(async move {
         let mut open = Vec::<Arc<Connection>>::new();
         loop {

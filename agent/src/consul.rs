@@ -44,24 +44,24 @@ type Refusal = (StatusCode, String);
 /// The API of an agent, for any number of ports. An agent has at most one.
 pub struct Server {
     agent: Agent,
-    limits: Limits,
+    commons: Commons,
     for_host: OnceLock<Router>,
     for_guests: OnceLock<Router>,
 }
 
 /// What all callers share.
 #[derive(Clone)]
-struct Limits {
+struct Commons {
     turns: Arc<Turns>,
     outbox: Arc<Outbox>,
 }
 
 impl Server {
     pub fn new(agent: &Agent) -> Self {
-        let limits = Limits { turns: Arc::new(Turns::new()), outbox: Arc::default() };
+        let commons = Commons { turns: Arc::new(Turns::new()), outbox: Arc::default() };
         Self {
             agent: agent.clone(),
-            limits,
+            commons,
             for_host: OnceLock::new(),
             for_guests: OnceLock::new(),
         }
@@ -76,7 +76,7 @@ impl Server {
         if !address.ip().is_loopback() {
             return self.listen_with_tokens(address);
         }
-        let for_host = || router(&self.agent, &self.limits).layer(from_fn(refuse_pages));
+        let for_host = || router(&self.agent, &self.commons).layer(from_fn(refuse_pages));
         self.open(address, self.for_host.get_or_init(for_host), |client| client.is_loopback())
     }
 
@@ -85,7 +85,7 @@ impl Server {
     /// # Errors
     /// The port is not available.
     pub fn listen_with_tokens(&self, address: SocketAddr) -> Result<SocketAddr, AgentError> {
-        let for_guests = || guests::router(&self.agent, self.limits.clone());
+        let for_guests = || guests::router(&self.agent, self.commons.clone());
         self.open(address, self.for_guests.get_or_init(for_guests), |_| true)
     }
 
@@ -110,7 +110,7 @@ impl Server {
     }
 }
 
-fn router(agent: &Agent, Limits { turns, outbox }: &Limits) -> Router {
+fn router(agent: &Agent, Commons { turns, outbox }: &Commons) -> Router {
     let reads = reads::router(agent, turns.clone(), outbox.clone());
     let turns = turns.clone();
     let in_turn = from_fn(move |request: Request, next: Next| {
@@ -160,9 +160,12 @@ fn foreign_page(headers: &HeaderMap) -> Option<&'static str> {
 /// The status is 500 because Consul's clients log the body only of that, and take a 404 for a key or
 /// a session that does not exist.
 async fn not_served(method: Method, uri: Uri) -> Refusal {
-    let instead = match uri.path().split('/').nth(2) {
-        Some("kv" | "txn") => "has no key-value store; Roster's documents may serve instead",
-        Some("session") => "has no sessions of Consul; Roster has locks and elections of its own",
+    let instead = match Vec::from_iter(uri.path().split('/').skip(2).take(2))[..] {
+        ["kv" | "txn", ..] => "has no key-value store; Roster's documents may serve instead",
+        ["session", ..] => "has no sessions of Consul; Roster has locks and elections of its own",
+        ["agent", "reload"] => "reads its files again on SIGHUP",
+        ["agent", "leave"] => "deregisters its services and stops on SIGINT",
+        ["agent", "maintenance"] => "leaves that to `roster host drain`",
         _ => "does not serve this",
     };
     let text = format!(

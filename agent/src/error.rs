@@ -24,7 +24,7 @@ pub enum AgentError {
     /// file or its folder.
     #[error(
         "{}:{line}: a check runs a command or reads a file, so {} must belong to root or the agent's \
-         user, and not be writable for all",
+         user, and not be writable for all; see chown and chmod",
         path.display(),
         open.display()
     )]

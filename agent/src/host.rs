@@ -11,7 +11,8 @@ use roster_wire::instance::{id_on_host, service_id};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::checks::{LastResult, Monitor, short};
+use crate::checks::{Context, LastResult, Monitor, Resolver, short};
+use crate::connections::share_of_files;
 use crate::store::Stored;
 use crate::{Service, Settings};
 
@@ -47,9 +48,28 @@ pub(crate) enum Origin {
     Port,
 }
 
+/// What the callers of an agent may use of its machine.
+#[derive(Clone, Copy)]
+pub(crate) struct Limits {
+    pub services: usize,
+    /// The checks of all services together. Each may keep a file open.
+    pub checks: usize,
+    /// Look-ups for checks that run at a time. Tokio has 512 threads for all blocking work.
+    pub look_ups: usize,
+}
+
+impl Limits {
+    pub const OF_HOST: Self = Self { services: 10_000, checks: usize::MAX, look_ups: 256 };
+
+    pub fn of_guest() -> Self {
+        Self { services: 1_024, checks: share_of_files(1_024), look_ups: 16 }
+    }
+}
+
 pub(crate) struct Host {
     settings: Settings,
-    changed: Arc<Notify>,
+    checks: Arc<Context>,
+    pub limits: Limits,
     pub services: BTreeMap<String, Entry>,
     /// While the agent starts: the results of its earlier process, by the id of the check.
     results: BTreeMap<String, LastResult>,
@@ -73,8 +93,9 @@ pub(crate) struct Entry {
 
 impl Host {
     /// `changed` is notified whenever the result of a check changes.
-    pub fn new(settings: Settings, changed: Arc<Notify>) -> Self {
-        Self { settings, changed, services: BTreeMap::new(), results: BTreeMap::new() }
+    pub fn new(settings: Settings, changed: Arc<Notify>, limits: Limits) -> Self {
+        let checks = Arc::new(Context { changed, resolver: Resolver::new(limits.look_ups) });
+        Self { settings, checks, limits, services: BTreeMap::new(), results: BTreeMap::new() }
     }
 
     /// Adds a service, or replaces the one with its id.
@@ -90,8 +111,8 @@ impl Host {
         let monitors = service.named_checks().map(|(id, check)| {
             let before = old.as_mut().and_then(|old| old.monitors.remove(&id));
             let monitor = match self.results.remove(&id) {
-                Some(last) => Monitor::resuming(last, check, &self.changed),
-                None => Monitor::replacing(before, check, &self.changed),
+                Some(last) => Monitor::resuming(last, check, &self.checks),
+                None => Monitor::replacing(before, check, &self.checks),
             };
             (id, monitor)
         });
@@ -134,7 +155,7 @@ impl Host {
         let id = service_id(instance, &self.settings.name);
         let Some(entry) = id.and_then(|id| self.services.get_mut(id)) else { return };
         for monitor in entry.monitors.values_mut().filter(|it| it.is_probe()) {
-            *monitor = Monitor::probing_now(&monitor.check, &self.changed);
+            *monitor = Monitor::probing_now(&monitor.check, &self.checks);
         }
     }
 

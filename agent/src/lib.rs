@@ -50,8 +50,9 @@ use tokio_util::task::TaskTracker;
 
 use crate::cache::{Cache, Follower};
 use crate::checks::LastResult;
+use crate::connections::TurnsBy;
 use crate::consul::Guest;
-use crate::host::{Host, Origin, Wanted};
+use crate::host::{Host, Limits, Origin, Wanted};
 use crate::publish::{Progress, Publisher};
 use crate::status::Counters;
 use crate::store::{CACHE, Kept, STATE, Store};
@@ -103,6 +104,8 @@ struct Shared {
     host: Mutex<Host>,
     cache: Arc<Cache>,
     store: Store,
+    /// By the id of a service, so that undoing a refused registration undoes nothing else.
+    changes: TurnsBy<String>,
     counters: Counters,
     /// The agents that work for the tokens of callers.
     guests: Mutex<BTreeMap<TokenName, Arc<Guest>>>,
@@ -149,13 +152,22 @@ impl Agent {
         settings: Settings,
         services: Vec<Service>,
     ) -> Result<Self, AgentError> {
+        Self::start_within(Limits::OF_HOST, client, settings, services)
+    }
+
+    fn start_within(
+        limits: Limits,
+        client: Client,
+        settings: Settings,
+        services: Vec<Service>,
+    ) -> Result<Self, AgentError> {
         service::validate_host(&settings).map_err(AgentError::Invalid)?;
         let store = Store::open(settings.data_dir.as_deref())?;
         let (stored, State { session, mut results, boot, refused }) =
             (store.services()?, store.recall(STATE));
         results.retain(|_, _| boot == boot_id());
         let (changed, remember) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
-        let mut host = Host::new(settings.clone(), changed.clone());
+        let mut host = Host::new(settings.clone(), changed.clone(), limits);
         host.restore(stored, services, results);
         let wanted = Wanted { number: 1, instances: host.instances() };
         let wanted = watch::Sender::new(Arc::new(wanted));
@@ -168,6 +180,7 @@ impl Agent {
             host: Mutex::new(host),
             cache,
             store,
+            changes: TurnsBy::new(),
             counters: Counters::default(),
             guests: Mutex::default(),
             changed,

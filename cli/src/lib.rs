@@ -222,7 +222,12 @@ fn run_boxed(threads: Option<usize>, command: Running<'_>) -> ExitCode {
         runtime.worker_threads(threads);
     }
     match runtime.enable_all().build() {
-        Ok(runtime) => exit(runtime.block_on(command)),
+        Ok(runtime) => {
+            let code = exit(runtime.block_on(command));
+            // A look-up of a name may still hang, and nothing can end it.
+            runtime.shutdown_timeout(std::time::Duration::from_secs(1));
+            code
+        }
         Err(e) => exit(Err(CommandError::Failed(format!("cannot start the runtime: {e}")))),
     }
 }

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster import wait_until
+from cluster import TIMEOUT, wait_until
 from conftest import Programs
 from machines import Machine, connect
 
@@ -48,6 +48,7 @@ CALLS = {
     "curl -sS -m 10 127.0.0.1/page": {"a", "b"},
     "curl -sS -m 10 127.0.0.1/find/web | jq -c sort": {'["http://10.0.0.1:8000","http://10.0.0.2:8000"]'},
     "redis-cli -h primary.db.service.east.consul ping": {"PONG"},
+    "dig +short jobs.service.consul": {"10.0.0.3"},
 }
 
 
@@ -87,6 +88,7 @@ def start_consul(host: Machine, ip: str) -> subprocess.Popen[bytes]:
         retry_join = ["a.example", "b.example", "c.example"]
         retry_interval = "1s"
         disable_update_check = true
+        dns_config {{ service_ttl {{ "*" = "0s" }} }}
     """)  # fmt: skip
     return host.start("exec consul agent -config-dir /etc/consul.d")
 
@@ -106,6 +108,8 @@ def test_three_hosts_move_from_consul_without_a_failed_call_or_a_changed_service
     # A caller would get an error from this one.
     b.run("""curl -sf -X PUT -d '{"Name": "web", "ID": "old/web", "Port": 1}' 127.0.0.1:8500/v1/agent/service/register""")
     b.run("consul maint -enable -service old/web")
+    c.run("""curl -sf -X PUT -d '{"Name": "jobs", "Check": {"TTL": "15s"}}' 127.0.0.1:8500/v1/agent/service/register""")
+    c.start("while sleep 1; do curl -s -X PUT 127.0.0.1:8500/v1/agent/check/pass/service:jobs || true; done")
     shop = c.start(f"{SPRING} '--spring.cloud.consul.discovery.tags=traefik.enable=true,traefik.http.routers.shop.rule=PathPrefix(`/find`)' "
                    "--spring.cloud.consul.discovery.query-passing=true")  # fmt: skip
     a.start("exec dnsmasq --no-daemon --conf-file=/dev/null --no-resolv --listen-address=127.0.0.1 --server=/consul/127.0.0.1#8600")
@@ -116,7 +120,9 @@ def test_three_hosts_move_from_consul_without_a_failed_call_or_a_changed_service
     load = Load(a)
     load.goes_on()
 
-    certificates, node, token, agent, copy, copy_outside, compare, change_over, go_back = commands_of_the_move()
+    before, certificates, node, token, agent, copy, relay, copy_outside, compare, change_over, go_back = commands_of_the_move()
+    for host in hosts:
+        host.run(before)
     a.run(certificates)
     for number, host in enumerate(hosts, 1):
         shutil.copytree(a.path(f"certs/{number}"), host.path("/etc/roster/certs"))
@@ -130,6 +136,7 @@ def test_three_hosts_move_from_consul_without_a_failed_call_or_a_changed_service
     for host in hosts:
         host.until_succeeds("curl -sf 127.0.0.1:8501/readyz")
         assert host.run(copy) == ""
+    relaying = c.start(f"{copy}set +e\n{relay}wait")
     assert a.run(copy + copy_outside) == "true"
     a.until_succeeds(copy + compare)
     for step, machines in [(change_over, [a, c]), (go_back, [a, c]), (change_over, hosts)]:
@@ -150,21 +157,22 @@ def test_three_hosts_move_from_consul_without_a_failed_call_or_a_changed_service
     for host in hosts:
         host.until_succeeds("test $(ss -Hltun '( sport = 8500 or sport = 8600 )' | wc -l) = 3")
         host.run(go_back)
+    relaying.wait(TIMEOUT)
     load.goes_on()
     assert shop.poll() is None
     shop.terminate()
-    a.until_succeeds("""test "$(curl -s 127.0.0.1:8500/v1/catalog/services | jq -c keys)" = '["db","new","web"]'""")
+    a.until_succeeds("""test "$(curl -s 127.0.0.1:8500/v1/catalog/services | jq -c keys)" = '["db","jobs","new","web"]'""")
 
 
-def test_spring_in_a_container_registers_with_its_own_token_and_its_checks_spare_the_loopback(alone: Programs) -> None:
+def test_spring_in_a_container_registers_with_its_own_token_and_its_checks_spare_the_host(alone: Programs) -> None:
     host, container = connect(alone, {"host": "172.17.0.1", "container": "172.17.0.2"})
     host.run("roster cert create certs 1=localhost")
     host.start("exec roster serve --node-id 1 --cluster 1=localhost:7500 --data-dir data --certs certs/1")
     host.until_succeeds("ROSTER_DATA_DIR=data roster token list")
     for name in "own", "shop":
         host.run(f"ROSTER_DATA_DIR=data roster token create {name} --grant 'join {name}' --out {name}.token")
-    host.start("export ROSTER_ENDPOINT=localhost:7400 ROSTER_CA_FILE=certs/ca.crt ROSTER_TOKEN_FILE=own.token\n"
-               "exec roster agent --ip 172.17.0.1 --listen 127.0.0.1:8500 --listen 172.17.0.1:8500")  # fmt: skip
+    agent = host.start("export ROSTER_ENDPOINT=localhost:7400 ROSTER_CA_FILE=certs/ca.crt ROSTER_TOKEN_FILE=own.token\n"
+                       "exec roster agent --ip 172.17.0.1 --listen 127.0.0.1:8500 --listen 172.17.0.1:8500")  # fmt: skip
     host.until_succeeds("curl -sf 127.0.0.1:8500/readyz")
     token = host.path("shop.token").read_text().strip()
     container.start(f"{SPRING} --spring.cloud.consul.host=host.example --spring.cloud.consul.discovery.acl-token={token} "
@@ -176,3 +184,14 @@ def test_spring_in_a_container_registers_with_its_own_token_and_its_checks_spare
     checks = [{"CheckID": name, "HTTP": url, "Interval": "1s"} for name, url in targets.items()]
     container.run(f"{call}/service/register -X PUT -d '{json.dumps({'Name': 'shop', 'ID': 'curious', 'Checks': checks})}'")
     container.until_succeeds(f"test $({call}/checks | grep -o 'may not call the loopback' | wc -l) = {len(targets)}")
+
+    # No name server answers, so each look-up keeps its thread long after its check has failed.
+    host.run("nft 'add table ip dead; add chain ip dead dns { type filter hook input priority 0; udp dport 53 drop; }'")
+    for number in range(4):
+        checks = [{"TCP": f"n{number}-{each}.test:1", "Interval": "1s", "Timeout": "100ms"} for each in range(32)]
+        container.run(f"{call}/service/register -X PUT -d '{json.dumps({'Name': 'shop', 'ID': str(number), 'Checks': checks})}'")
+    container.until_succeeds(f"test $({call}/checks | grep -o 'test:1: no answer within' | wc -l) = 128")
+    assert len(os.listdir(f"/proc/{agent.pid}/task")) < 64
+    own = {"Name": "own", "Check": {"TCP": "localhost:8500", "Interval": "1s"}}
+    host.run(f"curl -sf -X PUT -d '{json.dumps(own)}' 127.0.0.1:8500/v1/agent/service/register")
+    host.until_succeeds("curl -sf 127.0.0.1:8500/v1/agent/health/service/id/own")

@@ -11,7 +11,7 @@ use http_body_util::{BodyExt, Full, Limited};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 
 use super::transport::{Address, explain, over};
-use super::{Check, Outcome};
+use super::{Check, Outcome, Resolver};
 
 /// The length of a longer name would take more than one byte in the request.
 const SERVICE_BYTES_MAX: u8 = 127;
@@ -49,9 +49,9 @@ impl Probe {
             .body(body.into())
     }
 
-    pub async fn run(&self) -> Outcome {
+    pub async fn run(&self, resolver: &Resolver) -> Outcome {
         let request = self.request().map_err(|e| e.to_string())?;
-        let stream = TokioIo::new(self.address.connect(&["h2"]).await?);
+        let stream = TokioIo::new(self.address.connect(resolver, &["h2"]).await?);
         let handshake = hyper::client::conn::http2::handshake(TokioExecutor::new(), stream);
         // Without the boxes, the compiler cannot prove that this function's future is `Send`.
         let (mut sender, connection) =

@@ -20,7 +20,7 @@ use tokio_util::io::InspectWriter;
 use url::{ParseError, Position, Url};
 
 use super::transport::{Address, over, without_password};
-use super::{Check, Outcome};
+use super::{Check, Outcome, Resolver};
 
 /// Reading ends after this much of a body, so that an endless one costs little.
 const BODY_MIB_MAX: usize = 4;
@@ -79,14 +79,20 @@ impl Probe {
     }
 
     /// Keeps `if_late` at what counts if the time runs out.
-    pub async fn run(&self, if_late: &mut Outcome) -> Outcome {
+    pub async fn run(&self, resolver: &Resolver, if_late: &mut Outcome) -> Outcome {
         let mut redirected: Option<Box<Self>> = None;
         for _ in 0..=REDIRECTS_MAX {
             let label = |text| match &redirected {
                 Some(probe) => format!("redirected to {}: {text}", probe.place()),
                 None => text,
             };
-            match redirected.as_deref().unwrap_or(self).ask(if_late).await.map_err(label)? {
+            match redirected
+                .as_deref()
+                .unwrap_or(self)
+                .ask(resolver, if_late)
+                .await
+                .map_err(label)?
+            {
                 Answer::Passed(text) => return Ok(label(text)),
                 Answer::Redirect(next) => redirected = Some(next),
             }
@@ -94,8 +100,8 @@ impl Probe {
         Err(format!("more than {REDIRECTS_MAX} redirects"))
     }
 
-    async fn ask(&self, if_late: &mut Outcome) -> Result<Answer, String> {
-        let stream = TokioIo::new(writing_first(self.address.connect(&[]).await?));
+    async fn ask(&self, resolver: &Resolver, if_late: &mut Outcome) -> Result<Answer, String> {
+        let stream = TokioIo::new(writing_first(self.address.connect(resolver, &[]).await?));
         // Servers of a few lines mind the case of a header's name, and are careless with their own.
         let handshake = http1::Builder::new()
             .title_case_headers(true)

@@ -11,7 +11,7 @@ use tokio_rustls::client::TlsStream;
 use tokio_util::either::Either;
 
 use super::tls::{self, Tls};
-use super::{Check, TIMEOUT};
+use super::{Check, Resolver, TIMEOUT};
 
 type Stream = Either<Box<dyn Socket>, Box<TlsStream<Box<dyn Socket>>>>;
 
@@ -59,12 +59,10 @@ impl Address {
     }
 
     /// Connects, and with TLS offers these application protocols (ALPN).
-    pub async fn connect(&self, protocols: &[&str]) -> Result<Stream, String> {
+    pub async fn connect(&self, resolver: &Resolver, protocols: &[&str]) -> Result<Stream, String> {
         let mut addresses = match self.authority.parse::<SocketAddr>() {
             Ok(address) => vec![address],
-            Err(_) => {
-                roster_world::look_up(self.authority.clone()).await.map_err(|e| e.to_string())?
-            }
+            Err(_) => resolver.look_up(&self.authority).await?,
         };
         if self.avoids_loopback {
             let is_here = |ip: IpAddr| ip.is_loopback() || ip.is_unspecified();

@@ -5,27 +5,36 @@
 //! checks. A token shares these only among the apps that it may join, so no team redirects another's service.
 
 use std::collections::BTreeMap;
+use std::mem::take;
+use std::sync::Arc;
+use std::time::Duration;
 
 use axum::extract::State;
 use axum::routing::put;
 use axum::{Json, Router};
 use bytes::Bytes;
 use http::{StatusCode, Uri};
-use roster_client::{Code, Error, Health, HealthStatus, Instance, Registration};
-use roster_registry::access::Level;
+use roster_client::{
+    Call, Client, Code, Error, Health, HealthStatus, Instance, Registration, path,
+};
+use roster_registry::access::{Grants, Level};
 use roster_wire::consul::{Extras, OutsideNode};
 use roster_wire::instance::{id_on_host, service_id};
-use serde_json::Map;
+use serde_json::{Map, Value};
+use tokio::sync::Mutex;
+use tokio::time::sleep;
 
 use super::messages::{self, Fields};
-use super::reads::{query, require_own};
-use super::{Refusal, bad_request, failed, forbidden, identify};
+use super::reads::require_own;
+use super::{Refusal, bad_request, detached, failed, forbidden, identify, parameter};
 use crate::checks::short;
 use crate::service::validate_host;
 use crate::{Agent, Service, Settings};
 
-/// Maximum number of attempts at a change. More than one is needed only while others write.
-const ATTEMPTS_MAX: usize = 8;
+/// Maximum number of rounds of a change. More than two are needed only while others write, so each is
+/// followed by a random pause that grows by this much.
+const ROUNDS_MAX: u32 = 12;
+const PAUSE_PER_ROUND: Duration = Duration::from_millis(40);
 
 /// Fields of a request, of its service and of its checks that are accepted and have no effect.
 const IGNORED: [&str; 6] =
@@ -50,7 +59,13 @@ pub(super) fn router(agent: &Agent) -> Router {
     Router::new()
         .route("/v1/catalog/register", put(register))
         .route("/v1/catalog/deregister", put(deregister))
-        .with_state(agent.clone())
+        .with_state(Arc::new(Catalog { agent: agent.clone(), turn: Arc::default() }))
+}
+
+struct Catalog {
+    agent: Agent,
+    /// Changes at one agent come one after the other, so only those at several can meet.
+    turn: Arc<Mutex<()>>,
 }
 
 /// A service of an outside node.
@@ -84,23 +99,21 @@ struct Check {
 }
 
 async fn register(
-    State(agent): State<Agent>,
+    State(catalog): State<Arc<Catalog>>,
     uri: Uri,
     body: Bytes,
 ) -> Result<Json<bool>, Refusal> {
-    let mut fields = Fields::parse(&body).map_err(bad_request)?;
-    require_home(&agent, &uri, &mut fields).await?;
-    let addition = Addition::parse(fields).map_err(bad_request)?;
-    change(&agent, &addition.node, |members| addition.apply(members)).await
+    let addition = Addition::parse(catalog.fields(&uri, &body).await?).map_err(bad_request)?;
+    catalog.refuse_host(&addition.node).await?;
+    catalog.change(addition.node.clone(), move |members| addition.apply(members)).await
 }
 
 async fn deregister(
-    State(agent): State<Agent>,
+    State(catalog): State<Arc<Catalog>>,
     uri: Uri,
     body: Bytes,
 ) -> Result<Json<bool>, Refusal> {
-    let mut fields = Fields::parse(&body).map_err(bad_request)?;
-    require_home(&agent, &uri, &mut fields).await?;
+    let mut fields = catalog.fields(&uri, &body).await?;
     let is_about_service = Fields::names(&body, "ServiceID");
     let parse = || {
         let node: String = fields.take("Node")?.ok_or("Node is missing")?;
@@ -109,9 +122,9 @@ async fn deregister(
         fields.end(&IGNORED).map(|()| (node, service, check))
     };
     let (node, service, check): (_, _, Option<String>) = parse().map_err(bad_request)?;
-    let apply = |members: &mut Vec<Member>| {
+    let apply = move |members: &mut Vec<Member>| {
         match (&service, &check) {
-            (Some(service), _) => members.retain(|it| it.id != *service || !it.record.persistent),
+            (Some(service), _) => members.retain(|it| it.id != *service),
             (None, Some(check)) => members.iter_mut().for_each(|it| it.forget_check(check)),
             // In Consul, a variable that is not set removes a whole node.
             (None, None) if is_about_service && !members.is_empty() => {
@@ -120,71 +133,135 @@ async fn deregister(
                      services of the node",
                 ));
             }
-            (None, None) => members.retain(|it| !it.record.persistent),
+            (None, None) => members.clear(),
         }
         Ok(())
     };
-    change(&agent, &node, apply).await
+    catalog.change(node, apply).await
 }
 
-/// Fails if the query or the body names another datacentre. Consul would ignore the query.
-async fn require_home(agent: &Agent, uri: &Uri, fields: &mut Fields) -> Result<(), Refusal> {
-    query(agent, uri).await?;
-    let datacenter = fields.take::<String>("Datacenter").map_err(bad_request)?;
-    require_own(agent, datacenter.as_deref()).await
-}
-
-/// Reads the services of a node, and writes what `apply` changes in them.
-async fn change(
-    agent: &Agent,
-    node: &str,
-    apply: impl Fn(&mut Vec<Member>) -> Result<(), Refusal>,
-) -> Result<Json<bool>, Refusal> {
-    let client = &agent.0.client;
-    let (_, grants) = identify(client).await.map_err(failed)?;
-    for _ in 0..ATTEMPTS_MAX {
-        let found = client.search(&id_on_host("", node)).await.map_err(failed)?;
-        let member = |it: Instance| {
-            let may_join = grants.require(Level::Join, &it.app).is_ok();
-            Some((Member::of(&it, node, may_join)?, it))
-        };
-        let before = Vec::from_iter(found.into_iter().filter_map(member));
-        let mut after = Vec::from_iter(before.iter().map(|(member, _)| member.clone()));
-        apply(&mut after)?;
-        let is_gone = |(old, _): &&(Member, _)| !after.iter().any(|it| it.is(old));
-        let (gone, foreign): (Vec<_>, Vec<_>) =
-            before.iter().filter(is_gone).partition(|(member, _)| member.may_join);
-        if let ([], [(Member { app, .. }, _), ..]) = (&gone[..], &foreign[..]) {
-            return Err(forbidden(format!("the token needs the grant \"join {app}\"")));
+impl Catalog {
+    /// Parses a body. Neither it nor the query, which Consul would ignore, may name another datacentre.
+    async fn fields(&self, uri: &Uri, body: &[u8]) -> Result<Fields, Refusal> {
+        let mut fields = Fields::parse(body).map_err(bad_request)?;
+        let in_body = fields.take::<String>("Datacenter").map_err(bad_request)?;
+        for named in [in_body, parameter(uri, "dc"), parameter(uri, "datacenter")] {
+            require_own(&self.agent, named.as_deref().filter(|it| !it.is_empty())).await?;
         }
-        let write = async {
-            // A new service comes first, since the cluster may refuse it.
-            for member in after.iter().rev() {
-                let old = before.iter().find(|(old, _)| old.is(member));
-                if old.is_some_and(|(old, _)| old.registration() == member.registration()) {
-                    continue;
+        Ok(fields)
+    }
+
+    /// In Consul, the agent of a host would remove the service again.
+    async fn refuse_host(&self, node: &str) -> Result<(), Refusal> {
+        let call = Call::get(path(&["v1", "health", "node", node]).map_err(failed)?);
+        let checks = self.agent.0.client.send(call).await.and_then(|it| it.json::<Vec<Value>>());
+        if checks.map_err(failed)?.iter().any(|check| check["CheckID"] == "serfHealth") {
+            return Err(bad_request(format!(
+                "{node:?} is a host with an agent; use its /v1/agent/service/register, or another Node"
+            )));
+        }
+        Ok(())
+    }
+
+    /// Brings the services of a node to what `apply` makes of them. It ends with a round that finds nothing
+    /// to write, so that a service which another agent has just added gets the change, too.
+    async fn change(
+        self: Arc<Self>,
+        node: String,
+        apply: impl Fn(&mut Vec<Member>) -> Result<(), Refusal> + Send + Sync + 'static,
+    ) -> Result<Json<bool>, Refusal> {
+        let agent = self.agent.clone();
+        let turn = self.turn.clone().lock_owned().await;
+        let rounds = async move {
+            let client = &self.agent.0.client;
+            let (_turn, (_, grants)) = (turn, identify(client).await.map_err(failed)?);
+            let mut is_written = false;
+            for round in 0..ROUNDS_MAX {
+                let before = read(client, &node, &grants).await.map_err(failed)?;
+                let mut after = Vec::from_iter(before.iter().map(|(member, _)| member.clone()));
+                let planned = apply(&mut after).and_then(|()| plan(&before, &after));
+                let writes = match planned {
+                    Ok(writes) if !writes.is_empty() => writes,
+                    Err(refusal) if !is_written => return Err(refusal),
+                    Ok(_) | Err(_) => return Ok(Json(true)),
+                };
+                let written = write(client, writes).await;
+                self.agent.0.cache.doubt();
+                match written {
+                    Ok(()) => is_written = true,
+                    Err(why) if is_conflict(&why) => {}
+                    Err(why) => return Err(failed(why)),
                 }
+                sleep(PAUSE_PER_ROUND.mul_f64(fastrand::f64()) * round).await;
+            }
+            let why = format!("somebody else keeps changing the services of {node:?}; try again\n");
+            if is_written { Ok(Json(true)) } else { Err((StatusCode::CONFLICT, why)) }
+        };
+        detached(&agent, rounds).await
+    }
+}
+
+/// Returns the services of a node with their instances, the oldest first.
+async fn read(
+    client: &Client,
+    node: &str,
+    grants: &Grants,
+) -> Result<Vec<(Member, Instance)>, Error> {
+    let mut found = client.search(&id_on_host("", node)).await?;
+    found.sort_by_key(|instance| instance.incarnation);
+    let member = |it: Instance| {
+        let may_join = grants.require(Level::Join, &it.app).is_ok();
+        Some((Member::of(&it, node, may_join)?, it))
+    };
+    Ok(found.into_iter().filter_map(member).collect())
+}
+
+enum Write<'a> {
+    /// With the instance that it replaces.
+    Put(&'a Member, Option<&'a Instance>),
+    Delete(&'a Instance),
+}
+
+/// Returns the writes that lead from one list of services to the other. A new service comes first, since the
+/// cluster may refuse it.
+fn plan<'a>(
+    before: &'a [(Member, Instance)],
+    after: &'a [Member],
+) -> Result<Vec<Write<'a>>, Refusal> {
+    let mut old = BTreeMap::from_iter(before.iter().map(|it| (it.0.key(), it)));
+    let mut writes = Vec::new();
+    for member in after.iter().rev() {
+        let known = old.remove(&member.key());
+        if known.is_none_or(|(known, _)| known.registration() != member.registration()) {
+            writes.push(Write::Put(member, known.map(|(_, instance)| instance)));
+        }
+    }
+    let (gone, foreign): (Vec<_>, Vec<_>) = old.into_values().partition(|(it, _)| it.may_join);
+    if let ([], [(Member { app, .. }, _), ..]) = (&gone[..], &foreign[..]) {
+        return Err(forbidden(format!("the token needs the grant \"join {app}\"")));
+    }
+    writes.extend(gone.into_iter().map(|(_, instance)| Write::Delete(instance)));
+    Ok(writes)
+}
+
+async fn write(client: &Client, writes: Vec<Write<'_>>) -> Result<(), Error> {
+    for write in writes {
+        match write {
+            Write::Put(member, replaces) => {
                 let id = id_on_host(&member.id, &member.record.hostname);
                 let call = member.registration().call(&member.app, &id)?;
-                let call = match old {
-                    Some((_, old)) => call.if_unchanged_since(old.revision),
+                let call = match replaces {
+                    Some(old) => call.if_unchanged_since(old.revision),
                     None => call.if_absent(),
                 };
                 client.send(call.idempotent()).await?;
             }
-            for (_, old) in &gone {
+            Write::Delete(old) => {
                 client.deregister(&old.app, &old.id, Some(old.incarnation)).await?;
             }
-            Ok(())
-        };
-        let written: Result<(), Error> = write.await;
-        agent.0.cache.doubt();
-        if !written.as_ref().is_err_and(is_conflict) {
-            return written.map(|()| Json(true)).map_err(failed);
         }
     }
-    let why = format!("somebody else keeps changing the services of {node:?}; try again\n");
-    Err((StatusCode::CONFLICT, why))
+    Ok(())
 }
 
 fn is_conflict(error: &Error) -> bool {
@@ -216,27 +293,23 @@ impl Addition {
 
     fn apply(&self, members: &mut Vec<Member>) -> Result<(), Refusal> {
         let node = &self.node;
-        if members.iter().any(|it| it.may_join && !it.record.persistent) {
-            return Err(bad_request(format!(
-                "{node:?} is a host with an agent; use its /v1/agent/service/register, or another Node"
-            )));
-        }
         let known = members.iter().find(|it| it.may_join).cloned();
-        let (address, mut details) = match (&known, &self.address) {
+        let (address, details) = match (&known, &self.address) {
             (Some(known), _) if self.skips_node_update => {
                 (known.node_address().to_owned(), known.extras.node.clone())
             }
             (_, Some(address)) => (address.clone(), self.details.clone()),
             (_, None) => return Err(bad_request("Address is missing")),
         };
-        details.failing = known.iter().flat_map(|it| it.extras.node.failing.clone()).collect();
         let host = Settings::new(known.as_ref().map_or(node, |it| &it.record.hostname), &address);
         validate_host(&host).map_err(|why| bad_request(format!("Node or Address: {why}")))?;
         match &self.service {
             Some(service) => {
                 let replaced = members.extract_if(.., |it| it.may_join && it.id == service.id());
                 let failing = replaced.flat_map(|old| old.extras.failing).collect();
-                members.push(Member::new(service, &host, failing));
+                let mut member = Member::new(service, &host, failing);
+                member.extras.node = known.map(|it| it.extras.node).unwrap_or_default();
+                members.push(member);
             }
             None if known.is_some() => {}
             None => {
@@ -267,7 +340,8 @@ impl Check {
             Some("unknown") => true,
             status => status.map_or(Ok(false), messages::passes)?,
         };
-        let texts = [name.or_else(|| Some(id.clone())), fields.take("Output")?];
+        // The catalogue shows one check for each service, so only this text tells which to change.
+        let texts = [Some(id.clone()), name.filter(|it| *it != id), fields.take("Output")?];
         let text = short(&Vec::from_iter(texts.into_iter().flatten()).join(": "));
         let service = fields.take("ServiceID")?;
         fields.end(&IGNORED_OF_CHECK)?;
@@ -309,31 +383,31 @@ impl Member {
         }
     }
 
-    /// Returns `None` unless the instance is a service of this node, named in any case.
+    /// Returns `None` unless the instance is an outside service of this node, named in any case.
     fn of(instance: &Instance, node: &str, may_join: bool) -> Option<Self> {
         let payload = &instance.payload.0;
-        let is_of_node = instance.hostname.eq_ignore_ascii_case(node)
+        let is_of_node = instance.persistent
+            && instance.hostname.eq_ignore_ascii_case(node)
             && (payload.is_empty() || Extras::are_in(payload));
         let id = service_id(&instance.id, &instance.hostname).filter(|_| is_of_node)?;
-        let mut record =
-            Registration { persistent: instance.persistent, ..Registration::default() };
+        let mut record = Registration { persistent: true, ..Registration::default() };
         record.update(instance.clone());
         let (app, extras) = (instance.app.as_str().into(), Extras::of(payload));
         Some(Self { app, id: id.into(), record, extras, may_join })
     }
 
-    fn is(&self, other: &Self) -> bool {
-        (&self.app, &self.id, &self.record.hostname)
-            == (&other.app, &other.id, &other.record.hostname)
+    fn key(&self) -> [&str; 3] {
+        [&self.app, &self.id, &self.record.hostname]
     }
 
     fn node_address(&self) -> &str {
         self.extras.node_address.as_ref().unwrap_or(&self.record.ip)
     }
 
+    /// Its checks stay.
     fn set_node(&mut self, address: &str, node: OutsideNode) {
         *self.extras.node_address.as_mut().unwrap_or(&mut self.record.ip) = address.into();
-        self.extras.node = node;
+        self.extras.node = OutsideNode { failing: take(&mut self.extras.node.failing), ..node };
     }
 
     fn forget_check(&mut self, id: &str) {

@@ -42,13 +42,27 @@ pub(crate) fn parse_json(text: &str) -> Result<Content, At<String>> {
 pub(crate) fn parse_hcl(text: &str) -> Result<Content, At<String>> {
     let mut repeated = Vec::new();
     let is_json = text.trim_start().starts_with('{');
-    let top = if is_json { json::parse(text, &mut repeated)? } else { hcl::parse(text)? };
+    let top = if is_json { json::parse(text, &mut repeated) } else { hcl::parse(text) };
+    let mut content = Content::default();
+    // The settings of Consul's agent need not be changed for Roster's sake.
+    if top.is_err() && !may_have_services(text) {
+        content.ignore(0, "this file", "it has no service or check");
+        return Ok(content);
+    }
+    let top = top?;
     // Here Consul does not take the last one, but joins some of them.
     if let Some((at, key)) = repeated.first() {
         return Err((*at, tree::twice(key)));
     }
-    let mut content = Content::default();
     content.add_file(top).map(|()| content)
+}
+
+/// Returns false if a text has none of the keys that are read, in any place or spelling.
+fn may_have_services(text: &str) -> bool {
+    let mut words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+    let is_key =
+        |word| ["service", "services", "check", "checks"].iter().any(|it| is_named(word, it));
+    text.contains('\\') || words.any(is_key)
 }
 
 fn quoted(key: &str) -> String {
@@ -95,6 +109,22 @@ impl Content {
         }
         self.ignore_fields(&mut object, &["connect", "proxy"], NO_MESH);
         self.ignore_fields(&mut object, &IGNORED_OF_SERVICE, "Roster has nothing like it");
+        let warning = object.find("weights").and_then(|weights| match &weights.shape {
+            Shape::Object(fields) => fields.iter().find(|(key, _)| is_named(key, "warning")),
+            Shape::Plain(_) | Shape::List(_) => None,
+        });
+        if let Some((_, node)) = warning {
+            self.ignore(node.at, "the weight `warning`", "a service passes or fails");
+        }
+        if let Some(Node { at, shape: Shape::Plain(Value::Bool(true)) }) =
+            object.find("enable_tag_override")
+        {
+            self.ignore(
+                *at,
+                "`enable_tag_override`",
+                "the agent undoes what others change in its tags",
+            );
+        }
         let checks = object.take_objects("checks", "check")?.into_iter().map(|mut check| {
             self.ignore_fields(&mut check, &["service_id"], "the check is inside a service");
             self.check(check)

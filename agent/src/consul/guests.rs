@@ -9,9 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
-use axum::Router;
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
+use axum::{Extension, Router};
 use futures::future::join_all;
 use http::StatusCode;
 use http::header::AUTHORIZATION;
@@ -19,15 +19,16 @@ use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
 use parking_lot::Mutex;
 use roster_client::Token;
-use roster_registry::access::{LOCAL, Level};
+use roster_registry::access::{Grants, LOCAL};
 use roster_registry::names::TokenName;
 use roster_wire::token::PREFIX;
 use sha2::{Digest, Sha256};
 use tokio::time::{Instant, sleep};
 
-use super::{Limits, Refusal, detached, failed, forbidden, identify, parameter};
-use crate::connections::Caller;
-use crate::store::secrets_in;
+use super::{Commons, Refusal, detached, failed, forbidden, identify, parameter};
+use crate::connections::{Caller, TurnsBy};
+use crate::host::Limits;
+use crate::store::{Stored, secrets_in};
 use crate::{Agent, AgentError, Settings};
 
 /// The folder in the data folder that has one for each guest.
@@ -39,6 +40,10 @@ const VERIFY_EVERY: Duration = Duration::from_secs(5);
 /// Time without a request after which a guest without services ends. Longer than any blocking query.
 const IDLE_MAX: Duration = Duration::from_secs(15 * 60);
 
+/// Time for which the services of a token are remembered after the nodes have refused it. They may be
+/// empty by mistake, until a backup is restored.
+const SUSPENDED_MAX: Duration = Duration::from_secs(60 * 60);
+
 /// The pause after a wrong token, in which no other new one from that address goes to the nodes.
 const PAUSE_AFTER_REFUSAL: Duration = Duration::from_millis(100);
 
@@ -49,11 +54,19 @@ const NO_TOKEN: &str = "at this address, send a token of Roster (rst_…) as X-C
 /// Admits and dismisses the guests of an agent.
 pub(super) struct Door {
     host: Agent,
-    limits: Limits,
+    commons: Commons,
     /// Held while a guest is admitted or dismissed.
     changing: tokio::sync::Mutex<()>,
-    /// The turns of the addresses from which new secrets have come.
-    strangers: Mutex<BTreeMap<IpAddr, Arc<tokio::sync::Mutex<()>>>>,
+    /// The turns of the addresses from which new secrets come.
+    strangers: TurnsBy<IpAddr>,
+    suspended: Mutex<BTreeMap<TokenName, Suspended>>,
+}
+
+/// What a guest had when its last secret was refused. It returns only with that very secret.
+struct Suspended {
+    secret: String,
+    services: Vec<Stored>,
+    since: Instant,
 }
 
 pub(crate) struct Guest {
@@ -65,32 +78,35 @@ pub(crate) struct Guest {
 struct Standing {
     /// The whole texts of the token that its callers have shown and no node has refused since.
     secrets: Vec<String>,
-    may_join: bool,
+    last_refused: String,
+    /// `None` after a restart, until a node has answered.
+    grants: Option<Grants>,
     used_at: Instant,
 }
 
 /// Returns the routes of a port at which every request needs a token, and starts the guests that the data
 /// folder has.
-pub(super) fn router(host: &Agent, limits: Limits) -> Router {
-    let (changing, strangers) = Default::default();
-    let door = Arc::new(Door { host: host.clone(), limits, changing, strangers });
+pub(super) fn router(host: &Agent, commons: Commons) -> Router {
+    let ((changing, suspended), strangers) = (Default::default(), TurnsBy::new());
+    let door = Arc::new(Door { host: host.clone(), commons, changing, strangers, suspended });
     door.resume();
     host.0.tasks.spawn(door.clone().run());
     Router::new().fallback(serve).with_state(door)
 }
 
-async fn serve(State(door): State<Arc<Door>>, request: Request) -> Result<Response, Refusal> {
+async fn serve(
+    State(door): State<Arc<Door>>,
+    Extension(Caller(from)): Extension<Caller>,
+    mut request: Request,
+) -> Result<Response, Refusal> {
     let (name, secret) = token(&request).ok_or_else(|| forbidden(NO_TOKEN))?;
     let guest = match door.guest_with(&name, &secret) {
         Some(guest) => guest,
-        None => door.meet(&request, name, secret.clone()).await?,
+        None => door.meet(from, name, secret.clone()).await?,
     };
-    // A check would run before the cluster has refused its service.
-    if !request.method().is_safe() && !guest.standing.lock().may_join {
-        return Err(forbidden("the token needs the grant \"join\" on the app"));
+    if let Some(grants) = guest.standing.lock().grants.clone() {
+        request.extensions_mut().insert(grants);
     }
-    // During a rotation, the secret in use is the one that callers still send.
-    guest.agent.0.client.replace_token(&Token::Text(secret.clone())).map_err(failed)?;
     let answer = TowerToHyperService::new(guest.router.clone()).call(request);
     let answer = guest.agent.0.stop.run_until_cancelled(answer).await;
     let answer = answer.filter(|_| guest.accepts(&secret));
@@ -123,38 +139,29 @@ impl Door {
     }
 
     /// Asks the nodes about a new secret, and returns its guest.
-    fn meet(
-        self: &Arc<Self>,
-        request: &Request,
+    async fn meet(
+        self: Arc<Self>,
+        from: IpAddr,
         name: TokenName,
         secret: String,
-    ) -> impl Future<Output = Result<Arc<Guest>, Refusal>> + use<> {
-        let turn = request.extensions().get().map(|Caller(address)| {
-            let mut turns = self.strangers.lock();
-            turns.retain(|_, turn| Arc::strong_count(turn) > 1);
-            turns.entry(*address).or_default().clone()
-        });
-        let door = self.clone();
-        async move {
-            let turn = turn.unwrap_or_default().lock_owned().await;
-            detached(&door.host.clone(), async move {
-                if let Some(guest) = door.guest_with(&name, &secret) {
-                    return Ok(guest);
-                }
-                let verified = door.verify(&name, &secret).await;
-                if verified.is_err() {
-                    sleep(PAUSE_AFTER_REFUSAL).await;
-                }
-                let guest = door.admit(name, secret, verified?).await;
-                drop(turn);
-                guest
-            })
-            .await
-        }
+    ) -> Result<Arc<Guest>, Refusal> {
+        let turn = self.strangers.take(from).await;
+        detached(&self.host.clone(), async move {
+            let _turn = turn;
+            if let Some(guest) = self.guest_with(&name, &secret) {
+                return Ok(guest);
+            }
+            let verified = self.verify(&name, &secret).await;
+            if verified.is_err() {
+                sleep(PAUSE_AFTER_REFUSAL).await;
+            }
+            self.admit(name, secret, verified?).await
+        })
+        .await
     }
 
-    /// Returns whether the token may join any app. Fails with 403 if the secret is not valid.
-    async fn verify(&self, name: &TokenName, secret: &str) -> Result<bool, Refusal> {
+    /// Returns the grants of a token. Fails with 403 if the secret is not valid.
+    async fn verify(&self, name: &TokenName, secret: &str) -> Result<Grants, Refusal> {
         let client = self.host.0.client.with_token(Token::Text(secret.into())).map_err(failed)?;
         let (known_as, grants) = identify(&client).await.map_err(failed)?;
         // An open node takes any text, and so does the admin socket.
@@ -164,7 +171,7 @@ impl Door {
                  this address; see docs/security.md",
             ));
         }
-        Ok(grants.require_for_some(Level::Join).is_ok())
+        Ok(grants)
     }
 
     /// Forgets the secrets of a guest that the nodes refuse. Without an answer, they stay valid.
@@ -172,7 +179,7 @@ impl Door {
         let secrets = guest.standing.lock().secrets.clone();
         for secret in secrets {
             match self.verify(name, &secret).await {
-                Ok(may_join) => guest.standing.lock().may_join = may_join,
+                Ok(grants) => guest.standing.lock().grants = Some(grants),
                 Err((StatusCode::FORBIDDEN, _)) => guest.forget(&secret).await,
                 Err(_) => {}
             }
@@ -183,7 +190,7 @@ impl Door {
         &self,
         name: TokenName,
         secret: String,
-        may_join: bool,
+        grants: Grants,
     ) -> Result<Arc<Guest>, Refusal> {
         // A token that was revoked and created again must not get the services of the old one.
         if let Some(guest) = self.guest(&name) {
@@ -200,7 +207,14 @@ impl Door {
             }
             None => {
                 self.remove_folder(&name).await.map_err(broken)?;
-                self.start(name, &secret, Vec::new()).map_err(broken)?
+                let suspended = self.suspended.lock().remove(&name);
+                let guest = self.start(name, &secret, Vec::new()).map_err(broken)?;
+                if let Some(Suspended { services, .. }) = suspended.filter(|it| it.secret == secret)
+                {
+                    guest.agent.change(|host| host.restore(services, Vec::new(), BTreeMap::new()));
+                    guest.agent.save().await.map_err(broken)?;
+                }
+                guest
             }
         };
         if !guest.accepts(&secret) {
@@ -209,7 +223,7 @@ impl Door {
                 guest.forget(&secret).await;
                 return Err(broken(why));
             }
-            guest.standing.lock().may_join = may_join;
+            guest.standing.lock().grants = Some(grants);
         }
         Ok(guest)
     }
@@ -227,10 +241,12 @@ impl Door {
         };
         let client = self.host.0.client.with_token(Token::Text(secret.into()));
         let client = client.map_err(|why| AgentError::Invalid(why.to_string()))?;
-        let agent = Agent::start(client, settings, Vec::new())?;
-        let standing = Mutex::new(Standing { secrets, may_join: true, used_at: Instant::now() });
+        let agent = Agent::start_within(Limits::of_guest(), client, settings, Vec::new())?;
+        let (last_refused, used_at) = (String::new(), Instant::now());
+        let standing = Mutex::new(Standing { secrets, last_refused, grants: None, used_at });
         let guest =
-            Arc::new(Guest { router: super::router(&agent, &self.limits), agent, standing });
+            Arc::new(Guest { router: super::router(&agent, &self.commons), agent, standing });
+        guest.share_secrets();
         tracing::info!(token = name.as_str(), "serving the callers with this token");
         self.host.0.guests.lock().insert(name, guest.clone());
         Ok(guest)
@@ -262,6 +278,7 @@ impl Door {
                     let _turn = self.changing.lock().await;
                     self.dismiss_if_over(name).await;
                 }
+                self.retry_suspended().await;
                 sleep(VERIFY_EVERY).await;
             }
         };
@@ -274,7 +291,20 @@ impl Door {
         }
     }
 
-    /// Ends a guest that has no valid secret, or nothing to do, and forgets its services.
+    async fn retry_suspended(&self) {
+        let secrets = {
+            let mut suspended = self.suspended.lock();
+            suspended.retain(|_, it| it.since.elapsed() < SUSPENDED_MAX);
+            Vec::from_iter(suspended.iter().map(|(name, it)| (name.clone(), it.secret.clone())))
+        };
+        let retry = async |(name, secret): (TokenName, String)| {
+            let grants = self.verify(&name, &secret).await?;
+            self.admit(name, secret, grants).await
+        };
+        join_all(secrets.into_iter().map(retry)).await;
+    }
+
+    /// Ends a guest that has no valid secret, or nothing to do.
     async fn dismiss_if_over(&self, name: &TokenName) {
         let Some(guest) = self.guest(name) else { return };
         let why = match &*guest.standing.lock() {
@@ -289,6 +319,11 @@ impl Door {
         };
         tracing::info!(token = name.as_str(), "no longer serving this token: {why}");
         self.host.0.guests.lock().remove(name);
+        let services = guest.agent.0.host.lock().to_store();
+        if !services.is_empty() {
+            let (secret, since) = (guest.standing.lock().last_refused.clone(), Instant::now());
+            self.suspended.lock().insert(name.clone(), Suspended { secret, services, since });
+        }
         guest.agent.stop().await;
         if let Err(why) = self.remove_folder(name).await {
             tracing::warn!("{why}");
@@ -320,20 +355,25 @@ impl Guest {
     }
 
     async fn forget(&self, secret: &str) {
-        let other = {
-            let secrets = &mut self.standing.lock().secrets;
-            secrets.retain(|known| known != secret);
-            secrets.last().cloned()
-        };
-        if let Some(other) = other {
-            drop(self.agent.0.client.replace_token(&Token::Text(other)));
+        {
+            let mut standing = self.standing.lock();
+            standing.secrets.retain(|known| known != secret);
+            standing.last_refused = secret.into();
         }
         if let Err(why) = self.save().await {
             tracing::warn!("{why}");
         }
     }
 
+    fn share_secrets(&self) {
+        let secrets = Vec::from_iter(self.standing.lock().secrets.iter().cloned().map(Token::Text));
+        // A node has accepted each of them, so they are well formed.
+        drop(self.agent.0.client.set_secrets(&secrets));
+    }
+
+    /// Passes a change of the secrets on to the client and to the data folder.
     async fn save(&self) -> Result<(), AgentError> {
+        self.share_secrets();
         self.agent.0.store.save_secrets(|| self.standing.lock().secrets.clone()).await
     }
 }

@@ -116,8 +116,8 @@ pub(super) fn router(agent: &Agent, outbox: Arc<Outbox>) -> Router {
         .into_iter()
         .fold(Router::new(), route)
         .route("/v1/health/state/{state}", get(checks))
-        .route("/v1/catalog/node/{name}", of_node("catalog"))
-        .route("/v1/health/node/{name}", of_node("health"))
+        .route("/v1/catalog/node/{*name}", of_node("catalog"))
+        .route("/v1/health/node/{*name}", of_node("health"))
         .with_state(relay)
 }
 

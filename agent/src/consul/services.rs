@@ -7,16 +7,14 @@ use axum::{Extension, Router};
 use bytes::Bytes;
 use http::{StatusCode, Uri};
 use roster_client::{Error, Health, HealthStatus};
+use roster_registry::access::{Grants, Level};
 
 use super::messages::{self, Fields, passes};
-use super::{Refusal, bad_request, detached, parameter, unknown};
+use super::{Refusal, bad_request, detached, forbidden, parameter, unknown};
 use crate::connections::Caller;
-use crate::host::{Host, Origin};
+use crate::host::{Host, Limits, Origin};
 use crate::store::STATE;
 use crate::{Agent, Check, Service};
-
-/// Maximum number of services of one agent.
-const SERVICES_MAX: usize = 10_000;
 
 pub(super) fn router(agent: &Agent) -> Router {
     Router::new()
@@ -70,11 +68,17 @@ fn put_service(host: &mut Host, service: Service) -> Result<(), Refusal> {
             return Err(bad_request(format!("the check {id:?} belongs to the service {owner:?}")));
         }
     }
-    if host.services.len() >= SERVICES_MAX && !host.services.contains_key(service.id()) {
-        return Err((
-            StatusCode::TOO_MANY_REQUESTS,
-            format!("an agent has at most {SERVICES_MAX} services\n"),
-        ));
+    let Limits { services, checks, .. } = host.limits;
+    let others = || host.services.values().filter(|it| it.service.id() != service.id());
+    let other_checks: usize = others().map(|it| it.monitors.len()).sum();
+    for (what, count, limit) in [
+        ("services", others().count() + 1, services),
+        ("checks", other_checks + service.checks.len(), checks),
+    ] {
+        if count > limit {
+            let why = format!("this agent takes at most {limit} {what}; deregister some first\n");
+            return Err((StatusCode::TOO_MANY_REQUESTS, why));
+        }
     }
     host.put(Origin::Port, service);
     Ok(())
@@ -90,6 +94,7 @@ async fn settle(agent: &Agent, id: &str) -> Result<Option<Error>, Refusal> {
 async fn register(
     State(agent): State<Agent>,
     Extension(caller): Extension<Caller>,
+    grants: Option<Extension<Grants>>,
     uri: Uri,
     body: Bytes,
 ) -> Result<(), Refusal> {
@@ -99,6 +104,12 @@ async fn register(
     let id = service.id().to_owned();
     let replaces_checks =
         parameter(&uri, "replace-existing-checks").is_some_and(|it| it != "false");
+    // Its checks would run before the cluster has refused it.
+    if let Some(Extension(grants)) = grants {
+        let refused = |why| forbidden(format!("the token may not register the service: {why}"));
+        grants.require(Level::Join, &service.name).map_err(refused)?;
+    }
+    let turn = agent.0.changes.take(id.clone()).await;
     let before = agent.change(|host| {
         let before = changeable(host, &id)?;
         // As in Consul, a check stays unless the new registration has one with its id.
@@ -108,7 +119,11 @@ async fn register(
         service.checks.extend(kept);
         put_service(host, service).map(|()| before)
     })?;
-    detached(&agent.clone(), async move { keep_or_undo(&agent, &id, before).await }).await
+    detached(&agent.clone(), async move {
+        let _turn = turn;
+        keep_or_undo(&agent, &id, before).await
+    })
+    .await
 }
 
 /// Stores a registration, or goes back to what was `before` it if the cluster refuses it.
@@ -123,6 +138,7 @@ async fn keep_or_undo(agent: &Agent, id: &str, before: Option<Service>) -> Resul
 }
 
 async fn deregister(State(agent): State<Agent>, Path(id): Path<String>) -> Result<(), Refusal> {
+    let _turn = agent.0.changes.take(id.clone()).await;
     agent.change(|host| changeable(host, &id).map(|_| drop(host.services.remove(&id))))?;
     settle(&agent, &id).await.map(drop)
 }
@@ -151,6 +167,7 @@ async fn register_check(
 ) -> Result<(), Refusal> {
     let (id, check) =
         Fields::parse(&body).and_then(messages::check_of_service).map_err(bad_request)?;
+    let _turn = agent.0.changes.take(id.clone()).await;
     agent.change(|host| {
         let mut service = changeable(host, &id)?.ok_or_else(|| unknown("service", &id))?;
         service.checks.retain(|old| old.id != check.id);

@@ -45,8 +45,14 @@ async fn services(
     uri: Uri,
 ) -> Result<Json<Map<String, Value>>, Refusal> {
     refuse_filter(&uri)?;
-    let host = agent.0.host.lock();
-    Ok(Json(host.services.iter().map(|(id, it)| (id.clone(), service_view(&it.service))).collect()))
+    // VictoriaMetrics skips a service without the datacentre that it has from `agent/self`.
+    let datacenter = agent.0.cache.datacenter_at_once();
+    let entry = |(id, entry): (&String, &Entry)| {
+        let mut view = service_view(&entry.service);
+        datacenter.iter().for_each(|name| view["Datacenter"] = name.as_str().into());
+        (id.clone(), view)
+    };
+    Ok(Json(agent.0.host.lock().services.iter().map(entry).collect()))
 }
 
 /// With `?hash=`, it blocks while the service has that hash.

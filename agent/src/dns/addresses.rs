@@ -1,7 +1,7 @@
 //! The addresses that no watch follows: those of hosts, and of the host names that instances have. They are
 //! looked up when somebody asks, and kept for some seconds.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -38,8 +38,9 @@ const PAUSE_AFTER_MISS: Duration = Duration::from_millis(400);
 /// Maximum number of names that are kept. The oldest is dropped.
 const NAMES_MAX: usize = 10_000;
 
-/// Maximum number of names whose failure is in the log, and not repeated there.
-const LOGGED_MAX: usize = 100;
+/// Time for which the last addresses of a name outlast failures of the system's resolver. Its errors do not
+/// tell whether the name has gone.
+const OUTLAST_RESOLVER: Duration = Duration::from_secs(5 * 60);
 
 /// The addresses of a name; none if there is no such name.
 pub(super) type Found = Arc<[Host]>;
@@ -49,60 +50,69 @@ type LookUp = dyn Fn(String) -> BoxFuture<'static, Result<Found, Unknown>> + Sen
 pub(super) struct Addresses {
     agent: Agent,
     look_up: Box<LookUp>,
+    /// Time of failures after which a name counts as absent; `None` for never.
+    absent_after: Option<Duration>,
     turns: Semaphore,
     state: Mutex<State>,
 }
 
 #[derive(Default)]
 struct State {
-    /// With the time until which they are believed.
-    known: BTreeMap<String, (Instant, Found)>,
+    known: BTreeMap<String, Known>,
     /// The beginning of each look-up, and what tells of its end.
     pending: BTreeMap<String, (Instant, CancellationToken)>,
+}
+
+struct Known {
+    found: Found,
+    believed_until: Instant,
+    failing_since: Option<Instant>,
 }
 
 impl Addresses {
     /// Finds names with the resolver of the system.
     pub fn of_names(agent: &Agent) -> Arc<Self> {
-        let look_up = async |name: String, logged: Arc<Mutex<BTreeSet<String>>>| {
+        let look_up = async |name| {
             let found = roster_world::look_up(format!("{name}:0")).await;
-            let mut logged = logged.lock();
-            match &found {
-                Ok(_) => drop(logged.remove(&name)),
-                Err(why) if logged.len() < LOGGED_MAX && logged.insert(name.clone()) => {
-                    tracing::warn!("DNS has no address to add to the CNAME for {name}: {why}");
-                }
-                Err(_) => {}
-            }
-            Ok(found.iter().flatten().map(|address| Host::Ip(address.ip())).collect())
+            let found = found.map_err(|why| Unknown::Unreachable(why.to_string()))?;
+            Ok(found.iter().map(|address| Host::Ip(address.ip())).collect())
         };
-        let logged = Arc::<Mutex<BTreeSet<String>>>::default();
-        Self::new(agent, Box::new(move |name| look_up(name, logged.clone()).boxed()))
+        Self::new(agent, Box::new(move |name| look_up(name).boxed()), Some(OUTLAST_RESOLVER))
     }
 
     /// Finds hosts at the nodes.
     pub fn of_hosts(agent: &Agent, settings: Settings) -> Arc<Self> {
         let (client, settings) = (agent.0.client.retrying_for(TIMEOUT), Arc::new(settings));
-        Self::new(agent, Box::new(move |name| host(client.clone(), settings.clone(), name).boxed()))
+        Self::new(
+            agent,
+            Box::new(move |name| host(client.clone(), settings.clone(), name).boxed()),
+            None,
+        )
     }
 
-    fn new(agent: &Agent, look_up: Box<LookUp>) -> Arc<Self> {
+    fn new(agent: &Agent, look_up: Box<LookUp>, absent_after: Option<Duration>) -> Arc<Self> {
         let turns = Semaphore::new(RUNNING_MAX);
-        Arc::new(Self { agent: agent.clone(), look_up, turns, state: Mutex::default() })
+        Arc::new(Self {
+            agent: agent.clone(),
+            look_up,
+            absent_after,
+            turns,
+            state: Mutex::default(),
+        })
     }
 
     /// Returns the addresses of a name in lower case, if that takes no look-up.
     pub fn at_once(&self, name: &str) -> Option<Found> {
         let state = self.state.lock();
-        let (until, found) = state.known.get(name)?;
-        (Instant::now() < *until).then(|| found.clone())
+        let known = state.known.get(name)?;
+        (Instant::now() < known.believed_until).then(|| known.found.clone())
     }
 
     /// Looks a name up. If that fails, returns its last addresses; `None` if there are none.
     pub async fn get(self: &Arc<Self>, name: &str) -> Option<Found> {
         let last = || {
             let state = self.state.lock();
-            state.known.get(name).map(|(_, found)| found.clone()).filter(|it| !it.is_empty())
+            state.known.get(name).map(|it| it.found.clone()).filter(|it| !it.is_empty())
         };
         if let Some((began, ended)) = self.begin(name) {
             let wait = if last().is_some() { REFRESH_WAIT } else { TIMEOUT };
@@ -124,32 +134,41 @@ impl Addresses {
     async fn run(self: Arc<Self>, name: String) {
         let in_turn = async { (self.turns.acquire().await, (self.look_up)(name.clone()).await) };
         let (turn, result) = timeout(TIMEOUT, in_turn).await.ok().unzip();
-        let is_miss = !matches!(&result, Some(Ok(found)) if !found.is_empty());
-        self.state.lock().end(name, result);
+        let late = || Err(Unknown::Unreachable(format!("no answer within {TIMEOUT:?}")));
+        let result = result.unwrap_or_else(late);
+        let is_miss = !result.as_ref().is_ok_and(|found| !found.is_empty());
+        self.end(name, result);
         if is_miss {
             sleep(PAUSE_AFTER_MISS).await;
         }
         drop(turn);
     }
-}
 
-impl State {
-    /// Takes the result of a look-up; `None` if it was late.
-    fn end(&mut self, name: String, result: Option<Result<Found, Unknown>>) {
-        let last = self.known.remove(&name).map(|(_, found)| found).filter(|it| !it.is_empty());
-        let found = match result {
-            Some(Ok(found)) => Some(found),
-            Some(Err(Unknown::Refused(_))) => None,
-            Some(Err(Unknown::Unreachable(_))) | None => last,
+    fn end(&self, name: String, result: Result<Found, Unknown>) {
+        let (mut state, now) = (self.state.lock(), Instant::now());
+        state.pending.remove(&name).into_iter().for_each(|(_, ended)| ended.cancel());
+        let (last, failing_since) =
+            state.known.remove(&name).map(|it| (it.found, it.failing_since)).unzip();
+        let (last, failing_since) = (last.filter(|it| !it.is_empty()), failing_since.flatten());
+        let (found, failing_since) = match (result, self.absent_after) {
+            (Ok(found), _) => (Some(found), None),
+            (Err(Unknown::Refused(_)), _) => (None, None),
+            (Err(Unknown::Unreachable(_)), None) => (last, None),
+            (Err(Unknown::Unreachable(why)), Some(absent_after)) => {
+                let since = failing_since.unwrap_or_else(|| {
+                    tracing::warn!("cannot look up {name}, the target of a CNAME: {why}");
+                    now
+                });
+                (Some(last.filter(|_| now < since + absent_after).unwrap_or_default()), Some(since))
+            }
         };
-        self.pending.remove(&name).into_iter().for_each(|(_, ended)| ended.cancel());
         let Some(found) = found else { return };
-        if self.known.len() >= NAMES_MAX {
-            let oldest = self.known.iter().min_by_key(|(_, (until, _))| *until);
-            oldest.map(|(name, _)| name.clone()).and_then(|name| self.known.remove(&name));
+        if state.known.len() >= NAMES_MAX {
+            let oldest = state.known.iter().min_by_key(|(_, it)| it.believed_until);
+            oldest.map(|(name, _)| name.clone()).and_then(|name| state.known.remove(&name));
         }
-        let believed_for = if found.is_empty() { ABSENT_FOR } else { FOUND_FOR };
-        self.known.insert(name, (Instant::now() + believed_for, found));
+        let believed_until = now + if found.is_empty() { ABSENT_FOR } else { FOUND_FOR };
+        state.known.insert(name, Known { found, believed_until, failing_since });
     }
 }
 

@@ -4,9 +4,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use hickory_proto::rr::Name;
 use hickory_proto::rr::RecordType::{self, A, AAAA, SRV};
+use roster_wire::app::dns_label;
 use roster_wire::consul::datacenter_name;
-
-use crate::service::is_host_name;
 
 /// What a name stands for. Its texts are in lower case.
 pub(super) enum Node {
@@ -43,7 +42,9 @@ impl Node {
             [] if datacenter.is_none() => Self::Apex,
             [] | ["service" | "addr" | "node" | "_tcp"] | ["_tcp", "service"] => Self::Empty,
             [hex, "addr"] => Self::Address(address_of(hex)?),
-            [host @ .., "node"] => Self::Host(Some(host.join(".")).filter(|it| is_host_name(it))?),
+            [host @ .., "node"] if host.iter().all(|it| dns_label(it).is_some()) => {
+                Self::Host(host.join("."))
+            }
             [label, "service"] => app(label, None, &[A, AAAA, SRV]),
             [label, tag] | [label, tag, "service"]
                 if label.starts_with('_') && tag.starts_with('_') =>

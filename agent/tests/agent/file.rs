@@ -54,11 +54,36 @@ fn a_wrong_file_names_the_line() {
         ("\n[[service]]\nname = 'b'\nweight = 0", "6: weight must be 1 to 1024"),
         ("\n[[service]]\nport = 80", "6: missing field `name`"),
         ("[[service]", "5: "),
+        ("avoids_loopback = true", "5: unknown field `avoids_loopback`"),
+        ("[service.consul]", "5: unknown field `consul`"),
     ] {
         fs::write(&path, format!("{good}{more}")).expect("it is written");
         let error = read(&[&path]).expect_err(more).to_string();
         assert!(error.contains(&format!("agent.toml:{expected}")), "{more}: {error}");
     }
+}
+
+#[test]
+fn several_paths_add_up_and_consuls_own_settings_may_have_any_form() {
+    let settings =
+        "dns_config {\n service_ttl { \"*\" = \"5s\" }\n}\nenable_script_checks = true\n";
+    let service =
+        "service {\n name = \"a\"\n enable_tag_override = true\n weights { warning = 1 }\n}";
+    let one = folder(&[("consul.hcl", settings), ("a.hcl", service)]);
+    let other = folder(&[("b", "[[service]]\nname = 'b'")]);
+    let read = read(&[one.path(), &other.path().join("b")]).expect("they are valid");
+    assert_eq!(Vec::from_iter(read.services.iter().map(|it| it.id())), ["a", "b"]);
+    let listed = [
+        "a.hcl:3: `enable_tag_override`",
+        "a.hcl:4: the weight `warning`",
+        "consul.hcl:1: this file",
+    ];
+    assert!(
+        listed.iter().enumerate().all(|(at, it)| read.without_effect[at].contains(it)),
+        "{read:?}"
+    );
+    let mixed = format!("{settings}Services {{ name = \"a\" }}");
+    assert!(error_of("consul.hcl", &mixed).starts_with("consul.hcl:2: "));
 }
 
 #[test]
@@ -172,6 +197,7 @@ fn a_form_that_only_hcl_1_has_is_answered_with_what_to_write() {
         (r#"tags = ["${a\tb}"]"#, "3: `${…}` has a backslash or a quote"),
         (r#"tags = ["${a", "b}"]"#, "3: `${…}` has a backslash or a quote"),
         ("tags = [<<E\na\nE]", "3: the end of this heredoc needs a line of its own"),
+        ("connect { sidecar_service {} }", "3: give each attribute, each block and the `}`"),
         ("check {", "4: the file ends before the `}`"),
         ("port = 089", "3: a number that begins with 0 is octal"),
         ("port = 40 + 40", "3: write a text in quotes, a number"),

@@ -212,6 +212,20 @@ impl AgentCommand {
             ports.extend(self.dns.iter().map(|address| (*address, Port::Dns(zone.clone()))));
         }
         ports.extend(self.metrics_listen.map(|address| (address, Port::Metrics)));
+        // With --wait-for-ports, the agent would wait for itself.
+        for (place, (one, _)) in ports.iter().enumerate().filter(|(_, (it, _))| it.port() != 0) {
+            let covers = |a: &SocketAddr, b: &SocketAddr| {
+                a.port() == b.port()
+                    && (a == b || a.ip().is_unspecified() && a.is_ipv6() >= b.is_ipv6())
+            };
+            if let Some((other, _)) =
+                ports[..place].iter().find(|(it, _)| covers(it, one) || covers(one, it))
+            {
+                return Err(AgentError::Invalid(format!(
+                    "{other} and {one} are the same port; give only one"
+                )));
+            }
+        }
         Ok(ports)
     }
 

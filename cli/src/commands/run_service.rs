@@ -155,6 +155,13 @@ impl CheckOptions {
 
 impl RunService {
     pub async fn run(self) -> Result<(), CommandError> {
+        let (given, checks) = (&self.checks, self.checks.checks());
+        let names_files = given.check_ca_file.is_some() || given.check_cert_file.is_some();
+        if names_files && checks.iter().all(|it| it.http.is_none() && !it.tls) {
+            return Err(CommandError::usage(
+                "--check-ca-file and --check-cert-file need a --check with https:// or grpcs://",
+            ));
+        }
         let id = self.id.clone().unwrap_or_else(|| format!("{}-{}", self.app, self.port));
         let service = Service {
             name: self.app.clone(),
@@ -164,7 +171,7 @@ impl RunService {
             weight: self.weight,
             metadata: self.metadata.iter().cloned().collect(),
             tags: self.tags.clone(),
-            checks: self.checks.checks(),
+            checks,
             ..Service::default()
         };
         service.validate().map_err(CommandError::Usage)?;

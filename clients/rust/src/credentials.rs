@@ -4,7 +4,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use arc_swap::ArcSwapOption;
+use arc_swap::{ArcSwap, ArcSwapOption};
 use http::HeaderValue;
 use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::pki_types::CertificateDer;
@@ -80,22 +80,24 @@ fn is_token(path: &Path) -> bool {
 pub(super) struct Authorization {
     token: Option<Token>,
     header: ArcSwapOption<HeaderValue>,
+    /// What is tried when a node refuses `header`.
+    spares: ArcSwap<Vec<HeaderValue>>,
 }
 
 impl Authorization {
     pub fn new(token: Option<Token>) -> Result<Self, Error> {
         let header = token.as_ref().map(Token::header).transpose()?;
-        Ok(Self { token, header: ArcSwapOption::from_pointee(header) })
+        Ok(Self { token, header: ArcSwapOption::from_pointee(header), spares: ArcSwap::default() })
     }
 
     pub fn header(&self) -> Option<HeaderValue> {
         self.header.load().as_deref().cloned()
     }
 
-    pub fn replace(&self, token: &Token) -> Result<(), Error> {
+    pub fn set_spares(&self, tokens: &[Token]) -> Result<(), Error> {
         // A client without a token may have learned addresses to which none must go.
         self.token.as_ref().ok_or_else(|| Error::Invalid("the client has no token".into()))?;
-        self.header.store(Some(Arc::new(token.header()?)));
+        self.spares.store(Arc::new(tokens.iter().map(Token::header).collect::<Result<_, _>>()?));
         Ok(())
     }
 
@@ -108,6 +110,9 @@ impl Authorization {
             && let Ok(header) = token.header()
         {
             self.header.store(Some(Arc::new(header)));
+        }
+        if let Some(spare) = self.spares.load().iter().rfind(|spare| Some(*spare) != sent) {
+            self.header.store(Some(Arc::new(spare.clone())));
         }
         self.header.load().as_deref() != sent
     }

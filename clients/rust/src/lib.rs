@@ -274,12 +274,13 @@ impl Client {
         Ok(client)
     }
 
-    /// Lets this client and its clones send another secret of their token from now on.
+    /// Names the secrets that its token has during a rotation. When a node refuses the one in use, this
+    /// client and its clones change to the last of the others.
     ///
     /// # Errors
-    /// [`Error::Invalid`] if the client has no token, or the new one cannot be used.
-    pub fn replace_token(&self, token: &Token) -> Result<(), Error> {
-        self.authorization.replace(token)
+    /// [`Error::Invalid`] if the client has no token, or one of these cannot be used.
+    pub fn set_secrets(&self, secrets: &[Token]) -> Result<(), Error> {
+        self.authorization.set_spares(secrets)
     }
 
     /// Returns the time limits of a call that may be retried on other nodes.

@@ -84,14 +84,14 @@ impl<'a> Node<'a> {
         let is_it = |other: &str| other.eq_ignore_ascii_case(name.as_str());
         let in_other_case = || catalog.hosts_after(None).find(|it| is_it(it.as_str()));
         let name = catalog.known_host(name).ok().map(|()| name).or_else(in_other_case);
-        if let Some((name, host)) = name.and_then(|it| Some((it, host(catalog, apps, it)?))) {
+        if let Some(name) = name {
             let services = catalog.instances_on(name).filter_map(|key| {
                 let (name, app) = catalog.app_entry(&key.app).filter(|_| apps.covers(&key.app))?;
                 let (id, instance) = app.instances.get_key_value(&key.id)?;
                 cluster.service((name, id), instance)
             });
             return Self {
-                host: Some(host),
+                host: host(catalog, apps, name),
                 services: services.filter(|it| is_it(it.node)).collect(),
                 datacenter,
             };
@@ -101,6 +101,8 @@ impl<'a> Node<'a> {
             let _ = timer.maybe_yield().await;
             services.extend(cluster.services_of(name, app).filter(|it| is_it(it.node)));
         }
+        // The oldest tells the address, so that no newcomer can take a name in DNS.
+        services.sort_by_key(|it| it.member.instance.incarnation);
         Self { host: None, services, datacenter }
     }
 

@@ -162,7 +162,7 @@ fn explain(text: &str, error: &Error) -> At<String> {
             "a key in a block can have no quotes or dots; remove them, or write the block as \
              `NAME = { … }` with such keys in quotes"
         }
-        Some(next) if is_word(next) || message.contains("newline") => {
+        Some(next) if is_word(next) || next == '{' || message.contains("newline") => {
             "give each attribute, each block and the `}` of a block a line of its own"
         }
         _ => return (at, message.into()),

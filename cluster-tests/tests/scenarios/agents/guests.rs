@@ -6,10 +6,11 @@ use cluster_tests::client::Client;
 use cluster_tests::cluster::Cluster;
 use cluster_tests::wait::until;
 use cluster_tests::{apply, simulated};
+use futures::future::join_all;
 use reqwest::Method;
 use serde_json::{Value, json};
 use simulator::network::address;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::{Host, RECOVERS_WITHIN, lasting, node_with_tokens, put_secret, status, until_listed};
 use crate::three_nodes;
@@ -141,7 +142,13 @@ async fn a_rotation_keeps_the_services_and_locks_out_the_old_secret_even_in_a_bl
         sleep(Duration::from_secs(1)).await;
         let new = team(&cluster, &port, "B", "10s").await;
         assert_eq!(services(&new).await, Ok(vec!["pay".into()]));
-        sleep(Duration::from_secs(10) + NOTICES_WITHIN).await;
+        // Whichever secret came last, the callers with the valid one notice nothing.
+        let until = Instant::now() + Duration::from_secs(10) + NOTICES_WITHIN;
+        while Instant::now() < until {
+            drop(services(&old).await);
+            new.at(0).get(&format!("{path}?consistent")).await.expect("a list");
+            sleep(Duration::from_millis(200)).await;
+        }
         assert_eq!(services(&old).await, Err(403));
         new.at(0).put("/v1/agent/check/fail/service:pay", &()).await.expect("it is taken");
     };
@@ -173,4 +180,36 @@ async fn the_services_of_a_revoked_token_do_not_return_with_a_new_one_of_its_nam
     .await;
     assert_eq!(host.metric("services{health=\"healthy\"}").await, 0);
     assert_eq!(status(new.at(0).put("/v1/agent/check/pass/service:pay", &Value::Null).await), 403);
+}
+
+#[apply(simulated)]
+async fn the_services_of_a_token_return_to_a_cluster_that_was_empty_for_a_while() {
+    let mut cluster = secured().await;
+    let (_host, port) = start(&cluster).await;
+    assert_eq!(register(&team(&cluster, &port, "A", "0s").await, "pay").await, 200);
+    cluster.kill_all();
+    cluster.wipe(1);
+    cluster.start_all();
+    sleep(RECOVERS_WITHIN).await;
+    team(&cluster, &port, "A", "0s").await;
+    until_listed(&cluster, RECOVERS_WITHIN, &["pay@host-1 up"]).await;
+}
+
+#[apply(simulated)]
+async fn a_token_gets_no_more_services_and_checks_than_its_quota_and_the_agent_allow() {
+    let cluster = secured().await;
+    let (_host, port) = start(&cluster).await;
+    let small = json!({"grants": ["join *"], "quotas": {"objects": 3}});
+    let small = port.with_token(Some(put_secret(&cluster, "small", "A", small).await));
+    assert_eq!(register(&small, "pay").await, 200);
+    assert_eq!(join_all((0..3).map(|_| register(&small, "more"))).await, [403; 3]);
+    assert_eq!(services(&small).await, Ok(vec!["pay".into()]));
+
+    let (caller, mut statuses) = (team(&cluster, &port, "A", "0s").await, Vec::new());
+    for id in 0..33 {
+        let body =
+            json!({"Name": "pay", "ID": id.to_string(), "Checks": vec![json!({"TTL": "1h"}); 32]});
+        statuses.push(status(caller.at(0).put("/v1/agent/service/register", &body).await));
+    }
+    assert_eq!((statuses[0], statuses[32]), (200, 429));
 }

@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use cluster_tests::{apply, simulated};
 use futures::future::join_all;
+use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
-use super::{Host, node_with_tokens, put_secret, settings, status, until_listed};
+use super::{Host, dns, node_with_tokens, put_secret, settings, status, until_listed};
 use crate::three_nodes;
 
 impl Host {
@@ -41,7 +42,8 @@ async fn an_outside_service_is_found_at_once_and_outlasts_its_agent() {
     let host = Host::start(&cluster, 1).await;
     let mut body = on_rds("10.0.0.9", json!({"Service": "pay", "Port": 80, "Tags": ["primary"]}));
     body["NodeMeta"] = json!({"external-node": "true"});
-    assert_eq!(host.catalog("register", body).await, 200);
+    // py-consul repeats the metadata in the query.
+    assert_eq!(host.catalog("register?node-meta=external-node:true", body).await, 200);
     assert_eq!(host.passing().await[0]["Node"]["Meta"]["external-node"], "true");
     assert_eq!(host.resolve("primary.pay").await, "10.0.0.9");
 
@@ -143,6 +145,23 @@ async fn checks_that_several_agents_add_at_once_are_all_kept() {
 }
 
 #[apply(simulated)]
+async fn a_service_gets_the_check_that_its_node_gets_at_the_same_time() {
+    let cluster = three_nodes().start().await;
+    let (one, two) = (Host::start(&cluster, 1).await, Host::start(&cluster, 2).await);
+    let add = |id: usize| on_rds("10.0.0.9", json!({"Service": "db", "ID": id.to_string()}));
+    assert_eq!(join_all((0..32).map(|id| one.catalog("register", add(id)))).await, [200; 32]);
+    for (id, status) in (32..40).zip(["critical", "passing"].into_iter().cycle()) {
+        let check = json!({"Node": "rds", "SkipNodeUpdate": true, "Check": {"Name": "ping", "Status": status}});
+        assert_eq!(
+            tokio::join!(one.catalog("register", check), two.catalog("register", add(id))),
+            (200, 200)
+        );
+        let services = one.outside().await;
+        assert!(services.iter().all(|it| it.ends_with(status)), "{services:?}");
+    }
+}
+
+#[apply(simulated)]
 async fn a_token_neither_changes_nor_inherits_what_another_team_has_on_a_node() {
     let cluster = node_with_tokens().await;
     let team = async |app: &str, number| {
@@ -161,6 +180,9 @@ async fn a_token_neither_changes_nor_inherits_what_another_team_has_on_a_node() 
     assert_eq!(one.catalog("register", modest).await, 403);
     assert_eq!(one.catalog("deregister", json!({"Node": "rds", "ServiceID": "db"})).await, 403);
     assert_eq!(one.outside().await, ["cart 10.0.0.6 critical", "db 10.0.0.9 passing"]);
+    assert_eq!(one.catalog("deregister", json!({"Node": "rds"})).await, 200);
+    assert_eq!(one.catalog("register", on_rds("10.0.0.6", json!({"Service": "cart"}))).await, 200);
+    assert_eq!(dns::ask(&other.zone, "rds.node.roster", RecordType::A).await, "10.0.0.9");
     assert_eq!(one.catalog("deregister", json!({"Node": "rds"})).await, 200);
     assert_eq!(one.outside().await, ["db 10.0.0.9 passing"]);
 }
