@@ -44,24 +44,24 @@ type Refusal = (StatusCode, String);
 /// The API of an agent, for any number of ports. An agent has at most one.
 pub struct Server {
     agent: Agent,
-    commons: Commons,
+    resources: Resources,
     for_host: OnceLock<Router>,
     for_guests: OnceLock<Router>,
 }
 
 /// What all callers share.
 #[derive(Clone)]
-struct Commons {
+struct Resources {
     turns: Arc<Turns>,
     outbox: Arc<Outbox>,
 }
 
 impl Server {
     pub fn new(agent: &Agent) -> Self {
-        let commons = Commons { turns: Arc::new(Turns::new()), outbox: Arc::default() };
+        let resources = Resources { turns: Arc::new(Turns::new()), outbox: Arc::default() };
         Self {
             agent: agent.clone(),
-            commons,
+            resources,
             for_host: OnceLock::new(),
             for_guests: OnceLock::new(),
         }
@@ -76,7 +76,7 @@ impl Server {
         if !address.ip().is_loopback() {
             return self.listen_with_tokens(address);
         }
-        let for_host = || router(&self.agent, &self.commons).layer(from_fn(refuse_pages));
+        let for_host = || router(&self.agent, &self.resources).layer(from_fn(refuse_pages));
         self.open(address, self.for_host.get_or_init(for_host), |client| client.is_loopback())
     }
 
@@ -85,7 +85,7 @@ impl Server {
     /// # Errors
     /// The port is not available.
     pub fn listen_with_tokens(&self, address: SocketAddr) -> Result<SocketAddr, AgentError> {
-        let for_guests = || guests::router(&self.agent, self.commons.clone());
+        let for_guests = || guests::router(&self.agent, self.resources.clone());
         self.open(address, self.for_guests.get_or_init(for_guests), |_| true)
     }
 
@@ -110,7 +110,7 @@ impl Server {
     }
 }
 
-fn router(agent: &Agent, Commons { turns, outbox }: &Commons) -> Router {
+fn router(agent: &Agent, Resources { turns, outbox }: &Resources) -> Router {
     let reads = reads::router(agent, turns.clone(), outbox.clone());
     let turns = turns.clone();
     let in_turn = from_fn(move |request: Request, next: Next| {

@@ -25,7 +25,7 @@ use roster_wire::token::PREFIX;
 use sha2::{Digest, Sha256};
 use tokio::time::{Instant, sleep};
 
-use super::{Commons, Refusal, detached, failed, forbidden, identify, parameter};
+use super::{Refusal, Resources, detached, failed, forbidden, identify, parameter};
 use crate::connections::{Caller, TurnsBy};
 use crate::host::Limits;
 use crate::store::{Stored, secrets_in};
@@ -40,8 +40,8 @@ const VERIFY_EVERY: Duration = Duration::from_secs(5);
 /// Time without a request after which a guest without services ends. Longer than any blocking query.
 const IDLE_MAX: Duration = Duration::from_secs(15 * 60);
 
-/// Time for which the services of a token are remembered after the nodes have refused it. They may be
-/// empty by mistake, until a backup is restored.
+/// Time for which the services of a token are remembered after the nodes have refused it. The cluster
+/// may be empty by mistake, until a backup is restored.
 const SUSPENDED_MAX: Duration = Duration::from_secs(60 * 60);
 
 /// The pause after a wrong token, in which no other new one from that address goes to the nodes.
@@ -52,13 +52,13 @@ const GUESTS_MAX: usize = 256;
 const NO_TOKEN: &str = "at this address, send a token of Roster (rst_…) as X-Consul-Token; `roster token create` makes one";
 
 /// Admits and dismisses the guests of an agent.
-pub(super) struct Door {
+pub(super) struct Guests {
     host: Agent,
-    commons: Commons,
+    resources: Resources,
     /// Held while a guest is admitted or dismissed.
     changing: tokio::sync::Mutex<()>,
     /// The turns of the addresses from which new secrets come.
-    strangers: TurnsBy<IpAddr>,
+    new_secrets: TurnsBy<IpAddr>,
     suspended: Mutex<BTreeMap<TokenName, Suspended>>,
 }
 
@@ -72,10 +72,10 @@ struct Suspended {
 pub(crate) struct Guest {
     pub agent: Agent,
     router: Router,
-    standing: Mutex<Standing>,
+    access: Mutex<Access>,
 }
 
-struct Standing {
+struct Access {
     /// The whole texts of the token that its callers have shown and no node has refused since.
     secrets: Vec<String>,
     last_refused: String,
@@ -86,25 +86,26 @@ struct Standing {
 
 /// Returns the routes of a port at which every request needs a token, and starts the guests that the data
 /// folder has.
-pub(super) fn router(host: &Agent, commons: Commons) -> Router {
-    let ((changing, suspended), strangers) = (Default::default(), TurnsBy::new());
-    let door = Arc::new(Door { host: host.clone(), commons, changing, strangers, suspended });
-    door.resume();
-    host.0.tasks.spawn(door.clone().run());
-    Router::new().fallback(serve).with_state(door)
+pub(super) fn router(host: &Agent, resources: Resources) -> Router {
+    let ((changing, suspended), new_secrets) = (Default::default(), TurnsBy::new());
+    let guests =
+        Arc::new(Guests { host: host.clone(), resources, changing, new_secrets, suspended });
+    guests.resume();
+    host.0.tasks.spawn(guests.clone().run());
+    Router::new().fallback(serve).with_state(guests)
 }
 
 async fn serve(
-    State(door): State<Arc<Door>>,
+    State(guests): State<Arc<Guests>>,
     Extension(Caller(from)): Extension<Caller>,
     mut request: Request,
 ) -> Result<Response, Refusal> {
     let (name, secret) = token(&request).ok_or_else(|| forbidden(NO_TOKEN))?;
-    let guest = match door.guest_with(&name, &secret) {
+    let guest = match guests.guest_with(&name, &secret) {
         Some(guest) => guest,
-        None => door.meet(from, name, secret.clone()).await?,
+        None => guests.authenticate(from, name, secret.clone()).await?,
     };
-    if let Some(grants) = guest.standing.lock().grants.clone() {
+    if let Some(grants) = guest.access.lock().grants.clone() {
         request.extensions_mut().insert(grants);
     }
     let answer = TowerToHyperService::new(guest.router.clone()).call(request);
@@ -125,7 +126,7 @@ fn token(request: &Request) -> Option<(TokenName, String)> {
     Some((name.parse().ok()?, text.into()))
 }
 
-impl Door {
+impl Guests {
     fn guest(&self, name: &TokenName) -> Option<Arc<Guest>> {
         self.host.0.guests.lock().get(name).cloned()
     }
@@ -139,13 +140,13 @@ impl Door {
     }
 
     /// Asks the nodes about a new secret, and returns its guest.
-    async fn meet(
+    async fn authenticate(
         self: Arc<Self>,
         from: IpAddr,
         name: TokenName,
         secret: String,
     ) -> Result<Arc<Guest>, Refusal> {
-        let turn = self.strangers.take(from).await;
+        let turn = self.new_secrets.take(from).await;
         detached(&self.host.clone(), async move {
             let _turn = turn;
             if let Some(guest) = self.guest_with(&name, &secret) {
@@ -176,10 +177,10 @@ impl Door {
 
     /// Forgets the secrets of a guest that the nodes refuse. Without an answer, they stay valid.
     async fn verify_all(&self, name: &TokenName, guest: &Guest) {
-        let secrets = guest.standing.lock().secrets.clone();
+        let secrets = guest.access.lock().secrets.clone();
         for secret in secrets {
             match self.verify(name, &secret).await {
-                Ok(grants) => guest.standing.lock().grants = Some(grants),
+                Ok(grants) => guest.access.lock().grants = Some(grants),
                 Err((StatusCode::FORBIDDEN, _)) => guest.forget(&secret).await,
                 Err(_) => {}
             }
@@ -218,12 +219,12 @@ impl Door {
             }
         };
         if !guest.accepts(&secret) {
-            guest.standing.lock().secrets.push(secret.clone());
+            guest.access.lock().secrets.push(secret.clone());
             if let Err(why) = guest.save().await {
                 guest.forget(&secret).await;
                 return Err(broken(why));
             }
-            guest.standing.lock().grants = Some(grants);
+            guest.access.lock().grants = Some(grants);
         }
         Ok(guest)
     }
@@ -243,9 +244,9 @@ impl Door {
         let client = client.map_err(|why| AgentError::Invalid(why.to_string()))?;
         let agent = Agent::start_within(Limits::of_guest(), client, settings, Vec::new())?;
         let (last_refused, used_at) = (String::new(), Instant::now());
-        let standing = Mutex::new(Standing { secrets, last_refused, grants: None, used_at });
+        let access = Mutex::new(Access { secrets, last_refused, grants: None, used_at });
         let guest =
-            Arc::new(Guest { router: super::router(&agent, &self.commons), agent, standing });
+            Arc::new(Guest { router: super::router(&agent, &self.resources), agent, access });
         guest.share_secrets();
         tracing::info!(token = name.as_str(), "serving the callers with this token");
         self.host.0.guests.lock().insert(name, guest.clone());
@@ -307,10 +308,10 @@ impl Door {
     /// Ends a guest that has no valid secret, or nothing to do.
     async fn dismiss_if_over(&self, name: &TokenName) {
         let Some(guest) = self.guest(name) else { return };
-        let why = match &*guest.standing.lock() {
-            standing if standing.secrets.is_empty() => "it is no longer valid",
-            standing
-                if standing.used_at.elapsed() > IDLE_MAX
+        let why = match &*guest.access.lock() {
+            access if access.secrets.is_empty() => "it is no longer valid",
+            access
+                if access.used_at.elapsed() > IDLE_MAX
                     && guest.agent.0.wanted.borrow().instances.is_empty() =>
             {
                 "nobody uses it"
@@ -321,7 +322,7 @@ impl Door {
         self.host.0.guests.lock().remove(name);
         let services = guest.agent.0.host.lock().to_store();
         if !services.is_empty() {
-            let (secret, since) = (guest.standing.lock().last_refused.clone(), Instant::now());
+            let (secret, since) = (guest.access.lock().last_refused.clone(), Instant::now());
             self.suspended.lock().insert(name.clone(), Suspended { secret, services, since });
         }
         guest.agent.stop().await;
@@ -346,19 +347,19 @@ impl Guest {
     /// Returns whether it knows a secret as valid, and if so notes the use. Digests are compared, so that
     /// the time tells nothing.
     fn accepts(&self, secret: &str) -> bool {
-        let (mut standing, digest) = (self.standing.lock(), Sha256::digest(secret));
-        let is_known = standing.secrets.iter().any(|known| Sha256::digest(known) == digest);
+        let (mut access, digest) = (self.access.lock(), Sha256::digest(secret));
+        let is_known = access.secrets.iter().any(|known| Sha256::digest(known) == digest);
         if is_known {
-            standing.used_at = Instant::now();
+            access.used_at = Instant::now();
         }
         is_known
     }
 
     async fn forget(&self, secret: &str) {
         {
-            let mut standing = self.standing.lock();
-            standing.secrets.retain(|known| known != secret);
-            standing.last_refused = secret.into();
+            let mut access = self.access.lock();
+            access.secrets.retain(|known| known != secret);
+            access.last_refused = secret.into();
         }
         if let Err(why) = self.save().await {
             tracing::warn!("{why}");
@@ -366,7 +367,7 @@ impl Guest {
     }
 
     fn share_secrets(&self) {
-        let secrets = Vec::from_iter(self.standing.lock().secrets.iter().cloned().map(Token::Text));
+        let secrets = Vec::from_iter(self.access.lock().secrets.iter().cloned().map(Token::Text));
         // A node has accepted each of them, so they are well formed.
         drop(self.agent.0.client.set_secrets(&secrets));
     }
@@ -374,6 +375,6 @@ impl Guest {
     /// Passes a change of the secrets on to the client and to the data folder.
     async fn save(&self) -> Result<(), AgentError> {
         self.share_secrets();
-        self.agent.0.store.save_secrets(|| self.standing.lock().secrets.clone()).await
+        self.agent.0.store.save_secrets(|| self.access.lock().secrets.clone()).await
     }
 }

@@ -252,6 +252,7 @@ fn no_file_is_too_deep_or_too_long_for_an_error() {
         ("a.toml", format!("a = {}", many("[{a="))),
         ("a.toml", format!("{}a = 1", many("a."))),
     ] {
+        let text = text.replacen('a', "service", 1);
         assert!(error_of(name, &text).starts_with(&format!("{name}:")));
     }
     let endless = read(&["/dev/zero"]).expect_err("it has no end").to_string();

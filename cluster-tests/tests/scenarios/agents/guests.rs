@@ -202,7 +202,13 @@ async fn a_token_gets_no_more_services_and_checks_than_its_quota_and_the_agent_a
     let small = json!({"grants": ["join *"], "quotas": {"objects": 3}});
     let small = port.with_token(Some(put_secret(&cluster, "small", "A", small).await));
     assert_eq!(register(&small, "pay").await, 200);
-    assert_eq!(join_all((0..3).map(|_| register(&small, "more"))).await, [403; 3]);
+    for apart in (0..10).map(Duration::from_millis) {
+        let attempt = async |place: u32| {
+            sleep(apart * place).await;
+            register(&small, "more").await
+        };
+        assert_eq!(join_all((0..3).map(attempt)).await, [403; 3]);
+    }
     assert_eq!(services(&small).await, Ok(vec!["pay".into()]));
 
     let (caller, mut statuses) = (team(&cluster, &port, "A", "0s").await, Vec::new());
