@@ -135,6 +135,8 @@ def test_gunicorn_finishes_its_calls_in_a_reload_and_behind_a_start_script(clust
         wait_until(f"gunicorn has got {signal_name}", lambda: f"Handling signal: {signal_name}" in log.read_text())
         programs.file("finish", "")
         assert call.result() == b"done"
+        # In a reload, the master takes no signal until the old worker has ended, so that one must not get the next call.
+        wait_until("its worker has ended", lambda: "Worker exiting" in log.read_text())
         log.write_text("")
 
     running = programs.start(*run(cluster), "sh", "-c", f"exec {gunicorn}")
