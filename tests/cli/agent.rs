@@ -60,6 +60,18 @@ async fn a_program_runs_without_a_cluster_but_not_with_a_wrong_check() {
 }
 
 #[tokio::test]
+async fn options_that_cannot_work_together_start_nothing() {
+    for (line, expected) in [
+        ("run pay --check=tcp://127.0.0.1:1 --check-ca-file=ca.pem -- echo ran", "need a --check"),
+        ("agent --wait-for-ports --listen=127.0.0.1:1 --metrics-listen=[::]:1", "the same port"),
+    ] {
+        let end = ended(&Vec::from_iter(line.split(' ')), "127.0.0.1:1").await;
+        assert!(end.code == Some(2) && end.error.contains(expected), "{end:?}");
+        assert!(end.out.is_empty() && !end.error.contains("this host is"), "{end:?}");
+    }
+}
+
+#[tokio::test]
 async fn an_agent_reads_its_file_again_and_keeps_the_old_one_if_the_new_one_is_wrong() {
     let (cluster, folder) = (Cluster::start(1).await, tempfile::tempdir().expect("a folder"));
     let (endpoints, file) = (cluster.endpoints(), folder.path().join("agent.toml"));

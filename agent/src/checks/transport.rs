@@ -68,11 +68,9 @@ impl Address {
             let is_here = |ip: IpAddr| ip.is_loopback() || ip.is_unspecified();
             addresses.retain(|address| !is_here(address.ip().to_canonical()));
             if addresses.is_empty() {
-                return Err(
-                    "a check from another address may not call the loopback addresses of the \
-                            agent's host; give it the address of its service"
-                        .into(),
-                );
+                let why = "a check from another address may not call the loopback addresses of the \
+                           agent's host; give it the address of its service";
+                return Err(why.into());
             }
         }
         let socket = roster_world::connect(&addresses, self.timeout).await;

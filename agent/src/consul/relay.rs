@@ -13,7 +13,7 @@ use axum::response::Response;
 use axum::routing::get;
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt, Shared, WeakShared};
-use http::{StatusCode, Uri};
+use http::Uri;
 use parking_lot::Mutex;
 use roster_client::{Call, Client, Error, path};
 use roster_wire::consul::{INDEX, KNOWN_LEADER, LAST_CONTACT, Query};
@@ -160,9 +160,7 @@ async fn read(relay: Arc<Relay>, path: &str, uri: Uri) -> Result<Response, Refus
             return Err(failed(Error::Refused(problem)));
         }
         Err(why) => {
-            let late =
-                (StatusCode::INTERNAL_SERVER_ERROR, format!("no node of Roster answers: {why}\n"));
-            let old = kept().filter(|_| !is_consistent).ok_or(late)?;
+            let old = kept().filter(|_| !is_consistent).ok_or_else(|| failed(why))?;
             if old.index == Some(index) {
                 sleep(wait.min(WAIT_WITHOUT_NODES)).await;
             }

@@ -167,6 +167,7 @@ enum Port {
 
 impl AgentCommand {
     pub async fn run(self) -> Result<(), CommandError> {
+        self.refuse_same_ports()?;
         let file::Definitions { services, without_effect } =
             file::read(&self.file).map_err(CommandError::usage)?;
         if self.validate {
@@ -198,9 +199,28 @@ impl AgentCommand {
         ended.map(drop).map_err(CommandError::failed)
     }
 
+    fn for_consul(&self) -> &[SocketAddr] {
+        if self.no_listen { &[] } else { &self.listen }
+    }
+
+    /// With --wait-for-ports, the agent would wait for itself.
+    fn refuse_same_ports(&self) -> Result<(), CommandError> {
+        let all = [self.for_consul(), &self.dns, self.metrics_listen.as_slice()].concat();
+        let covers = |a: &SocketAddr, b: &SocketAddr| {
+            a.port() == b.port()
+                && (a == b || a.ip().is_unspecified() && a.is_ipv6() >= b.is_ipv6())
+        };
+        for (place, one) in all.iter().enumerate().filter(|(_, it)| it.port() != 0) {
+            if let Some(other) = all[..place].iter().find(|it| covers(it, one) || covers(one, it)) {
+                let why = format!("{other} and {one} are the same port; give only one");
+                return Err(CommandError::Usage(why));
+            }
+        }
+        Ok(())
+    }
+
     fn ports(&self, agent: &Agent) -> Result<Vec<(SocketAddr, Port)>, AgentError> {
-        let for_consul = self.listen.iter().filter(|_| !self.no_listen);
-        let mut ports = Vec::from_iter(for_consul.map(|address| (*address, Port::Consul)));
+        let mut ports = Vec::from_iter(self.for_consul().iter().map(|it| (*it, Port::Consul)));
         if !self.dns.is_empty() {
             let settings = dns::Settings {
                 zone: self.dns_zone.clone(),
@@ -212,20 +232,6 @@ impl AgentCommand {
             ports.extend(self.dns.iter().map(|address| (*address, Port::Dns(zone.clone()))));
         }
         ports.extend(self.metrics_listen.map(|address| (address, Port::Metrics)));
-        // With --wait-for-ports, the agent would wait for itself.
-        for (place, (one, _)) in ports.iter().enumerate().filter(|(_, (it, _))| it.port() != 0) {
-            let covers = |a: &SocketAddr, b: &SocketAddr| {
-                a.port() == b.port()
-                    && (a == b || a.ip().is_unspecified() && a.is_ipv6() >= b.is_ipv6())
-            };
-            if let Some((other, _)) =
-                ports[..place].iter().find(|(it, _)| covers(it, one) || covers(one, it))
-            {
-                return Err(AgentError::Invalid(format!(
-                    "{other} and {one} are the same port; give only one"
-                )));
-            }
-        }
         Ok(ports)
     }
 

@@ -17,6 +17,23 @@ pub fn address(host: Host, port: u16) -> SocketAddr {
     (Ipv4Addr::new(127, 0, 1, host.try_into().expect("at most 256 hosts")), port).into()
 }
 
+/// Gives a name to a host. With `None`, look-ups of the name fail again.
+pub fn set_name(name: &str, host: Option<Host>) {
+    with(|simulation| match host {
+        Some(host) => simulation.network.names.insert(name.into(), host),
+        None => simulation.network.names.remove(name),
+    });
+}
+
+/// Returns the address of `HOST:PORT`.
+pub(crate) fn look_up(authority: &str) -> Option<SocketAddr> {
+    authority.parse().ok().or_else(|| {
+        let (name, port) = authority.rsplit_once(':')?;
+        let host = with(|simulation| simulation.network.names.get(name).copied())?;
+        Some(address(host, port.parse().ok()?))
+    })
+}
+
 /// A fault of a route.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Impairment {

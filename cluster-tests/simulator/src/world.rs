@@ -12,7 +12,7 @@ use roster_world::{Listener, Socket, World};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Instant;
 
-use crate::network::{Network, SocketId};
+use crate::network::{Network, SocketId, look_up};
 use crate::{Host, Process, clocks, with};
 
 pub(crate) struct SimulatedWorld {
@@ -50,8 +50,8 @@ impl World for SimulatedWorld {
     }
 
     fn look_up(&self, address: String) -> BoxFuture<'static, io::Result<Vec<SocketAddr>>> {
-        let unknown = |_| io::Error::other("the simulation has no names for its hosts");
-        Box::pin(ready(address.parse().map(|address| vec![address]).map_err(unknown)))
+        let found = look_up(&address).map(|address| vec![address]);
+        Box::pin(ready(found.ok_or_else(|| io::Error::other("no host has this name"))))
     }
 
     fn connect(&self, address: SocketAddr) -> BoxFuture<'static, io::Result<Box<dyn Socket>>> {

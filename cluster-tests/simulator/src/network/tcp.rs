@@ -163,6 +163,7 @@ pub(crate) struct Network {
     powerless: BTreeSet<Host>,
     pub(super) impairments: BTreeMap<u64, (Impairment, Routes)>,
     pub(super) traps: BTreeMap<u64, Trap>,
+    pub(super) names: BTreeMap<String, Host>,
 }
 
 /// The calls of processes.

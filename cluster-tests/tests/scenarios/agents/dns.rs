@@ -14,6 +14,7 @@ use hickory_proto::rr::RecordType::{self, A, AAAA, SRV, TXT};
 use hickory_proto::rr::{Name, RData};
 use roster_agent::dns::{Settings, Transport, Zone};
 use serde_json::{Value, json};
+use simulator::network::set_name;
 use tokio::time::sleep;
 
 use super::Host;
@@ -197,6 +198,23 @@ async fn a_host_name_is_an_alias_with_the_addresses_of_its_target() {
         query(&format!("{}.long.service.roster", vec!["t".repeat(56); 4].join(".")), A, None);
     assert!(send(&zone, &long, Transport::Udp).await.metadata.truncation);
     assert_eq!(send(&zone, &long, Transport::Tcp).await.answers.len(), 1);
+}
+
+#[apply(simulated)]
+async fn the_target_of_an_alias_keeps_its_addresses_for_five_minutes_without_a_resolver() {
+    let (_cluster, zone) = zone(vec![json!({"app": "db", "ip": "db.example"})]).await;
+    for (host, seconds, expected) in [
+        (Some(7), 0, "127.0.1.7, db.example."),
+        (Some(8), 6, "127.0.1.8, db.example."),
+        (None, 6, "127.0.1.8, db.example."),
+        (None, 290, "127.0.1.8, db.example."),
+        (None, 20, "db.example."),
+        (Some(9), 2, "127.0.1.9, db.example."),
+    ] {
+        set_name("db.example", host);
+        sleep(Duration::from_secs(seconds)).await;
+        assert_eq!(ask(&zone, "db.service.roster", A).await, expected, "after {seconds} s");
+    }
 }
 
 #[apply(simulated)]

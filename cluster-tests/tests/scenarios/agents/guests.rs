@@ -8,6 +8,7 @@ use cluster_tests::wait::until;
 use cluster_tests::{apply, simulated};
 use futures::future::join_all;
 use reqwest::Method;
+use roster_client::{Call, Token};
 use serde_json::{Value, json};
 use simulator::network::address;
 use tokio::time::{Instant, sleep};
@@ -107,6 +108,21 @@ async fn no_text_passes_for_a_token_because_the_nodes_check_none() {
     let cluster = three_nodes().nodes(1).start().await;
     let (_host, port) = start(&cluster).await;
     assert_eq!(register(&port.with_token(Some("rst_any_text".into())), "pay").await, 403);
+}
+
+#[apply(simulated)]
+async fn a_token_goes_unencrypted_to_no_node_that_the_client_of_the_host_has_learned() {
+    let mut cluster = three_nodes().start().await;
+    let host = roster_client::Client::new(&cluster.api(1).to_string()).expect("a client");
+    let ask = async |client: &roster_client::Client| {
+        client.send(Call::get("/v1/apps".into())).await.is_ok()
+    };
+    assert!(ask(&host).await);
+    sleep(RECOVERS_WITHIN).await;
+    let guest = host.with_token(Token::Text("rst_any_text".into())).expect("a client");
+    assert!(ask(&guest).await);
+    cluster.kill(1);
+    assert_eq!([ask(&host).await, ask(&guest).await], [true, false]);
 }
 
 #[apply(simulated)]
