@@ -72,12 +72,17 @@ func lease(app, id string) clientv3.LeaseID {
 }
 
 func (c *etcdConnection) put(app, id, metadata string) error {
+	value := "{" + fields(app, metadata) + "}"
+	// A lease would be a second write.
+	if app == loneApp {
+		_, err := c.Put(c.Ctx(), key(app, id), value)
+		return err
+	}
 	granted := lease(app, id)
 	request := pb.LeaseGrantRequest{ID: int64(granted), TTL: ttl(app)}
 	if _, err := c.leases.LeaseGrant(c.Ctx(), &request); err != nil {
 		return err
 	}
-	value := "{" + fields(app, metadata) + "}"
 	_, err := c.Put(c.Ctx(), key(app, id), value, clientv3.WithLease(granted))
 	return err
 }

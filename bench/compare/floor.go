@@ -1,8 +1,9 @@
 package main
 
 import (
-	"net"
+	"fmt"
 	"path/filepath"
+	"strings"
 )
 
 // floor is floor/floor.c, which gets the same requests as Roster.
@@ -13,7 +14,11 @@ func (f *floor) install(source string) error {
 	return runTool(source, "cc", "-O2", "-o", f.program, "floor/floor.c")
 }
 
-func (f *floor) command(n *node, _ []*node) ([]string, error) {
-	_, port, err := net.SplitHostPort(n.client)
-	return []string{f.program, port}, err
+func (f *floor) command(n *node, all []*node) ([]string, error) {
+	port := func(address string) string { return address[strings.LastIndex(address, ":")+1:] }
+	command := []string{f.program, port(n.client), filepath.Join(n.folder, "log"), fmt.Sprint(n.number)}
+	for _, one := range all {
+		command = append(command, port(one.peer))
+	}
+	return command, nil
 }

@@ -19,8 +19,8 @@ var (
 	source                  = flag.String("source", "", "`FOLDER` of this module; set by the script")
 	work                    = flag.String("work", "", "temporary `FOLDER`, deleted at the end; set by the script")
 	only                    = flag.String("only", "", "only these `SYSTEMS`: roster,secured,before,etcd,zookeeper,floor")
-	parts                   = flag.String("measure", "", "only these `MEASUREMENTS`: fleet,rollout,memory,loops,outages")
-	duration                = flag.Duration("duration", 5*time.Second, "of a closed loop; a rollout takes two, the fleet three")
+	parts                   = flag.String("measure", "", "only these `MEASUREMENTS`: fleet,alone,rollout,memory,loops,outages")
+	duration                = flag.Duration("duration", 5*time.Second, "of a closed loop; a rollout takes two, the fleet and lone writes three")
 	instances               = flag.Int("instances", 6000, "`NUMBER` of instances in the fleet, each with a connection")
 	program, earlierProgram string
 )
@@ -125,7 +125,7 @@ func compare() bool {
 	// before the next one begins.
 	for _, measurement := range measurements {
 		for _, one := range chosen {
-			if !isChosen(*parts, measurement.name) || one.name == "floor" && measurement.name != "fleet" {
+			if !isChosen(*parts, measurement.name) || one.name == "floor" && !measurement.hasFloor {
 				continue
 			}
 			log.Printf("%s: %s", one.name, measurement.name)

@@ -26,23 +26,22 @@ const (
 
 // measurements run in this order, each with a new cluster.
 var measurements = []struct {
-	name string
-	run  func(*cluster, figures) error
+	name     string
+	run      func(*cluster, figures) error
+	hasFloor bool
 }{
-	{"fleet", liveFleet},
-	{"rollout", rollout},
-	{"memory", memoryAndRestart},
-	{"loops", loads},
-	{"outages", outages},
+	{"fleet", liveFleet, true},
+	{"alone", loneWrites, true},
+	{"rollout", rollout, false},
+	{"memory", memoryAndRestart, false},
+	{"loops", loads, false},
+	{"outages", outages, false},
 }
 
-// memoryAndRestart measures the CPU time and memory of idle nodes. It then registers `fleet`
+// memoryAndRestart measures the memory of idle nodes. It then registers `fleet`
 // instances, and measures the memory per instance and the time that a follower needs to restart.
 func memoryAndRestart(c *cluster, f figures) error {
 	time.Sleep(settleTime)
-	before := c.cpu()
-	time.Sleep(idleTime)
-	f[idleCPU] = (c.cpu() - before) / idleTime.Seconds()
 	resident, err := c.mean(residentMemory)
 	if err != nil {
 		return err

@@ -19,9 +19,13 @@ const (
 	// openLoopWarmUp is long enough for a JVM to compile what the load runs.
 	openLoopWarmUp  = 12 * time.Second
 	rolloutWatchers = 1000
-	// rolloutEvery is the time from one registration of a rollout to the next.
-	rolloutEvery   = 10 * time.Millisecond
-	rolloutWriters = 20
+	// writeEvery is the time from one registration to the next, which takes the next of openLoopWriters connections.
+	writeEvery      = 10 * time.Millisecond
+	openLoopWriters = 21
+	// loneApp has the instances of the lone writes. floor.c knows it, too.
+	loneApp = "alone"
+	// warmUpWrites precede the lone writes, as fast as possible.
+	warmUpWrites = 20_000
 )
 
 // liveFleet runs instances that have a connection each and do nothing but send heartbeats.
@@ -81,18 +85,73 @@ func liveFleet(c *cluster, f figures) error {
 	return nil
 }
 
-// rollout registers instances of an app that many watch. The delay of an event counts from the time
-// for which its registration was scheduled.
-func rollout(c *cluster, f figures) error {
-	opened, err := openAll(c, rolloutWriters+rolloutWatchers)
+// onSchedule registers `count` instances, one every writeEvery from `begun` on. It returns the time that each
+// took in milliseconds, and the CPU time of the nodes before the one with the number `unmeasured`.
+func onSchedule(
+	c *cluster, opened []connection, app string, begun time.Time, unmeasured, count int,
+) (times []float64, cpuBefore float64, err error) {
+	times = make([]float64, count)
+	err = parallel(openLoopWriters, func(writer int) error {
+		for number := writer; number < count; number += openLoopWriters {
+			time.Sleep(time.Until(begun.Add(time.Duration(number) * writeEvery)))
+			if number == unmeasured {
+				cpuBefore = c.cpu()
+			}
+			sent := time.Now()
+			if err := opened[writer].register(app, fmt.Sprint(number)); err != nil {
+				return err
+			}
+			times[number] = time.Since(sent).Seconds() * 1000
+		}
+		return nil
+	})
+	return times, cpuBefore, err
+}
+
+// loneWrites registers instances so seldom that each finds the nodes asleep, and then leaves them idle.
+func loneWrites(c *cluster, f figures) error {
+	opened, err := openAll(c, openLoopWriters)
 	defer closeAll(opened)
 	if err != nil {
 		return err
 	}
-	unmeasured := int(openLoopWarmUp / 3 / rolloutEvery)
-	changes := unmeasured + int(2**duration/rolloutEvery)
+	err = parallel(openLoopWriters, func(writer int) (err error) {
+		for number := writer; number < warmUpWrites && err == nil; number += openLoopWriters {
+			err = opened[writer].register(loneApp, fmt.Sprint("warm-", number))
+		}
+		return err
+	})
+	if err != nil {
+		return err
+	}
+	c.waitUntilIdle()
+	unmeasured, measured := int(openLoopWarmUp/writeEvery), int(3**duration/writeEvery)
+	times, before, err := onSchedule(c, opened, loneApp, time.Now(), unmeasured, unmeasured+measured)
+	if err != nil {
+		return err
+	}
+	f[aloneCPU], f[aloneTime] = (c.cpu()-before)/float64(measured)*1000, median(times[unmeasured:])
+	if _, isFloor := c.system.(*floor); !isFloor {
+		time.Sleep(settleTime)
+		before = c.cpu()
+		time.Sleep(idleTime)
+		f[idleCPU] = (c.cpu() - before) / idleTime.Seconds()
+	}
+	return nil
+}
+
+// rollout registers instances of an app that many watch. The delay of an event counts from the time
+// for which its registration was scheduled.
+func rollout(c *cluster, f figures) error {
+	opened, err := openAll(c, openLoopWriters+rolloutWatchers)
+	defer closeAll(opened)
+	if err != nil {
+		return err
+	}
+	unmeasured := int(openLoopWarmUp / 3 / writeEvery)
+	changes := unmeasured + int(2**duration/writeEvery)
 	arrivals := make(chan []time.Time, rolloutWatchers)
-	for _, one := range opened[rolloutWriters:] {
+	for _, one := range opened[openLoopWriters:] {
 		times := make([]time.Time, 0, changes)
 		err := one.watch("rolled", func(count int) {
 			if times = append(times, slices.Repeat([]time.Time{time.Now()}, count)...); len(times) == changes {
@@ -104,20 +163,9 @@ func rollout(c *cluster, f figures) error {
 		}
 	}
 	c.waitUntilIdle()
-	begun, before := time.Now(), 0.0
-	scheduled := func(change int) time.Time { return begun.Add(time.Duration(change) * rolloutEvery) }
-	err = parallel(rolloutWriters, func(writer int) error {
-		for change := writer; change < changes; change += rolloutWriters {
-			time.Sleep(time.Until(scheduled(change)))
-			if change == unmeasured {
-				before = c.cpu()
-			}
-			if err := opened[writer].register("rolled", fmt.Sprint(change)); err != nil {
-				return err
-			}
-		}
-		return nil
-	})
+	begun := time.Now()
+	scheduled := func(change int) time.Time { return begun.Add(time.Duration(change) * writeEvery) }
+	_, before, err := onSchedule(c, opened, "rolled", begun, unmeasured, changes)
 	if err != nil {
 		return err
 	}

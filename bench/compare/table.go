@@ -20,6 +20,8 @@ var (
 	liveCPU        = &figure{"fleet: CPU s per 1,000 heartbeats", 4, false}
 	liveMemory     = &figure{"fleet: memory per instance and its connection, KiB", 1, false}
 	liveNode       = &figure{"fleet: resident memory of a whole node, MiB", 1, false}
+	aloneCPU       = &figure{"a write that comes alone: CPU ms", 2, false}
+	aloneTime      = &figure{"a write that comes alone: time to the answer, p50, ms", 2, false}
 	rolloutCPU     = &figure{"rollout to 1,000 watchers: CPU ms per change", 2, false}
 	rolloutDelay   = &figure{"rollout: delay of an event, p99, ms", 0, false}
 	idleCPU        = &figure{"three idle nodes: CPU, cores", 4, false}
@@ -37,18 +39,20 @@ var (
 )
 
 // rows are the figures in their order in the table.
-var rows = []*figure{liveCPU, liveMemory, liveNode, rolloutCPU, rolloutDelay, idleCPU, emptyMemory,
-	instanceMemory, outage, registerCPU, registerRate, registerOne,
+var rows = []*figure{liveCPU, liveMemory, liveNode, aloneCPU, aloneTime, idleCPU,
+	rolloutCPU, rolloutDelay, emptyMemory, instanceMemory, outage, registerCPU, registerRate, registerOne,
 	heartbeatCPU, listCPU, changeTime, changeCPU, restart}
 
 const notes = `
-- To peers, to floor: how many times better the first column is than the better of etcd and
-  ZooKeeper, and than a responder in C without parser, peers or disk.
+- To peers, to floor, to before: how many times better the first column is than the better of etcd and
+  ZooKeeper, than three responders in C with one thread and no parser, and than --before.
 - Secured: Roster with TLS and tokens. The others have neither.
 - Fleet: each instance has its own connection and sends a heartbeat every 3 s. Memory per instance is the
-  growth of the resident memory of all three nodes. Rollout: 100 registrations per second.
+  growth of the resident memory of all three nodes.
+- Lone writes and rollout: 100 registrations per second, to each node in turn. The floor syncs a lone
+  write on all nodes, and in etcd it is a key without a lease. Idle nodes have these instances.
 - Lists of 100 are linearizable. A restarted follower lists its own state.
-- CPU: user and system time of all three nodes, without the load generator.
+- CPU: user and system time of all three nodes, without the load generator. Nothing is subtracted.
 - Memory per instance and node: growth of the resident memory; for ZooKeeper, growth of the heap
   after a full collection.
 - ZooKeeper's clients send heartbeats by themselves. A list is a sync and a read of each instance. A
@@ -82,7 +86,8 @@ func (f *figure) ratio(columns []column, names ...string) string {
 
 // row returns the cells of this figure's row, or nil if no system has the figure.
 func (f *figure) row(columns []column) []string {
-	cells := []string{f.name, f.ratio(columns, "etcd", "ZooKeeper"), f.ratio(columns, "floor")}
+	cells := []string{f.name, f.ratio(columns, "etcd", "ZooKeeper"), f.ratio(columns, "floor"),
+		f.ratio(columns, "before")}
 	found := false
 	for _, one := range columns {
 		cell := "-"
@@ -99,7 +104,7 @@ func (f *figure) row(columns []column) []string {
 
 // printTable prints the results as a table in Markdown.
 func printTable(columns []column) {
-	header := []string{"", "to peers", "to floor"}
+	header := []string{"", "to peers", "to floor", "to before"}
 	for _, one := range columns {
 		header = append(header, one.name)
 	}
