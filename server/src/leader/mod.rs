@@ -27,7 +27,7 @@ use openraft::errors::{ClientWriteError, Fatal, ForwardReason, LinearizableReadE
 use openraft::impls::ProgressResponder;
 use openraft::metrics::{RaftDataMetrics, RaftServerMetrics};
 use openraft::raft::linearizable_read::{Linearizer, LinearizerOption};
-use openraft::raft::{ReadPolicy, VoteRequest};
+use openraft::raft::{ReadPolicy, WriteOption};
 use parking_lot::Mutex;
 use renew::Renewer;
 use roster_api::registry::{Heartbeat, LastHeartbeat};
@@ -35,7 +35,7 @@ use roster_probes::{limit, may_stall, observe, sometimes};
 use roster_registry::command::{Command, EncodedCommand, Proposal, Stamp};
 use roster_registry::names::{NodeId, Revision, SessionId};
 use roster_registry::version::Version;
-use roster_storage::raft_types::{LogId, TypeConfig, Vote, alias};
+use roster_storage::raft_types::{LogId, TypeConfig, alias};
 use roster_storage::version::Published;
 use roster_world::wall_ms;
 use tokio::sync::watch;
@@ -50,7 +50,7 @@ use crate::observed::Observed;
 use crate::raft::Raft;
 use crate::raft::network::ReportedCommit;
 use crate::raft::peer_timing::PeerTiming;
-use crate::raft::rpc::{LogEnd, NotAppended, NotLeader, Proposed, Renewals};
+use crate::raft::rpc::{NotAppended, NotLeader, Proposed, Renewals};
 
 /// Limits for batches of reads that need a read index. All reads of a batch share one read index.
 /// Two batches may run concurrently, so that a read that arrives during a batch need not wait for
@@ -65,9 +65,6 @@ const READS: BatchLimits = BatchLimits {
 
 /// Number of heartbeats that are renewed before other tasks of the thread get a turn.
 const HEARTBEATS_AT_ONCE: usize = 1_024;
-
-/// Number of Raft heartbeats that the leader sends to each node per election timeout.
-const HEARTBEATS_PER_ELECTION_TIMEOUT: u32 = 3;
 
 /// Receiver for the outcome of a command that the leader proposed itself with [`Leader::submit`].
 pub type Submitted =
@@ -85,7 +82,7 @@ pub struct Confirmed {
 /// Subscription to changes of the replicated state and of the leadership.
 pub struct Changes {
     applied: watch::Receiver<u64>,
-    server: alias::WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>,
+    role: watch::Receiver<()>,
 }
 
 impl Changes {
@@ -99,7 +96,7 @@ impl Changes {
     pub async fn next(&mut self) {
         tokio::select! {
             _ = self.applied.changed() => {}
-            _ = self.server.changed() => {}
+            _ = self.role.changed() => {}
         }
     }
 }
@@ -175,16 +172,8 @@ impl Leader {
     }
 
     /// Returns the current term if this node leads.
-    ///
-    /// Checks the role as well as the stored vote: after a restart the vote may still name this
-    /// node, although it starts as a follower.
-    ///
-    /// Reads openraft's server metrics, because tasks wait on that channel for a change of
-    /// leadership. openraft's other metrics channels may still be outdated when such a task wakes
-    /// up.
     pub fn term(&self) -> Option<u64> {
-        let metrics = self.server.borrow_watched();
-        metrics.state.is_leader().then_some(metrics.vote.leader_id.term)
+        self.raft.leading_term()
     }
 
     /// Returns the newest term that this node knows, whichever node leads in it.
@@ -206,37 +195,23 @@ impl Leader {
     /// Calls `lead` with the term each time that this node becomes leader, until Raft stops. `lead`
     /// must return when the leadership ends.
     pub async fn in_each_term<L: Future<Output = ()>>(&self, lead: impl Fn(u64) -> L) {
-        let mut metrics = self.raft.server_metrics();
+        let mut changes = self.raft.role_changes();
         loop {
             let term = self.term();
             if let Some(term) = term {
                 lead(term).await;
             }
             // If Raft stops while this node leads, the term stays, and `lead` may return at once.
-            if self.term() == term && metrics.changed().await.is_err() {
+            if self.term() == term && changes.changed().await.is_err() {
                 return;
             }
         }
     }
 
-    /// Sends heartbeats to the other nodes whenever this one leads, often enough for the node with
-    /// the shortest election timeout.
-    pub async fn send_raft_heartbeats(self: Arc<Self>) {
-        let (leader, Self { raft, timing, .. }) = (&*self, &*self);
-        let lead = move |term| async move {
-            timing.begin_term();
-            // An error means that Raft has stopped.
-            while leader.term() == Some(term) && raft.trigger().heartbeat().await.is_ok() {
-                tokio::time::sleep(timing.shortest_lease() / HEARTBEATS_PER_ELECTION_TIMEOUT).await;
-            }
-        };
-        self.in_each_term(lead).await;
-    }
-
     /// Subscribes to applied entries and to changes of the leadership, so that the leader's
     /// background loops can wait for work.
     pub fn changes(&self) -> Changes {
-        Changes { applied: self.leases.applied(), server: self.raft.server_metrics() }
+        Changes { applied: self.leases.applied(), role: self.raft.role_changes() }
     }
 
     /// Returns the timestamps for a command that is proposed now, or `None` if this node does not
@@ -273,7 +248,8 @@ impl Leader {
         observe!(Observed::Appends(commands.clone()));
         may_stall!("a write stood still before it was appended");
         let proposals = commands.into_iter().map(|command| Proposal { stamp, command });
-        let mut results = match self.raft.client_write_many(proposals).await {
+        let mut results = match self.raft.client_write_many(proposals, WriteOption::default()).await
+        {
             Ok(results) => results,
             Err(fatal) => return vec![raft_stopped(&fatal); count],
         };
@@ -480,15 +456,12 @@ impl Leader {
     /// Transfers the leadership to another node. From then on, this node's leader lease no longer
     /// proves that it leads, because the new leader takes over without waiting for the lease to
     /// end.
-    ///
-    /// Raft would wait for `target` for ever, and refuse all writes meanwhile. So this node ends its
-    /// term if it still leads after `limit`, and stands for election again.
-    pub async fn transfer_to(&self, target: NodeId, limit: Duration) {
-        let Some(term) = self.term() else { return };
+    pub async fn transfer_to(&self, target: NodeId) {
+        if self.term().is_none() {
+            return;
+        }
         sometimes!("the leadership was handed over");
         self.transfers.fetch_add(1, Ordering::AcqRel);
-        // A task of its own, since the caller may be dropped.
-        tokio::spawn(end_term_after(limit, self.raft.clone(), term, target));
         if let Err(fatal) = self.raft.trigger().transfer_leader(target).await {
             tracing::error!("Raft stopped because of an error, and this node exits: {fatal}");
         }
@@ -512,24 +485,6 @@ impl Leader {
             })
         };
         Ok(sessions.iter().map(heard).collect())
-    }
-}
-
-/// Ends a leadership that `target` has not taken over within `limit`. openraft has no call for that,
-/// so this node gives `target` the vote that it would have asked for, and so becomes a follower.
-async fn end_term_after(limit: Duration, raft: Raft, term: u64, target: NodeId) {
-    tokio::time::sleep(limit).await;
-    let LogEnd { vote, last } = LogEnd::of(&raft);
-    if vote.leader_id.term != term {
-        return;
-    }
-    sometimes!("a transfer of the leadership failed");
-    tracing::warn!(term, "node {target} has not taken over the leadership, so an election follows");
-    let mut request = VoteRequest::new(Vote::new(term + 1, target), last);
-    request.leadership_transfer = true;
-    // An error means that Raft has stopped, which ends the node.
-    if raft.vote(request).await.is_ok_and(|answer| answer.vote_granted) {
-        drop(raft.trigger().elect(true).await);
     }
 }
 
@@ -824,8 +779,8 @@ mod tests {
         // lease. A single node has no followers to renew that lease, so it must outlast the test.
         let (lease, heartbeat_interval) = (Duration::from_secs(3_600), 50);
         let config = Arc::new(openraft::Config { heartbeat_interval, ..Default::default() });
-        let raft = Raft::new(1, config, network, disk.log, disk.state_machine);
-        let raft = raft.await.expect("it starts");
+        let raft = openraft::Raft::new(1, config, network, disk.log, disk.state_machine);
+        let raft = Raft::new(raft.await.expect("it starts"));
         raft.initialize(BTreeMap::from([(1, PeerNode::default())])).await.expect("it is new");
         leader_becomes(&raft, |leader| leader == Some(1)).await.expect("it runs");
         let guard = Arc::new(DiskGuard::new(1, Arc::new(FileSystem), folder.to_owned(), 0));

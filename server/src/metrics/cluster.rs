@@ -94,7 +94,10 @@ fn raft(
         let metrics = replica.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
-        [("voter", membership.voter_ids().count()), ("standby", membership.learner_ids().count())]
+        [
+            ("voter", membership.voter_ids().count()),
+            ("standby", membership.non_write_voter_ids().count()),
+        ]
     });
     to.gauges(
         family("raft_members", "Cluster members known to this node, by role."),

@@ -27,10 +27,10 @@ use crate::config::ClusterList;
 use crate::disk::identity::{FormerCluster, Identity};
 use crate::leader::named;
 use crate::raft::bootstrap::{RESTORE_ADVICE, probe_member};
-use crate::raft::candidacy::Candidacy;
 use crate::raft::local_node::LocalNode;
 use crate::raft::removal::Dismissal;
 use crate::raft::rpc::{LogEnd, ProbeAnswer};
+use crate::raft::steering::candidacy::Candidacy;
 use crate::replica::Replica;
 
 /// Interval at which a node without a leader probes the other members. It must be well below

@@ -32,11 +32,11 @@ use crate::leases::Leases;
 use crate::logging::eviction_log::EvictionLog;
 use crate::raft::Raft;
 use crate::raft::bootstrap::{BootstrapError, NewCluster, form_cluster};
-use crate::raft::candidacy::Candidacy;
 use crate::raft::local_node::LocalNode;
 use crate::raft::network::{Network, ReportedCommit};
 use crate::raft::peers::Peers;
-use crate::raft::timing::raft_config;
+use crate::raft::steering::candidacy::Candidacy;
+use crate::raft::steering::timing::raft_config;
 use crate::replica::Replica;
 use crate::replica::members::MemberChanges;
 use crate::replica::raft_node::{RaftNode, Storage};
@@ -215,9 +215,9 @@ pub async fn start_raft(
     let reported_commit = ReportedCommit::default();
     let network = Network::new(peers.clone(), reported_commit.clone());
     let stopped = |e: &dyn std::fmt::Display| StartError::Raft(e.to_string());
-    let raft = Raft::new(config.node_id, raft_config, network, disk.log, disk.state_machine)
-        .await
-        .map_err(|e| stopped(&e))?;
+    let raft =
+        openraft::Raft::new(config.node_id, raft_config, network, disk.log, disk.state_machine);
+    let raft = Raft::new(raft.await.map_err(|e| stopped(&e))?);
     // This call also waits until Raft's core runs. Only then do Raft's metrics show the members
     // stored on this disk.
     let has_state = raft.is_initialized().await.map_err(|e| stopped(&e))?;

@@ -16,6 +16,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use futures::StreamExt;
 use http_body_util::{BodyExt, Limited};
 use openraft::async_runtime::WatchReceiver;
+use openraft::raft::StreamAppendError;
 use openraft::storage::Snapshot;
 use roster_api::registry::Heartbeat;
 use roster_probes::{observe, sometimes};
@@ -308,9 +309,10 @@ async fn append(State(peer): State<Peer>, body: Bytes) -> Answer {
             .writable()
             .map_err(|full| Refused(StatusCode::INSUFFICIENT_STORAGE, full.why))?;
     }
-    let (vote, upto) = (rpc.vote, rpc.entries.last().map(|it| it.log_id).or(rpc.prev_log_id));
+    let vote = rpc.vote;
     let answer = running.replica.raft.append_entries(rpc).await.map_err(fatal)?;
-    if answer.is_success() {
+    let answer = answer.map_err(StreamAppendError::from);
+    if let Ok(upto) = answer {
         observe!(Observed::Acknowledges { vote, upto });
     }
     render(&answer)

@@ -33,10 +33,11 @@ use crate::listen::http_server::{Callers, ConnectionLimit, bind, serve};
 use crate::observed::Observed;
 use crate::raft::Raft;
 use crate::raft::bootstrap::find_cluster;
-use crate::raft::fast_election::watch_leader;
 use crate::raft::local_node::LocalNode;
 use crate::raft::peers::Peers;
 use crate::raft::removal::Dismissal;
+use crate::raft::steering::fast_election::watch_leader;
+use crate::raft::steering::heartbeats::send_heartbeats;
 use crate::replica::Replica;
 use crate::replica::maintenance::{Maintenance, check_leader};
 use crate::replica::raft_node::RaftNode;
@@ -316,7 +317,7 @@ fn spawn_tasks(
     let mut tasks = JoinSet::new();
     tasks.spawn_on(dispatch(watches.clone()).boxed(), &runtimes.clients);
     for task in [
-        leader.clone().send_raft_heartbeats().boxed(),
+        send_heartbeats(raft.clone(), node.timing.clone()).boxed(),
         expiry_loop::run(leader.clone(), config.self_preservation).boxed(),
         rebalance::run(leader.clone()).boxed(),
         candidacy.clone().follow_membership().boxed(),
@@ -360,10 +361,9 @@ fn warn_of_changed_list(config: &Config, identity: &Identity, replica: &Replica)
 
 /// Waits until Raft has failed, then returns the reason.
 async fn wait_for_raft_error(raft: &Raft) -> String {
-    // Wait for the channel `server_metrics` to close, which happens when Raft's core ends. The
-    // reason is in the channel `metrics`, but waiting on that one is costly: it changes hundreds of
+    // The reason is in the channel `metrics`, but waiting on that one is costly: it changes hundreds of
     // times a second and would wake this task each time.
-    let mut until_closed = raft.server_metrics();
+    let mut until_closed = raft.role_changes();
     while until_closed.changed().await.is_ok() {}
     may_stall!("a node stood still after Raft had stopped");
     match &raft.metrics().borrow_watched().running_state {

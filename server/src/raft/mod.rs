@@ -1,13 +1,11 @@
 //! Raft between nodes: calls ([`rpc`], [`link`], [`connection`], [`network`]) and DNS ([`dns`]), the
-//! creation of a cluster ([`bootstrap`], [`local_node`]), elections ([`candidacy`], [`fast_election`],
+//! creation of a cluster ([`bootstrap`], [`local_node`]), heartbeats and elections ([`steering`],
 //! [`recent_elections`]), and the choice of voters ([`voters`]). [`peer_timing`] has what nodes tell
 //! each other about time.
 
 pub mod bootstrap;
-pub mod candidacy;
 pub mod connection;
 pub mod dns;
-pub mod fast_election;
 pub mod link;
 pub mod local_node;
 pub mod network;
@@ -16,15 +14,72 @@ pub mod peers;
 pub mod recent_elections;
 pub mod removal;
 pub mod rpc;
-pub mod timing;
+pub mod steering;
 pub mod voters;
 
+use std::ops::Deref;
+
 use openraft::async_runtime::WatchReceiver;
+use openraft::metrics::RaftServerMetrics;
 use roster_registry::names::NodeId;
 use roster_storage::disk::StateMachine;
 use roster_storage::raft_types::TypeConfig;
+use tokio::sync::watch;
 
-pub type Raft = openraft::Raft<TypeConfig, StateMachine>;
+/// This node's instance of openraft. Clones share it.
+#[derive(Clone)]
+pub struct Raft {
+    raft: openraft::Raft<TypeConfig, StateMachine>,
+    role_changes: watch::Receiver<()>,
+}
+
+impl Deref for Raft {
+    type Target = openraft::Raft<TypeConfig, StateMachine>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.raft
+    }
+}
+
+impl Raft {
+    pub fn new(raft: openraft::Raft<TypeConfig, StateMachine>) -> Self {
+        let role = |metrics: &RaftServerMetrics<TypeConfig>| RaftServerMetrics {
+            last_leader_contact: None,
+            ..metrics.clone()
+        };
+        let (mut metrics, (changed, role_changes)) = (raft.server_metrics(), watch::channel(()));
+        let mut known = role(&metrics.borrow_and_update());
+        tokio::spawn(async move {
+            while metrics.changed().await.is_ok() {
+                let now = role(&metrics.borrow_and_update());
+                if now != known {
+                    known = now;
+                    changed.send_replace(());
+                }
+            }
+        });
+        Self { raft, role_changes }
+    }
+
+    /// Tells of later changes of the vote, the role, the leader and the members, and closes when Raft
+    /// stops. Read them in `server_metrics`, but do not wait there: on a follower, these change with each
+    /// message from the leader.
+    pub fn role_changes(&self) -> watch::Receiver<()> {
+        let mut changes = self.role_changes.clone();
+        changes.mark_unchanged();
+        changes
+    }
+
+    /// Returns the current term if this node leads.
+    ///
+    /// Checks the role as well as the stored vote: after a restart the vote may still name this
+    /// node, although it starts as a follower.
+    pub fn leading_term(&self) -> Option<u64> {
+        let metrics = self.server_metrics();
+        let metrics = metrics.borrow_watched();
+        metrics.state.is_leader().then_some(metrics.vote.leader_id.term)
+    }
+}
 
 /// Returns the leader if the node knows one.
 pub fn known_leader(raft: &Raft) -> Option<NodeId> {
@@ -35,10 +90,10 @@ pub fn known_leader(raft: &Raft) -> Option<NodeId> {
 pub async fn leader_becomes(
     raft: &Raft,
     wanted: impl Fn(Option<NodeId>) -> bool,
-) -> Result<(), openraft::async_runtime::RecvError> {
-    let mut metrics = raft.server_metrics();
-    while !wanted(metrics.borrow_and_update().current_leader) {
-        metrics.changed().await?;
+) -> Result<(), watch::error::RecvError> {
+    let mut changes = raft.role_changes();
+    while !wanted(known_leader(raft)) {
+        changes.changed().await?;
     }
     Ok(())
 }

@@ -20,8 +20,8 @@ use openraft::errors::{
 };
 use openraft::network::{Backoff, RPCOption, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, StreamAppendResult,
+    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use parking_lot::Mutex;
 use roster_api::log_limiter::LogLimiter;
@@ -205,21 +205,21 @@ impl RaftNetworkV2<TypeConfig> for Client {
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         let limit = match self.lane {
             Lane::Log => APPEND_TIMEOUT.max(option.soft_ttl()),
             Lane::Heartbeat | Lane::Snapshot => option.soft_ttl(),
         };
         self.reported.record(Revision(rpc.leader_commit.map_or(0, |id| id.index)));
-        let (vote, last) = (rpc.vote, rpc.entries.last().map(|it| it.log_id).or(rpc.prev_log_id));
+        let vote = rpc.vote;
         let append =
             Append { request: rpc, acknowledged: self.acknowledged.by(self.link.node(), vote) };
-        let answer =
+        let answer: StreamAppendResult<TypeConfig> =
             Self::call(&self.link, RPCTypes::AppendEntries, path::APPEND, &append, limit).await?;
-        if matches!(answer, AppendEntriesResponse::Success) {
+        if let Ok(last) = answer {
             self.acknowledged.record(self.link.node(), vote, last);
         }
-        Ok(answer)
+        Ok(answer.map_err(Into::into))
     }
 
     async fn vote(

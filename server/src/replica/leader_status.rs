@@ -210,13 +210,13 @@ impl LeaderStatus {
 
     /// Logs and counts leader changes until the node stops.
     pub async fn follow(self: Arc<Self>) {
-        let mut metrics = self.raft.server_metrics();
+        let (metrics, mut changes) = (self.raft.server_metrics(), self.raft.role_changes());
         let mut known: Option<(NodeId, u64)> = None;
         let mut is_start = true;
         let mut last_term = 0;
         loop {
             let now = {
-                let metrics = metrics.borrow_and_update();
+                let metrics = metrics.borrow_watched();
                 // The vote is the one on disk, and lags behind `current_leader` if its write fails.
                 let stored = metrics.vote.leader_id;
                 let leader = metrics.current_leader.filter(|leader| *leader == stored.voted_for);
@@ -259,7 +259,7 @@ impl LeaderStatus {
                 known = now;
             }
             is_start = false;
-            if metrics.changed().await.is_err() {
+            if changes.changed().await.is_err() {
                 return;
             }
         }

@@ -21,7 +21,7 @@ use super::status::Status;
 use crate::disk::space::{CHECK_EVERY, VOTES_BYTES};
 use crate::leader::forward::Forward;
 use crate::raft::Raft;
-use crate::raft::candidacy::Candidacy;
+use crate::raft::steering::candidacy::Candidacy;
 use crate::watch::Watches;
 
 type Fatal = openraft::errors::Fatal<TypeConfig>;

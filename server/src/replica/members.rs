@@ -25,10 +25,10 @@ use super::status::Status;
 use crate::config::Config;
 use crate::disk::identity::Identity;
 use crate::leader::named;
-use crate::raft::candidacy::{Candidacy, SILENT_TIMEOUTS};
 use crate::raft::link::Protocol;
 use crate::raft::peers::{Peers, Purpose};
 use crate::raft::rpc::{AddMember, ChangeNode, Probe, ProbeAnswer, StatusAnswer, path};
+use crate::raft::steering::candidacy::{Candidacy, SILENT_TIMEOUTS};
 use crate::raft::voters::{MemberStatus, Members, VoterLimits};
 use crate::raft::{Raft, known_leader, leader_becomes};
 
@@ -514,10 +514,8 @@ impl MemberChanges {
             }
             let (term, applied) = (self.replica.term(), self.replica.applied());
             tracing::info!(to = target, term, revision = applied, "transferring leadership");
-            self.replica
-                .leader
-                .transfer_to(target, TAKES_OVER_WITHIN + self.voter_limits.lease)
-                .await;
+            self.candidacy.limit_transfer(target, TAKES_OVER_WITHIN + self.voter_limits.lease);
+            self.replica.leader.transfer_to(target).await;
             let another =
                 leader_becomes(&self.replica.raft, |leader| leader.is_some_and(|id| id != own));
             if timeout(TAKES_OVER_WITHIN, another).await.is_ok() {

@@ -13,7 +13,7 @@ use crate::disk::identity::Identity;
 use crate::leader::forward::Forward;
 use crate::leader::heartbeat_queue::HeartbeatQueue;
 use crate::leases::Leases;
-use crate::raft::candidacy::Candidacy;
+use crate::raft::steering::candidacy::Candidacy;
 use crate::watch::Watches;
 
 /// A node on which Raft runs.

@@ -21,11 +21,11 @@ use crate::VERSION;
 use crate::disk::space::{Full, FullDisks};
 use crate::leader::heartbeat_alarm::HeartbeatAlarm;
 use crate::leases::Leases;
-use crate::raft::candidacy::Candidacy;
 use crate::raft::known_leader;
 use crate::raft::local_node::LocalNode;
 use crate::raft::peers::{Peers, Purpose};
 use crate::raft::rpc::{StatusAnswer, SubscribersAnswer, path};
+use crate::raft::steering::candidacy::Candidacy;
 use crate::raft::voters::VoterLimits;
 use crate::tls::Certificates;
 

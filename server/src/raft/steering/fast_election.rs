@@ -9,15 +9,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::async_runtime::WatchReceiver;
 use roster_probes::sometimes;
 use tokio::time::{Instant, sleep};
 
 use super::candidacy::Candidacy;
-use super::link::Link;
-use super::peers::{Peers, Purpose};
-use super::rpc::{StatusAnswer, path};
-use super::{Raft, known_leader, leader_becomes};
+use crate::raft::link::Link;
+use crate::raft::peers::{Peers, Purpose};
+use crate::raft::rpc::{StatusAnswer, path};
+use crate::raft::{Raft, known_leader, leader_becomes};
 
 /// Interval between the pre-votes of the node with the lowest id, while the leader is unreachable.
 /// For each next node in the order of ids, the interval is longer by [`STAGGER`] plus one round
@@ -59,7 +58,7 @@ pub async fn watch_leader(
     startup_grace: Duration,
 ) {
     let begun = Instant::now();
-    let mut metrics = raft.server_metrics();
+    let mut changes = raft.role_changes();
     let mut round_trip = Duration::ZERO;
     loop {
         let leader = known_leader(&raft).filter(|leader| leader != raft.node_id());
@@ -70,7 +69,7 @@ pub async fn watch_leader(
             }
             Some(_) => sleep(RECONNECT).await,
             None => {
-                if metrics.changed().await.is_err() {
+                if changes.changed().await.is_err() {
                     return;
                 }
             }

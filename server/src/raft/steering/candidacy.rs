@@ -1,7 +1,7 @@
 //! Decides whether and when this node may stand for election as Raft leader, and when it may vote.
 
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -13,9 +13,9 @@ use roster_registry::names::NodeId;
 use roster_storage::raft_types::{LogId, StoredMembership, TypeConfig, Vote};
 use tokio::time::{Instant, sleep};
 
-use super::rpc::LogEnd;
-use super::{Raft, known_leader};
 use crate::observed::Observed;
+use crate::raft::rpc::LogEnd;
+use crate::raft::{Raft, known_leader};
 
 /// Number of election timeouts for which a leader may be silent before this node enables openraft's
 /// election timer. If the timer were always on, it would replace a leader whose heartbeats are two
@@ -56,13 +56,23 @@ pub struct Candidacy {
     /// True while the election timer must stay off because this node leads, has recently heard from
     /// a leader, or waits after a failed election. Set by [`Self::control_election_timer`].
     is_timer_paused: AtomicBool,
+    /// The last term in which a transfer of this node's leadership has taken too long.
+    failed_transfer: AtomicU64,
 }
 
 impl Candidacy {
     pub fn new(raft: Raft, disk_id: String, abstains_until: Instant) -> Self {
         observe!(Observed::UsesDisk(disk_id.clone()));
-        let (required_log, outdone, is_drained, is_timer_paused) = Default::default();
-        Self { raft, disk_id, abstains_until, required_log, outdone, is_drained, is_timer_paused }
+        Self {
+            raft,
+            disk_id,
+            abstains_until,
+            required_log: OnceLock::new(),
+            outdone: Mutex::default(),
+            is_drained: AtomicBool::new(false),
+            is_timer_paused: AtomicBool::new(false),
+            failed_transfer: AtomicU64::new(0),
+        }
     }
 
     pub fn is_allowed(&self) -> bool {
@@ -89,7 +99,8 @@ impl Candidacy {
     /// Checks what Raft cannot know about a request for a vote, because this node has forgotten it:
     /// a leader lease from before its start (invariant S2), and lost log entries (invariant S18).
     pub fn may_vote(&self, request: &VoteRequest<TypeConfig>) -> Result<(), Abstention> {
-        if Instant::now() < self.abstains_until && !request.leadership_transfer {
+        let is_released = request.leadership_transfer_from == Some(LogEnd::of(&self.raft).vote);
+        if Instant::now() < self.abstains_until && !is_released {
             sometimes!("a restarted node did not vote within the leader lease");
             return Err(Abstention::OwesLease);
         }
@@ -138,10 +149,30 @@ impl Candidacy {
         members.filter(|(id, _)| **id < own).count() as u32
     }
 
+    /// Lets this node stand for election again if it still leads after `limit`, although it is about to
+    /// hand over to `target`. Until then, Raft refuses all writes.
+    pub fn limit_transfer(self: &Arc<Self>, target: NodeId, limit: Duration) {
+        let (Some(term), this) = (self.raft.leading_term(), self.clone()) else { return };
+        tokio::spawn(async move {
+            sleep(limit).await;
+            if this.raft.leading_term() == Some(term) {
+                sometimes!("a transfer of the leadership failed");
+                tracing::warn!(
+                    term,
+                    "node {target} has not taken over the leadership, so an election follows"
+                );
+                this.failed_transfer.store(term, Ordering::Relaxed);
+                this.update_timer();
+            }
+        });
+    }
+
     /// Turns openraft's election timer on or off. Elections that this node triggers itself ignore
     /// this switch, so their callers must ask [`Self::is_allowed`].
     fn update_timer(&self) {
-        let is_on = self.is_allowed() && !self.is_timer_paused.load(Ordering::Relaxed);
+        let is_due = !self.is_timer_paused.load(Ordering::Relaxed)
+            || self.raft.leading_term() == Some(self.failed_transfer.load(Ordering::Relaxed));
+        let is_on = self.is_allowed() && is_due;
         self.raft.runtime_config().elect(is_on);
     }
 
@@ -150,14 +181,14 @@ impl Candidacy {
     /// failed election, twice as long after each further one, because a new election that starts
     /// too soon aborts the one in progress. Runs until Raft stops.
     pub async fn control_election_timer(self: Arc<Self>, election_timeout: Duration) {
-        let mut metrics = self.raft.server_metrics();
+        let mut changes = self.raft.role_changes();
         let mut last_term_with_leader = None;
         // openraft initializes the vote's timestamp with the node's start time. That value is
         // ignored below, since it does not stand for a message from a leader.
         let started = self.raft.with_raft_state(|state| state.vote_last_modified());
         let Ok(started) = started.await else { return };
         loop {
-            drop(metrics.borrow_and_update());
+            changes.mark_unchanged();
             // openraft updates the timestamp of its vote at every election, and with every message
             // from the leader.
             let vote = self.raft.with_raft_state(move |state| {
@@ -191,7 +222,7 @@ impl Candidacy {
             self.update_timer();
             tokio::select! {
                 () = sleep(remaining.unwrap_or(election_timeout)), if !leads => {}
-                changed = metrics.changed() => if changed.is_err() { return },
+                changed = changes.changed() => if changed.is_err() { return },
             }
         }
     }
@@ -199,11 +230,11 @@ impl Candidacy {
     /// Logs each membership change and checks again whether this node may stand for election. Runs
     /// until Raft stops.
     pub async fn follow_membership(self: Arc<Self>) {
-        let mut metrics = self.raft.server_metrics();
+        let (metrics, mut changes) = (self.raft.server_metrics(), self.raft.role_changes());
         let mut logged = None;
         loop {
             {
-                let metrics = metrics.borrow_and_update();
+                let metrics = metrics.borrow_watched();
                 let members = &metrics.membership_config;
                 if *members.log_id() != logged {
                     logged = *members.log_id();
@@ -212,7 +243,7 @@ impl Candidacy {
                 }
             }
             self.update_timer();
-            if metrics.changed().await.is_err() {
+            if changes.changed().await.is_err() {
                 return;
             }
         }
@@ -223,7 +254,7 @@ impl Candidacy {
 fn log_members(members: &StoredMembership) {
     let (index, members) = (members.log_id().map(|id| id.index), members.membership());
     let voters: Vec<_> = members.get_joint_config().iter().map(list).collect();
-    let standbys = list(&members.learner_ids().collect());
+    let standbys = list(&members.non_write_voter_ids().collect());
     // During joint consensus there are two sets of voters, which are logged as "old -> new".
     tracing::info!(revision = index, voters = voters.join(" -> "), standbys, "members changed");
 }
@@ -250,7 +281,7 @@ mod tests {
     use crate::config::Settings;
     use crate::raft::network::{Network, ReportedCommit};
     use crate::raft::peers::Peers;
-    use crate::raft::timing::raft_config;
+    use crate::raft::steering::timing::raft_config;
 
     const LISTED_DISK: &str = "listed";
 
@@ -273,8 +304,8 @@ mod tests {
         let disk = disk.expect("it opens");
         let network = Network::new(Peers::of_new_disk(), ReportedCommit::default());
         let timing = raft_config(&config, 1).expect("valid");
-        let raft = Raft::new(1, timing, network, disk.log, disk.state_machine).await;
-        let raft = raft.expect("it starts");
+        let raft = openraft::Raft::new(1, timing, network, disk.log, disk.state_machine).await;
+        let raft = Raft::new(raft.expect("it starts"));
         let term_after_a_while = async || {
             sleep(config.election_timeout * 100).await;
             raft.with_raft_state(|state| state.vote_ref().leader_id.term).await.expect("it runs")

@@ -1,0 +1,48 @@
+//! The leader's Raft heartbeats. openraft's own timer has one interval, but it must follow the shortest
+//! election timeout of all members.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::async_runtime::{Instant as _, WatchReceiver};
+use tokio::time::sleep;
+
+use crate::raft::Raft;
+use crate::raft::peer_timing::PeerTiming;
+
+/// Number of times that each node hears from the leader per election timeout, at least.
+const PER_ELECTION_TIMEOUT: u32 = 3;
+
+/// Sends heartbeats whenever this node leads, until Raft stops. Entries and reads stand in for them.
+pub async fn send_heartbeats(raft: Raft, timing: Arc<PeerTiming>) {
+    let mut changes = raft.role_changes();
+    loop {
+        let Some(term) = raft.leading_term() else {
+            match changes.changed().await {
+                Ok(()) => continue,
+                Err(_) => return,
+            }
+        };
+        timing.begin_term();
+        while raft.leading_term() == Some(term) {
+            let every = timing.shortest_lease() / PER_ELECTION_TIMEOUT;
+            let mut pause = every.saturating_sub(longest_silence(&raft));
+            if pause < every / 4 {
+                if raft.trigger().heartbeat().await.is_err() {
+                    return;
+                }
+                pause = every;
+            }
+            sleep(pause).await;
+        }
+    }
+}
+
+/// Returns the time within which all other members have acknowledged a call of this leader.
+fn longest_silence(raft: &Raft) -> Duration {
+    let metrics = raft.data_metrics();
+    let metrics = metrics.borrow_watched();
+    let others = metrics.heartbeat.iter().flatten().filter(|(id, _)| *id != raft.node_id());
+    let silences = others.map(|(_, sent)| sent.map_or(Duration::MAX, |sent| sent.elapsed()));
+    silences.max().unwrap_or(Duration::MAX)
+}
