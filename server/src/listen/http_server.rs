@@ -35,6 +35,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tower::Service;
 
+use super::frames::{self, Frames};
 use super::http1::Http1;
 use super::refusals::Refusals;
 use super::{FROM, KEEP_ALIVE_EVERY, KEEP_ALIVE_TIMEOUT};
@@ -154,8 +155,8 @@ pub enum Callers {
     Clients(ConnectionLimit),
     /// Other nodes. Their idle connections stay open. If TLS is
     /// required, a caller without a node certificate is refused, and the reason is recorded in the
-    /// [`Refusals`].
-    Nodes(Arc<Refusals>),
+    /// [`Refusals`]. Besides HTTP, they may send frames to the handler.
+    Nodes(Arc<Refusals>, frames::Handler),
 }
 
 /// A request handler that the server may call without `poll_ready`.
@@ -186,7 +187,7 @@ pub async fn serve(
 ) {
     let limit = match &callers {
         Callers::Clients(limit) => limit.clone(),
-        Callers::Nodes(_) => {
+        Callers::Nodes(..) => {
             ConnectionLimit::new(PEER_CONNECTIONS_MAX, TaskTracker::new(), Vec::new)
         }
     };
@@ -326,6 +327,7 @@ const PEEK_PAUSE: Duration = Duration::from_millis(5);
 enum Protocol {
     Http1,
     Http2,
+    Frames,
     Tls,
 }
 
@@ -345,6 +347,7 @@ async fn detect(stream: &dyn Socket) -> std::io::Result<Protocol> {
                 return Err(std::io::ErrorKind::ConnectionAborted.into());
             }
             _ if begin[0] == tls::FIRST_BYTE => return Ok(Protocol::Tls),
+            _ if frames::begin_with(begin[0]) => return Ok(Protocol::Frames),
             length if begin[..length] != HTTP2[..length] => return Ok(Protocol::Http1),
             length if length == HTTP2.len() => return Ok(Protocol::Http2),
             _ => sleep(PEEK_PAUSE).await,
@@ -353,7 +356,7 @@ async fn detect(stream: &dyn Socket) -> std::io::Result<Protocol> {
 }
 
 async fn connection(stream: Box<dyn Socket>, from: IpAddr, port: Arc<Port<impl HttpService>>) {
-    let is_peer = matches!(port.callers, Callers::Nodes(_));
+    let is_peer = matches!(port.callers, Callers::Nodes(..));
     if is_peer && let Err(e) = stream.keep_alive(KEEP_ALIVE_EVERY, KEEP_ALIVE_TIMEOUT) {
         return tracing::debug!("connection closed at once: {e}");
     }
@@ -386,16 +389,34 @@ async fn connection(stream: Box<dyn Socket>, from: IpAddr, port: Arc<Port<impl H
             // connection.
             Box::pin(serve_tls(stream, certificates, caller, &port, closed)).await;
         }
-        (Encryption::Required(_), Protocol::Http1 | Protocol::Http2) => match &port.callers {
-            Callers::Clients(_) => refuse(stream, NEEDS_HTTPS.into()).await,
-            Callers::Nodes(refusals) => {
-                refusals.record(refused_caller(from, "it does not use TLS"));
+        (Encryption::Required(_), Protocol::Http1 | Protocol::Http2 | Protocol::Frames) => {
+            match &port.callers {
+                Callers::Clients(_) => refuse(stream, NEEDS_HTTPS.into()).await,
+                Callers::Nodes(refusals, _) => {
+                    refusals.record(refused_caller(from, "it does not use TLS"));
+                }
             }
-        },
-        (Encryption::Off | Encryption::Optional(_), protocol) => {
-            let http2 = protocol == Protocol::Http2;
-            serve_http(stream, http2, caller, &port.handler, &port.stop, closed).await;
         }
+        (Encryption::Off | Encryption::Optional(_), protocol) => {
+            serve_protocol(stream, protocol, caller, &port, closed).await;
+        }
+    }
+}
+
+async fn serve_protocol(
+    stream: impl frames::Stream,
+    protocol: Protocol,
+    caller: Caller,
+    port: &Port<impl HttpService>,
+    closed: CancellationToken,
+) {
+    if let (Protocol::Frames, Callers::Nodes(_, handler)) = (protocol, &port.callers) {
+        if let Err(e) = Frames::new(stream).serve(handler, &port.stop).await {
+            tracing::debug!("connection closed: {e}");
+        }
+    } else {
+        let http2 = protocol == Protocol::Http2;
+        serve_http(stream, http2, caller, &port.handler, &port.stop, closed).await;
     }
 }
 
@@ -414,11 +435,15 @@ async fn serve_tls(
     };
     match (accepted, &port.callers) {
         (Ok(stream), _) => {
-            let http2 = stream.get_ref().1.alpn_protocol() == Some(tls::HTTP2);
+            let protocol = match stream.get_ref().1.alpn_protocol() {
+                Some(tls::HTTP2) => Protocol::Http2,
+                Some(tls::FRAMES) => Protocol::Frames,
+                _ => Protocol::Http1,
+            };
             caller.connection.kind = ConnectionKind::Tls;
-            serve_http(stream, http2, caller, &port.handler, &port.stop, closed).await;
+            serve_protocol(stream, protocol, caller, port, closed).await;
         }
-        (Err(why), Callers::Nodes(refusals)) => {
+        (Err(why), Callers::Nodes(refusals, _)) => {
             refusals.record(refused_caller(caller.connection.address, &why.to_string()));
         }
         (Err(why), Callers::Clients(_)) => {

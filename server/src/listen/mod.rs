@@ -2,6 +2,7 @@
 //! service that they are given.
 
 pub mod admin_socket;
+pub mod frames;
 mod http1;
 pub mod http_server;
 pub mod refusals;
@@ -10,7 +11,7 @@ use std::time::Duration;
 
 use http::HeaderName;
 
-/// Interval of keep-alive probes between nodes. HTTP/2 has probes of its own; HTTP/1.1 uses those of TCP.
+/// Interval of keep-alive probes between nodes. HTTP/2 has probes of its own; frames use those of TCP.
 pub const KEEP_ALIVE_EVERY: Duration = Duration::from_secs(5);
 /// Time without an answer to keep-alive probes after which a connection is closed. This detects a
 /// peer that lost power or network, and so could not close the connection itself.

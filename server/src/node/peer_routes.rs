@@ -1,4 +1,4 @@
-//! HTTP routes of the peer port. A node without a cluster answers only probes and requests to
+//! The routes of the peer port. A node without a cluster answers only probes and requests to
 //! create a cluster. It refuses Raft calls and forwarded requests, and says why.
 
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use bytes::{Buf, Bytes, BytesMut};
-use futures::StreamExt;
+use futures::{FutureExt, StreamExt};
 use http_body_util::{BodyExt, Limited};
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::StreamAppendError;
@@ -31,11 +31,14 @@ use tokio::time::timeout;
 use super::Node;
 use crate::config::Config;
 use crate::disk::space::VOTES_BYTES;
+use crate::listen::frames::{self, Frame};
 use crate::observed::Observed;
 use crate::raft::Raft;
 use crate::raft::local_node::LocalNode;
 use crate::raft::removal::Dismissal;
-use crate::raft::rpc::{Append, CalledBy, LastHeard, LogEnd, Propose, SnapshotHead, header, path};
+use crate::raft::rpc::{
+    Append, CallHead, CalledBy, Caller, LastHeard, LogEnd, Propose, SnapshotHead, Times, path,
+};
 use crate::replica::raft_node::RaftNode;
 use crate::replica::subscribers::answer_about_subscribers;
 
@@ -56,19 +59,44 @@ struct Peer {
     receiving: Arc<Semaphore>,
 }
 
+pub(super) fn frames(node: Arc<Node>) -> frames::Handler {
+    Arc::new(move |call| answer_frame(node.clone(), call).boxed())
+}
+
+async fn answer_frame(node: Arc<Node>, call: Vec<u8>) -> Option<Frame> {
+    let frame = |answer: Answer, times: Option<Times>| match answer {
+        Ok(body) => Frame::new(&(StatusCode::OK.as_u16(), times), &body),
+        Err(Refused(status, why)) => Frame::new(&(status.as_u16(), times), why.as_bytes()),
+    };
+    let Some(((path, caller), body)) = frames::split::<CallHead<'_>>(&call) else {
+        return Some(frame(Err(not_the_api(&node.local.config)), None));
+    };
+    caller.notice_former_cluster(&node);
+    let (answer, times) = match caller.admit(&node) {
+        Ok(running) => {
+            let answer = match path {
+                path::APPEND | path::COMMIT => append(&node, &running, body).await,
+                path::PROPOSE => propose(&node, &running, caller, body).await,
+                path::HEARTBEATS => heartbeats(&running, caller, body).await,
+                _ => Err(Refused(StatusCode::NOT_FOUND, format!("no frame has the path {path}"))),
+            };
+            (answer, Some(node.local.timing.report()))
+        }
+        Err(refused) => (Err(refused), None),
+    };
+    (path != path::COMMIT).then(|| frame(answer, times))
+}
+
 pub(super) fn router(node: Arc<Node>) -> Router {
     let peer = Peer { node, receiving: Arc::new(Semaphore::new(1)) };
     let members = Router::new()
-        .route(path::APPEND, post(append))
         .route(path::VOTE, post(vote))
         .route(path::PRE_VOTE, post(pre_vote))
         .route(path::SNAPSHOT, post(snapshot))
         .route(path::TRANSFER, post(transfer))
         .route(path::STATUS, post(status))
         .route(path::SUBSCRIBERS, post(subscribers))
-        .route(path::PROPOSE, post(propose))
         .route(path::READ_INDEX, post(read_index))
-        .route(path::HEARTBEATS, post(heartbeats))
         .route(path::CHECK_IN, post(check_in))
         .route(path::LAST_HEARD, post(last_heard))
         .route(path::CHANGE_NODE, post(change_node))
@@ -114,30 +142,10 @@ impl Peer {
     fn running(&self) -> Result<Arc<RaftNode>, Refused> {
         self.node.running().ok_or_else(|| not_serving(self.node.why_down()))
     }
-
-    /// Refuses a write that was held up between the caller and this node (invariant S19).
-    fn ensure_in_time(&self, headers: &HeaderMap, body: &[u8]) -> Result<(), Refused> {
-        if self.node.local.timing.is_in_time(headers, body.len()) {
-            return Ok(());
-        }
-        sometimes!("a write took too long between the nodes");
-        Err(not_serving("the call took too long to arrive, so nothing was done"))
-    }
 }
 
-/// Records that a member of a cluster expects an earlier disk of this node. A node that learns this
-/// creates no cluster (invariant S14).
 async fn notice_former_cluster(State(peer): State<Peer>, request: Request, next: Next) -> Response {
-    if peer.node.running().is_none()
-        && let caller = Caller::of(request.headers())
-        && !caller.cluster.is_empty()
-        && !caller.to_disk.is_empty()
-        && caller.to_disk != peer.node.local.identity().disk_id
-        && let Ok(node) = caller.node()
-    {
-        sometimes!("a node was called as its earlier disk");
-        peer.node.local.record_called_by(CalledBy { node, cluster_id: caller.cluster.into() });
-    }
+    Caller::of(request.headers()).notice_former_cluster(&peer.node);
     next.run(request).await
 }
 
@@ -151,33 +159,15 @@ async fn no_browsers(State(peer): State<Peer>, request: Request, next: Next) -> 
     }
 }
 
-/// Checks the caller's identity headers against this node's membership (invariant S14).
 async fn members_only(State(peer): State<Peer>, request: Request, next: Next) -> Response {
     let caller = Caller::of(request.headers());
     if caller.is_anonymous() || request.headers().contains_key(ORIGIN) {
         return not_the_api(&peer.node.local.config).into_response();
     }
-    let checked = peer.running().and_then(|running| {
-        let checked = caller.check(&running).map_err(|why| {
-            peer.node
-                .local
-                .refusals
-                .record(format!("this node refuses node {}: {why}", caller.from));
-            Refused(StatusCode::FORBIDDEN, why)
-        })?;
-        match checked {
-            CallerStatus::Member => Ok(()),
-            CallerStatus::Removed => {
-                sometimes!("a removed node called a member");
-                let why = format!("node {} was removed from the cluster", caller.from);
-                Err(Refused(StatusCode::GONE, why))
-            }
-        }
-    });
-    match checked {
-        Ok(()) => {
+    match caller.admit(&peer.node) {
+        Ok(_) => {
             let mut response = next.run(request).await;
-            peer.node.local.timing.report(response.headers_mut());
+            peer.node.local.timing.report().add_to(response.headers_mut());
             response
         }
         Err(refused) => {
@@ -206,30 +196,50 @@ enum CallerStatus {
     Removed,
 }
 
-/// Identity of the caller, taken from the headers.
-struct Caller<'a> {
-    cluster: &'a str,
-    from: &'a str,
-    from_disk: &'a str,
-    to_disk: &'a str,
-    joined_at: &'a str,
-}
+impl Caller<'_> {
+    /// Returns whether all identity headers are missing. Every node sends some.
+    fn is_anonymous(&self) -> bool {
+        *self == Self::default()
+    }
 
-impl<'a> Caller<'a> {
-    fn of(headers: &'a HeaderMap) -> Self {
-        let text = |name| headers.get(name).and_then(|v| v.to_str().ok()).unwrap_or("");
-        Self {
-            cluster: text(header::CLUSTER),
-            from: text(header::FROM),
-            from_disk: text(header::FROM_DISK),
-            to_disk: text(header::TO_DISK),
-            joined_at: text(header::JOINED_AT),
+    /// Records that a member of a cluster expects an earlier disk of this node. A node that learns this
+    /// creates no cluster (invariant S14).
+    fn notice_former_cluster(&self, node: &Node) {
+        if node.running().is_none()
+            && !self.cluster.is_empty()
+            && !self.to_disk.is_empty()
+            && self.to_disk != node.local.identity().disk_id
+            && let Some(from) = self.from
+        {
+            sometimes!("a node was called as its earlier disk");
+            node.local.record_called_by(CalledBy { node: from, cluster_id: self.cluster.into() });
         }
     }
 
-    /// Returns whether all identity headers are missing. Every node sends some.
-    fn is_anonymous(&self) -> bool {
-        [self.cluster, self.from, self.from_disk, self.to_disk].iter().all(|value| value.is_empty())
+    /// Checks the caller's identity against this node's membership (invariant S14).
+    fn admit(&self, node: &Node) -> Result<Arc<RaftNode>, Refused> {
+        let running = node.running().ok_or_else(|| not_serving(node.why_down()))?;
+        let from = self.from.unwrap_or_default();
+        match self.check(&running) {
+            Ok(CallerStatus::Member) => Ok(running),
+            Ok(CallerStatus::Removed) => {
+                sometimes!("a removed node called a member");
+                Err(Refused(StatusCode::GONE, format!("node {from} was removed from the cluster")))
+            }
+            Err(why) => {
+                node.local.refusals.record(format!("this node refuses node {from}: {why}"));
+                Err(Refused(StatusCode::FORBIDDEN, why))
+            }
+        }
+    }
+
+    /// Refuses a write that was held up between the caller and this node (invariant S19).
+    fn ensure_in_time(&self, node: &Node, body: &[u8]) -> Result<(), Refused> {
+        if node.local.timing.is_in_time(self.date_ms, body.len()) {
+            return Ok(());
+        }
+        sometimes!("a write took too long between the nodes");
+        Err(not_serving("the call took too long to arrive, so nothing was done"))
     }
 
     /// Refuses a caller from another cluster. Also refuses the call if either node's disk was
@@ -272,7 +282,7 @@ impl<'a> Caller<'a> {
     }
 
     fn joined_after(&self, entry: Option<LogId>) -> bool {
-        self.joined_at.parse().is_ok_and(|joined_at| entry.is_none_or(|id| id.index < joined_at))
+        self.joined_at.is_some_and(|joined_at| entry.is_none_or(|id| id.index < joined_at))
     }
 
     /// Returns whether the caller was removed: the committed membership does not include it, and is
@@ -284,22 +294,20 @@ impl<'a> Caller<'a> {
         committed.membership().get_node(&from).is_none()
             && self
                 .joined_at
-                .parse()
-                .is_ok_and(|joined_at| committed.log_id().is_some_and(|id| id.index > joined_at))
+                .is_some_and(|joined_at| committed.log_id().is_some_and(|id| id.index > joined_at))
     }
 
     /// Returns the caller's node id, or an error if it sent none.
     fn node(&self) -> Result<NodeId, String> {
-        self.from.parse().map_err(|_| "the caller has no node id".into())
+        self.from.ok_or_else(|| "the caller has no node id".into())
     }
 }
 
-async fn append(State(peer): State<Peer>, body: Bytes) -> Answer {
-    let running = peer.running()?;
-    let Append { request: rpc, acknowledged } = parse(&body)?;
+async fn append(node: &Node, running: &RaftNode, body: &[u8]) -> Answer {
+    let Append { request: rpc, acknowledged } = parse(body)?;
     if let Some(problem) = lost_entries(&running.replica.raft, rpc.vote, acknowledged).await? {
         sometimes!("a node learned that it had lost acknowledged entries");
-        peer.node.local.removal.report(Dismissal::Outdated(problem.clone()));
+        node.local.removal.report(Dismissal::Outdated(problem.clone()));
         return Err(not_serving(problem));
     }
     if !rpc.entries.is_empty() {
@@ -492,10 +500,10 @@ async fn check_in(State(peer): State<Peer>, headers: HeaderMap) -> Answer {
     render(&peer.running()?.replica.leader.check_in(node).await)
 }
 
-async fn propose(State(peer): State<Peer>, headers: HeaderMap, body: Bytes) -> Answer {
-    peer.ensure_in_time(&headers, &body)?;
-    let question: Propose = parse(&body)?;
-    let proposed = peer.running()?.replica.leader.propose_forwarded(question.commands).await;
+async fn propose(node: &Node, running: &RaftNode, caller: Caller<'_>, body: &[u8]) -> Answer {
+    caller.ensure_in_time(node, body)?;
+    let question: Propose = parse(body)?;
+    let proposed = running.replica.leader.propose_forwarded(question.commands).await;
     render(&proposed.map_err(|why| {
         let text = format!(
             "a forwarded command was refused, and nothing was done: {why}. Check which version of \
@@ -509,20 +517,20 @@ async fn read_index(State(peer): State<Peer>) -> Answer {
     render(&peer.running()?.replica.leader.read_index().await)
 }
 
-async fn heartbeats(State(peer): State<Peer>, headers: HeaderMap, body: Bytes) -> Answer {
-    let via = Caller::of(&headers).node().map_err(not_serving)?;
-    let question: Vec<Heartbeat> = parse(&body)?;
-    let answer = peer.running()?.replica.leader.heartbeats(&question, via).await;
+async fn heartbeats(running: &RaftNode, caller: Caller<'_>, body: &[u8]) -> Answer {
+    let via = caller.node().map_err(not_serving)?;
+    let question: Vec<Heartbeat> = parse(body)?;
+    let answer = running.replica.leader.heartbeats(&question, via).await;
     rmp_serde::to_vec(&answer).map(Bytes::from).map_err(fatal)
 }
 
 async fn change_node(State(peer): State<Peer>, headers: HeaderMap, body: Bytes) -> Answer {
-    peer.ensure_in_time(&headers, &body)?;
+    Caller::of(&headers).ensure_in_time(&peer.node, &body)?;
     render(&peer.running()?.member_changes.change_node_as_leader(&parse(&body)?).await)
 }
 
 async fn drain(State(peer): State<Peer>, headers: HeaderMap, body: Bytes) -> Answer {
-    peer.ensure_in_time(&headers, &body)?;
+    Caller::of(&headers).ensure_in_time(&peer.node, &body)?;
     render(&peer.running()?.member_changes.set_drained(parse(&body)?).await)
 }
 

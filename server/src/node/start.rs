@@ -142,7 +142,7 @@ async fn run_to_end(
         tasks.spawn_on(admin.serve(answers.clone(), connections, stop.clone()), &runtimes.clients);
     }
     let clients = Callers::Clients(connection_limit(&node));
-    let nodes = Callers::Nodes(local.refusals.clone());
+    let nodes = Callers::Nodes(local.refusals.clone(), peer_routes::frames(node.clone()));
     if let Some(listener) = plain_api {
         let plain =
             serve(listener, answers.clone(), clients.clone(), Encryption::Off, stop.clone());

@@ -1,4 +1,4 @@
-//! An open connection to a peer, over HTTP/1.1 or HTTP/2.
+//! An open connection to a peer, for HTTP/2 or for frames.
 
 use std::io;
 use std::net::SocketAddr;
@@ -6,16 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::{Request, Response};
 use http_body_util::combinators::BoxBody;
-use hyper::body::Incoming;
-use hyper::client::conn::{TrySendError, http1, http2};
+use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use roster_world::Socket;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 
 use super::dns::Lookups;
+use crate::listen::frames::{Frames, Stream};
 use crate::listen::{KEEP_ALIVE_EVERY, KEEP_ALIVE_TIMEOUT};
 use crate::tls::{self, Encryption};
 
@@ -40,16 +38,14 @@ pub enum ConnectError {
     TimedOut,
 }
 
-/// Concurrency of calls over a connection, which decides the HTTP version.
+/// With either, a peer that shuts down reports which calls it did not process; those can be repeated
+/// safely.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Protocol {
-    /// Any number of concurrent calls, over HTTP/2. A peer that shuts down reports which calls it
-    /// did not process; those can be repeated safely.
+    /// Any number of concurrent calls.
     Http2,
-    /// One call at a time, over HTTP/1.1. Takes about 10 % less CPU time per heartbeat than HTTP/2.
-    /// If the connection closes during a call, the call's outcome is unknown, so this is only for
-    /// calls that are safe to repeat.
-    Http1,
+    /// One call at a time, for less CPU time.
+    Frames,
 }
 
 impl Protocol {
@@ -57,7 +53,7 @@ impl Protocol {
     fn alpn(self) -> &'static [u8] {
         match self {
             Self::Http2 => tls::HTTP2,
-            Self::Http1 => tls::HTTP1,
+            Self::Frames => tls::FRAMES,
         }
     }
 }
@@ -66,11 +62,11 @@ impl Protocol {
 #[derive(Debug)]
 pub enum Connection {
     Http2(http2::SendRequest<Body>),
-    Http1(http1::SendRequest<Body>),
+    Frames(Frames),
 }
 
 impl Connection {
-    /// Opens a connection and spawns its task, which increments `disconnects` when it closes.
+    /// Opens a connection. One for HTTP/2 has a task, which increments `disconnects` when it closes.
     pub async fn open(
         protocol: Protocol,
         peer: String,
@@ -99,7 +95,7 @@ impl Connection {
     ) -> Result<Self, ConnectError> {
         match protocol {
             Protocol::Http2 => Self::http2(stream, disconnects).await,
-            Protocol::Http1 => Self::http1(stream, disconnects).await,
+            Protocol::Frames => Ok(Self::Frames(Frames::new(stream))),
         }
         .map_err(ConnectError::Http)
     }
@@ -119,50 +115,27 @@ impl Connection {
             .max_local_error_reset_streams(None)
             .handshake(TokioIo::new(stream))
             .await?;
-        serve(connection, disconnects);
+        tokio::spawn(async move {
+            // A connection error can be ignored here, since the calls in progress fail with it.
+            drop(connection.await);
+            disconnects.send_modify(|count| *count += 1);
+        });
         Ok(Self::Http2(sender))
     }
 
-    async fn http1(stream: impl Stream, disconnects: watch::Sender<u64>) -> hyper::Result<Self> {
-        let (sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-        serve(connection, disconnects);
-        Ok(Self::Http1(sender))
-    }
-
-    /// Returns the connection stored in `kept` for use in a call, if it is still open. An HTTP/1.1
-    /// connection is moved out of `kept`. An HTTP/2 connection is shared, so it also stays there.
-    pub async fn take(kept: &mut Option<Self>) -> Option<Self> {
+    /// Returns the connection stored in `kept` for use in a call, if it is still open. One for frames
+    /// is moved out of `kept`. An HTTP/2 connection is shared, so it also stays there.
+    pub fn take(kept: &mut Option<Self>) -> Option<Self> {
         match kept.take()? {
             Self::Http2(sender) if !sender.is_closed() => {
                 *kept = Some(Self::Http2(sender.clone()));
                 Some(Self::Http2(sender))
             }
             Self::Http2(_) => None,
-            Self::Http1(mut sender) => {
-                // This wait is short: it lasts only until hyper notices that the previous response
-                // was read.
-                sender.ready().await.ok()?;
-                Some(Self::Http1(sender))
-            }
-        }
-    }
-
-    /// Sends one call and returns when its response begins. The URI of `request` must name the
-    /// peer.
-    pub async fn send(
-        &mut self,
-        request: Request<Body>,
-    ) -> Result<Response<Incoming>, TrySendError<Request<Body>>> {
-        match self {
-            Self::Http2(sender) => sender.try_send_request(request).await,
-            Self::Http1(sender) => sender.try_send_request(request).await,
+            Self::Frames(mut frames) => frames.is_quiet().then_some(Self::Frames(frames)),
         }
     }
 }
-
-trait Stream: AsyncRead + AsyncWrite + Unpin + Send + 'static {}
-
-impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> Stream for S {}
 
 /// Nodes keep idle connections open, to avoid slow DNS lookups. TCP's probes detect a peer that dies
 /// meanwhile.
@@ -170,15 +143,4 @@ async fn connect(addresses: &[SocketAddr]) -> io::Result<Box<dyn Socket>> {
     let stream = roster_world::connect(addresses, CONNECT_TIMEOUT).await?;
     stream.keep_alive(KEEP_ALIVE_EVERY, KEEP_ALIVE_TIMEOUT)?;
     Ok(stream)
-}
-
-fn serve(
-    connection: impl Future<Output = hyper::Result<()>> + Send + 'static,
-    disconnects: watch::Sender<u64>,
-) {
-    tokio::spawn(async move {
-        // A connection error can be ignored here, since the calls in progress fail with it.
-        drop(connection.await);
-        disconnects.send_modify(|count| *count += 1);
-    });
 }

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::StatusCode;
-use http::header::HOST;
 use http_body_util::{BodyExt, Full};
 use hyper::client::conn::TrySendError;
+use hyper::client::conn::http2::SendRequest;
 use roster_registry::names::NodeId;
 use roster_storage::raft_types::PeerNode;
 use serde::Serialize;
@@ -24,8 +24,9 @@ use super::connection::{CONNECT_TIMEOUT, ConnectError, Connection};
 use super::dns::Lookups;
 use super::peer_timing::PeerTiming;
 use super::removal::{Dismissal, Removal};
-use super::rpc::header;
+use super::rpc::{AnswerHead, Caller, Times};
 use crate::disk::identity::Identity;
+use crate::listen::frames::{self, Frame, Frames};
 use crate::listen::refusals::Refusals;
 use crate::tls::Encryption;
 
@@ -81,24 +82,6 @@ impl LinkContext {
         let timing = Arc::new(PeerTiming::new(Duration::from_secs(1)));
         Self::new(identity, Encryption::Off, refusals, Arc::default(), Arc::default(), timing)
     }
-
-    fn add_identity(
-        &self,
-        request: http::request::Builder,
-        to_disk: &str,
-    ) -> http::request::Builder {
-        let identity = self.identity.borrow();
-        let request = request
-            .header(header::FROM, identity.node_id)
-            .header(header::FROM_DISK, &identity.disk_id)
-            .header(header::TO_DISK, to_disk);
-        match &identity.cluster {
-            Some(cluster) => request
-                .header(header::CLUSTER, &cluster.id)
-                .header(header::JOINED_AT, cluster.joined_at),
-            None => request,
-        }
-    }
 }
 
 #[derive(Debug)]
@@ -149,7 +132,7 @@ impl Link {
         &self.node
     }
 
-    /// Returns a receiver that changes whenever a connection of this link closes.
+    /// Returns a receiver that changes whenever an HTTP/2 connection of this link closes.
     pub fn subscribe_disconnects(&self) -> watch::Receiver<u64> {
         self.disconnects.subscribe()
     }
@@ -168,9 +151,7 @@ impl Link {
         question: &Q,
         limit: Duration,
     ) -> Result<A, CallError> {
-        let bytes = rmp_serde::to_vec_named(question)
-            .map_err(|e| CallError::Refused(format!("cannot encode the request: {e}")))?;
-        self.call_encoded(path, bytes.into(), limit).await
+        self.call_encoded(path, encode(question)?, limit).await
     }
 
     /// Like [`Link::call`], with a request that is already encoded.
@@ -180,64 +161,139 @@ impl Link {
         question: Bytes,
         limit: Duration,
     ) -> Result<A, CallError> {
-        let body = Full::new(question).map_err(|never| match never {}).boxed();
-        let answer = self.send(path, body, limit).await?;
+        let answer = match self.protocol {
+            Protocol::Http2 => {
+                let body = Full::new(question).map_err(|never| match never {}).boxed();
+                Box::pin(self.send(path, body, limit)).await?
+            }
+            Protocol::Frames => {
+                let call = self.frame(path, &question);
+                let exchange = async |frames: &mut Frames| {
+                    frames.write(&call).await?;
+                    frames.read().await
+                };
+                self.read_answer(&self.with_frames(limit, exchange).await?).await?
+            }
+        };
         rmp_serde::from_slice(&answer).map_err(|e| {
             CallError::Unanswered(format!("{self}: cannot decode its response to {path}: {e}"))
         })
     }
 
-    /// Sends a body and returns the bytes of the response.
-    pub async fn send(&self, path: &str, body: Body, limit: Duration) -> Result<Bytes, CallError> {
-        let mut request = self
-            .link_context
-            .add_identity(self.post(path), &self.node.disk_id)
-            .body(body)
-            .map_err(|e| CallError::NotSent(format!("{self}: {e}")))?;
-        self.link_context.timing.date(self.target, request.headers_mut());
-        let mut connection = timeout(limit.min(CONNECT_TIMEOUT), self.take())
-            .await
-            .map_err(|_| CallError::NotSent(self.to_string()))??;
-        let answer = timeout(limit, async {
-            let response = connection.send(request).await;
-            let response = response.map_err(|e| self.call_error(&e))?;
-            self.link_context.timing.record(self.target, response.headers());
-            let status = response.status();
-            let body = http_body_util::Limited::new(response.into_body(), ANSWER_BYTES_MAX);
-            let bytes = body.collect().await.map_err(|e| self.connection_lost(&*e))?;
-            Ok((status, bytes.to_bytes()))
-        })
-        .await;
-        let late = |_| Err(CallError::Unanswered(format!("{self} in time")));
-        let (status, bytes) = match answer.unwrap_or_else(late) {
-            Ok(answer) => answer,
-            Err(e) => {
-                // Only HTTP/2 needs an explicit disconnect. An HTTP/1.1 connection belongs to this
-                // call alone, and closes when the function returns.
-                if self.protocol == Protocol::Http2 {
-                    self.disconnect().await;
-                }
-                return Err(e);
-            }
-        };
-        self.put_back(connection).await;
-        if status.is_success() { Ok(bytes) } else { Err(self.status_error(status, &bytes)) }
+    /// Sends a frame that gets no answer.
+    pub async fn tell<Q: Serialize>(
+        &self,
+        path: &str,
+        news: &Q,
+        limit: Duration,
+    ) -> Result<(), CallError> {
+        let frame = self.frame(path, &encode(news)?);
+        self.with_frames(limit, async |frames| frames.write(&frame).await).await
     }
 
-    fn post(&self, path: &str) -> http::request::Builder {
-        match self.protocol {
-            Protocol::Http2 => http::Request::post(format!("http://{}{path}", self.node.peer)),
-            Protocol::Http1 => http::Request::post(path).header(HOST, &self.node.peer),
+    /// Sends a body over HTTP/2, and returns the bytes of the response.
+    pub async fn send(&self, path: &str, body: Body, limit: Duration) -> Result<Bytes, CallError> {
+        let request = http::Request::post(format!("http://{}{path}", self.node.peer));
+        let request = self.as_caller(|caller| caller.add_to(request)).body(body);
+        let request = request.map_err(|e| CallError::NotSent(format!("{self}: {e}")))?;
+        let Connection::Http2(sender) = self.take_within(limit).await? else {
+            return Err(CallError::NotSent(format!("{self}: the link is not for HTTP/2")));
+        };
+        let answer = timeout(limit, self.exchange(sender, request)).await;
+        match answer.unwrap_or_else(|_| Err(self.late())) {
+            Ok((status, times, body)) => self.accept(status, times, body),
+            Err(e) => {
+                self.disconnect().await;
+                Err(e)
+            }
         }
+    }
+
+    async fn exchange(
+        &self,
+        mut sender: SendRequest<Body>,
+        request: http::Request<Body>,
+    ) -> Result<(StatusCode, Option<Times>, Bytes), CallError> {
+        let response = sender.try_send_request(request).await.map_err(|e| self.call_error(&e))?;
+        let (status, times) = (response.status(), Times::of(response.headers()));
+        let body = http_body_util::Limited::new(response.into_body(), ANSWER_BYTES_MAX);
+        let body = body.collect().await.map_err(|e| self.connection_lost(&*e))?;
+        Ok((status, times, body.to_bytes()))
+    }
+
+    fn as_caller<T>(&self, read: impl FnOnce(Caller<'_>) -> T) -> T {
+        let identity = self.link_context.identity.borrow();
+        let cluster = identity.cluster.as_ref();
+        read(Caller {
+            cluster: cluster.map_or("", |cluster| &cluster.id),
+            from: Some(identity.node_id),
+            from_disk: &identity.disk_id,
+            to_disk: &self.node.disk_id,
+            joined_at: cluster.map(|cluster| cluster.joined_at),
+            date_ms: self.link_context.timing.date(self.target),
+        })
+    }
+
+    fn frame(&self, path: &str, body: &[u8]) -> Frame {
+        self.as_caller(|caller| Frame::new(&(path, caller), body))
+    }
+
+    /// Lends the connection to `work`. It closes unless that succeeds, so that no later call gets the
+    /// answer to this one.
+    async fn with_frames<T>(
+        &self,
+        limit: Duration,
+        work: impl AsyncFnOnce(&mut Frames) -> std::io::Result<T>,
+    ) -> Result<T, CallError> {
+        let Connection::Frames(mut frames) = self.take_within(limit).await? else {
+            return Err(CallError::NotSent(format!("{self}: the link is not for frames")));
+        };
+        let done = timeout(limit, work(&mut frames)).await.map_err(|_| self.late())?;
+        let done = done.map_err(|e| self.connection_lost(&e))?;
+        self.put_back(Connection::Frames(frames)).await;
+        Ok(done)
+    }
+
+    async fn read_answer(&self, frame: &[u8]) -> Result<Bytes, CallError> {
+        if frame.is_empty() {
+            self.disconnect().await;
+            return Err(self.closing());
+        }
+        let answer = frames::split::<AnswerHead>(frame).and_then(|((status, times), body)| {
+            Some((StatusCode::from_u16(status).ok()?, times, body))
+        });
+        let (status, times, body) = answer
+            .ok_or_else(|| CallError::Unanswered(format!("{self}: cannot decode its response")))?;
+        self.accept(status, times, Bytes::copy_from_slice(body))
+    }
+
+    fn accept(
+        &self,
+        status: StatusCode,
+        times: Option<Times>,
+        body: Bytes,
+    ) -> Result<Bytes, CallError> {
+        if let Some(times) = times {
+            self.link_context.timing.record(self.target, times);
+        }
+        if status.is_success() { Ok(body) } else { Err(self.status_error(status, &body)) }
+    }
+
+    fn late(&self) -> CallError {
+        CallError::Unanswered(format!("{self} in time"))
+    }
+
+    fn closing(&self) -> CallError {
+        CallError::Refused(format!(
+            "{self} is closing its connections, probably because it is shutting down"
+        ))
     }
 
     fn call_error(&self, e: &TrySendError<http::Request<Body>>) -> CallError {
         // `e.message()` holds the request if hyper never sent it.
         if e.message().is_some() || was_not_processed(e.error()) {
             tracing::debug!("{self} did not process a call: {:?}", e.error());
-            return CallError::Refused(format!(
-                "{self} is closing its connections, probably because it is shutting down"
-            ));
+            return self.closing();
         }
         self.connection_lost(e.error())
     }
@@ -270,7 +326,12 @@ impl Link {
         self.connection.lock().await.open = None;
     }
 
-    /// Takes the connection for one call, opening it if necessary. An HTTP/1.1 connection serves
+    async fn take_within(&self, limit: Duration) -> Result<Connection, CallError> {
+        let taken = timeout(limit.min(CONNECT_TIMEOUT), self.take()).await;
+        taken.map_err(|_| CallError::NotSent(self.to_string()))?
+    }
+
+    /// Takes the connection for one call, opening it if necessary. One for frames serves
     /// one call at a time: it is taken out until [`Self::put_back`], and closes if the call is
     /// dropped.
     async fn take(&self) -> Result<Connection, CallError> {
@@ -278,19 +339,19 @@ impl Link {
         if let Some(opened) = kept.opening.take_if(|opening| opening.is_finished()) {
             kept.open = opened.await.ok().and_then(Result::ok);
         }
-        if let Some(connection) = Connection::take(&mut kept.open).await {
+        if let Some(connection) = Connection::take(&mut kept.open) {
             return Ok(connection);
         }
         let opened = kept.opening.get_or_insert_with(|| self.open()).await;
         kept.opening = None;
         let opened = opened.unwrap_or_else(|stopped| Err(ConnectError::Tcp(stopped.into())));
         kept.open = Some(opened.map_err(|e| CallError::NotSent(format!("{self}: {e}")))?);
-        let taken = Connection::take(&mut kept.open).await;
-        taken.ok_or_else(|| CallError::NotSent(format!("{self}: it closed the connection at once")))
+        Connection::take(&mut kept.open)
+            .ok_or_else(|| CallError::NotSent(format!("{self}: it closed the connection at once")))
     }
 
     async fn put_back(&self, connection: Connection) {
-        if self.protocol == Protocol::Http1 {
+        if self.protocol == Protocol::Frames {
             self.connection.lock().await.open = Some(connection);
         }
     }
@@ -304,6 +365,13 @@ impl Link {
             timeout(CONNECT_TIMEOUT, opening).await.unwrap_or(Err(ConnectError::TimedOut))
         }))
     }
+}
+
+fn encode(message: &impl Serialize) -> Result<Bytes, CallError> {
+    let bytes = rmp_serde::to_vec_named(message);
+    bytes
+        .map(Bytes::from)
+        .map_err(|e| CallError::Refused(format!("cannot encode the request: {e}")))
 }
 
 /// Returns whether the peer said that it did not process the call: it refused the call's HTTP/2
@@ -336,8 +404,9 @@ impl std::fmt::Display for Link {
 mod tests {
     use axum::Router;
     use axum::routing::post;
+    use futures::FutureExt;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
-    use tokio::net::{TcpListener, TcpStream};
+    use tokio::net::TcpListener;
     use tokio_util::sync::CancellationToken;
 
     use super::*;
@@ -350,18 +419,23 @@ mod tests {
         Link::new(2, PeerNode { peer, ..PeerNode::default() }, Arc::new(link_context), protocol)
     }
 
+    fn answer(status: StatusCode, body: &[u8]) -> Frame {
+        Frame::new(&(status.as_u16(), None::<Times>), body)
+    }
+
     /// Returns the error of a call that the peer answers with `status`.
     async fn failure(status: StatusCode, refusals: Arc<Refusals>, protocol: Protocol) -> CallError {
         let (any_port, here) = (([127, 0, 0, 1], 0).into(), Handle::current());
         let listener = bind("--peer-listen", any_port, &here).expect("a port");
         let peer = listener.local_addr().expect("its address").to_string();
         let router = Router::new().route("/call", post(async move || (status, "because")));
+        let answer = move |_| async move { Some(answer(status, b"because")) }.boxed();
         let stop = CancellationToken::new();
         let _stopped = stop.clone().drop_guard();
         tokio::spawn(serve(
             listener,
             router,
-            Callers::Nodes(Arc::default()),
+            Callers::Nodes(Arc::default(), Arc::new(answer)),
             Encryption::Off,
             stop,
         ));
@@ -371,7 +445,7 @@ mod tests {
 
     #[tokio::test]
     async fn only_a_refused_call_is_guaranteed_to_have_done_nothing() {
-        for protocol in [Protocol::Http2, Protocol::Http1] {
+        for protocol in [Protocol::Http2, Protocol::Frames] {
             for status in [400, 403, 409, 503, 507] {
                 let status = StatusCode::from_u16(status).expect("a status");
                 let failed = failure(status, Arc::default(), protocol).await;
@@ -450,28 +524,26 @@ mod tests {
         assert!(why.starts_with("node 2 at ") && why.ends_with("refuses this node: because"));
     }
 
-    /// A peer that speaks HTTP/1.1, and a link to it.
+    /// A peer that takes frames, and a link to it.
     struct OneByOne {
         peer: TcpListener,
         link: Link,
     }
 
-    const EMPTY_ANSWER: &[u8] = b"HTTP/1.1 200 OK\r\ncontent-length: 1\r\n\r\n\xc0";
-
     impl OneByOne {
         async fn start() -> Self {
             let peer = TcpListener::bind("127.0.0.1:0").await.expect("a port");
             let address = peer.local_addr().expect("its address").to_string();
-            Self { peer, link: link_to(address, Arc::default(), Protocol::Http1) }
+            Self { peer, link: link_to(address, Arc::default(), Protocol::Frames) }
         }
 
         /// Accepts the next connection.
-        async fn accept(&self) -> TcpStream {
+        async fn accept(&self) -> Frames {
             let accepted = timeout(LIMIT, self.peer.accept()).await;
-            accepted.expect("a connection is opened").expect("a caller").0
+            Frames::new(accepted.expect("a connection is opened").expect("a caller").0)
         }
 
-        async fn accept_and_answer(&self) -> TcpStream {
+        async fn accept_and_answer(&self) -> Frames {
             let mut stream = self.accept().await;
             answer_one(&mut stream).await;
             stream
@@ -482,17 +554,38 @@ mod tests {
         }
     }
 
-    /// Reads one HTTP/1.1 request up to the end of its body, which is `0xc0`: `()` in MessagePack.
-    async fn read_call(stream: &mut TcpStream) {
-        let mut read = Vec::new();
-        while !read.ends_with(b"\r\n\r\n\xc0") {
-            assert!(stream.read_buf(&mut read).await.expect("it sends") > 0, "it sends a call");
+    async fn answer_one(stream: &mut Frames) {
+        stream.read().await.expect("a call");
+        let nothing = encode(&()).expect("it is small");
+        stream.write(&answer(StatusCode::OK, &nothing)).await.expect("it is taken");
+    }
+
+    /// Waits until the link can see that its connection is no longer of use.
+    async fn until_noticed(link: &Link) {
+        let mut kept = link.connection.lock().await;
+        let Some(Connection::Frames(frames)) = &mut kept.open else { panic!("it has none") };
+        while frames.is_quiet() {
+            tokio::task::yield_now().await;
         }
     }
 
-    async fn answer_one(stream: &mut TcpStream) {
-        read_call(stream).await;
-        stream.write_all(EMPTY_ANSWER).await.expect("it is taken");
+    #[tokio::test]
+    async fn a_call_that_meets_the_stop_of_its_peer_may_be_repeated() {
+        let two = OneByOne::start().await;
+        let (stop, handler): (_, frames::Handler) =
+            (CancellationToken::new(), Arc::new(|_| panic!("it began the call")));
+        stop.cancel();
+        let stopping = async {
+            let mut stream = two.accept().await;
+            stream.read().await.expect("a call");
+            stream.serve(&handler, &stop).await
+        };
+        let (called, _) = tokio::join!(two.call(), stopping);
+        assert!(matches!(called, Err(CallError::Refused(_))), "{called:?}");
+
+        let dying = async { two.accept().await.read().await };
+        let (called, _) = tokio::join!(two.call(), dying);
+        assert!(matches!(called, Err(CallError::Unanswered(_))), "{called:?}");
     }
 
     #[tokio::test]
@@ -503,10 +596,8 @@ mod tests {
         let (called, ()) = tokio::join!(two.call(), answer_one(&mut first));
         called.expect("answered over the same one");
 
-        let mut disconnects = two.link.subscribe_disconnects();
-        disconnects.mark_unchanged();
         drop(first);
-        disconnects.changed().await.expect("the link stays");
+        until_noticed(&two.link).await;
         let (called, _second) = tokio::join!(two.call(), two.accept_and_answer());
         called.expect("answered over another one");
     }
@@ -529,14 +620,14 @@ mod tests {
         let two = OneByOne::start().await;
         let taken_up = async {
             let mut stream = two.accept().await;
-            read_call(&mut stream).await;
+            stream.read().await.expect("a call");
             stream
         };
         let mut stream = tokio::select! {
             called = two.call() => panic!("it was answered: {called:?}"),
             stream = taken_up => stream,
         };
-        assert_eq!(stream.read(&mut [0]).await.expect("it is closed"), 0);
+        stream.read().await.expect_err("it is closed");
         let (called, _other) = tokio::join!(two.call(), two.accept_and_answer());
         called.expect("answered");
     }

@@ -10,15 +10,17 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use futures::future::{Either, select};
-use futures::stream::{StreamExt as _, TryStreamExt as _, once, try_unfold};
+use futures::future::{BoxFuture, Either, select};
+use futures::stream::{BoxStream, Stream, StreamExt as _, TryStreamExt as _, once, try_unfold};
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
 use openraft::OptionalSend;
 use openraft::errors::{
     NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable,
 };
-use openraft::network::{Backoff, RPCOption, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
+use openraft::network::{
+    Backoff, RPCOption, RPCTypes, RaftNetworkFactory, RaftNetworkV2, stream_append_sequential,
+};
 use openraft::raft::{
     AppendEntriesRequest, AppendResult, SnapshotResponse, StreamAppendResult,
     TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
@@ -54,6 +56,8 @@ const SNAPSHOT_CHUNK_BYTES: usize = 256 << 10;
 
 /// Maximum time without progress while a snapshot is sent.
 const SNAPSHOT_STALL_TIMEOUT: Duration = Duration::from_secs(10);
+
+type Rpc<T> = Result<T, RPCError<TypeConfig>>;
 
 /// Highest log index that this node, as leader, has reported as committed: to other nodes, or to
 /// clients in heartbeat responses. Clones share it.
@@ -113,7 +117,7 @@ impl Network {
 
     fn client(&self, target: NodeId, node: &PeerNode, lane: Lane) -> Client {
         Client {
-            link: self.peers.own_link(target, node.clone(), lane.protocol()),
+            link: Arc::new(self.peers.own_link(target, node.clone(), lane.protocol())),
             elections: self.peers.link_to(target, node.clone(), Purpose::Elections),
             reported: self.reported.clone(),
             acknowledged: self.acknowledged.clone(),
@@ -134,11 +138,9 @@ enum Lane {
 }
 
 impl Lane {
-    /// Returns the HTTP version for this kind of traffic. HTTP/1.1 suffices for log entries and
-    /// heartbeats, since they are sent one call at a time and are safe to repeat.
     fn protocol(self) -> Protocol {
         match self {
-            Self::Log | Self::Heartbeat => Protocol::Http1,
+            Self::Log | Self::Heartbeat => Protocol::Frames,
             Self::Snapshot => Protocol::Http2,
         }
     }
@@ -164,7 +166,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 /// connection.
 #[derive(Debug)]
 pub struct Client {
-    link: Link,
+    link: Arc<Link>,
     /// Link for votes and leadership transfers. All clients for the peer share it, since openraft
     /// creates a new client for each vote and transfer.
     elections: Arc<Link>,
@@ -184,7 +186,7 @@ impl Client {
         path: &str,
         question: &Q,
         limit: Duration,
-    ) -> Result<A, RPCError<TypeConfig>> {
+    ) -> Rpc<A> {
         link.call(path, question, limit).await.map_err(|e| match e {
             CallError::NotSent(_) | CallError::Refused(_) => {
                 tracing::debug!(peer = %link, ?action, "not sent: {e}");
@@ -205,12 +207,11 @@ impl RaftNetworkV2<TypeConfig> for Client {
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> Rpc<AppendResult<TypeConfig>> {
         let limit = match self.lane {
             Lane::Log => APPEND_TIMEOUT.max(option.soft_ttl()),
             Lane::Heartbeat | Lane::Snapshot => option.soft_ttl(),
         };
-        self.reported.record(Revision(rpc.leader_commit.map_or(0, |id| id.index)));
         let vote = rpc.vote;
         let append =
             Append { request: rpc, acknowledged: self.acknowledged.by(self.link.node(), vote) };
@@ -222,11 +223,37 @@ impl RaftNetworkV2<TypeConfig> for Client {
         Ok(answer.map_err(Into::into))
     }
 
+    /// Sends one request at a time. If the peer has acknowledged one, and the next has no entries, that only
+    /// tells what is committed and needs no answer. If it is lost, the next heartbeat tells the same.
+    fn stream_append<'s, S>(
+        &'s mut self,
+        input: S,
+        option: RPCOption,
+    ) -> BoxFuture<'s, Rpc<BoxStream<'s, Rpc<AppendResult<TypeConfig>>>>>
+    where
+        S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
+    {
+        let (link, reported) = (self.link.clone(), self.reported.clone());
+        let to_answer = input.enumerate().filter_map(move |(number, request)| {
+            reported.record(Revision(request.leader_commit.map_or(0, |id| id.index)));
+            let link = link.clone();
+            async move {
+                if number == 0 || !request.entries.is_empty() {
+                    return Some(request);
+                }
+                let commit = Append { request, acknowledged: None };
+                drop(link.tell(path::COMMIT, &commit, APPEND_TIMEOUT).await);
+                None
+            }
+        });
+        stream_append_sequential(self, to_answer.boxed(), option)
+    }
+
     async fn vote(
         &mut self,
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> Rpc<VoteResponse<TypeConfig>> {
         Self::call(&self.elections, RPCTypes::Vote, path::VOTE, &rpc, option.soft_ttl()).await
     }
 
@@ -234,7 +261,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
         &mut self,
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> Rpc<VoteResponse<TypeConfig>> {
         observe!(Observed::Stands);
         Self::call(&self.elections, RPCTypes::Vote, path::PRE_VOTE, &rpc, option.soft_ttl()).await
     }
@@ -257,7 +284,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
         &mut self,
         req: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> Rpc<TransferLeaderResponse<TypeConfig>> {
         let limit = option.soft_ttl();
         Self::call(&self.elections, RPCTypes::TransferLeader, path::TRANSFER, &req, limit).await
     }
@@ -370,13 +397,15 @@ fn snapshot_body(
 #[cfg(test)]
 mod tests {
     use axum::Router;
-    use axum::http::StatusCode;
-    use axum::routing::post;
+    use futures::FutureExt;
+    use futures::stream::iter;
     use tokio::runtime::Handle;
     use tokio_util::sync::CancellationToken;
 
     use super::*;
+    use crate::listen::frames::{self, Frame};
     use crate::listen::http_server::{Callers, bind, serve};
+    use crate::raft::rpc::{CallHead, Times};
     use crate::tls::Encryption;
 
     const LIMIT: Duration = Duration::from_millis(200);
@@ -412,24 +441,28 @@ mod tests {
     /// The leader must record a commit index before followers can show it to clients, so that its
     /// heartbeat responses never have a lower revision (invariant S2).
     #[tokio::test]
-    async fn a_commit_index_is_recorded_before_it_is_sent() {
+    async fn a_commit_index_is_recorded_before_it_is_sent_and_alone_gets_no_answer() {
         let any_port = ([127, 0, 0, 1], 0).into();
         let listener = bind("--peer-listen", any_port, &Handle::current()).expect("a port");
         let peer = listener.local_addr().expect("its address").to_string();
         let reported = ReportedCommit::default();
-        let (heard, known) = (Arc::new(Mutex::new(Vec::new())), reported.clone());
-        let hears = heard.clone();
-        let append = post(async move |body: Bytes| {
-            let Append { request: rpc, .. } = rmp_serde::from_slice(&body).expect("one");
-            hears.lock().push((rpc.leader_commit.map_or(0, |id| id.index), known.highest().0));
-            StatusCode::SERVICE_UNAVAILABLE
-        });
+        let ((hears, mut heard), known) =
+            (tokio::sync::mpsc::unbounded_channel(), reported.clone());
+        let handler = move |call: Vec<u8>| {
+            let ((path, _), body) = frames::split::<CallHead<'_>>(&call).expect("a call");
+            let Append { request, .. } = rmp_serde::from_slice(body).expect("one");
+            let committed = request.leader_commit.map_or(0, |id| id.index);
+            drop(hears.send((path.to_owned(), committed, known.highest().0 >= committed)));
+            let success = rmp_serde::to_vec(&StreamAppendResult::<TypeConfig>::Ok(None));
+            let answer = Frame::new(&(200, None::<Times>), &success.expect("it is small"));
+            std::future::ready((path == path::APPEND).then_some(answer)).boxed()
+        };
         let stop = CancellationToken::new();
         let _stopped = stop.clone().drop_guard();
         tokio::spawn(serve(
             listener,
-            Router::new().route(path::APPEND, append),
-            Callers::Nodes(Arc::default()),
+            Router::new(),
+            Callers::Nodes(Arc::default(), Arc::new(handler)),
             Encryption::Off,
             stop,
         ));
@@ -437,17 +470,17 @@ mod tests {
         let mut network = Network::new(Peers::of_new_disk(), reported.clone());
         let mut client = network.new_client(2, &node).await;
         let leader = alias::CommittedLeaderIdOf::<TypeConfig>::new(1);
-        for committed in [7, 9, 8] {
-            let rpc = AppendEntriesRequest {
-                vote: Vote::new_committed(1, 1),
-                prev_log_id: None,
-                entries: Vec::new(),
-                leader_commit: Some(LogId::new(leader, committed)),
-            };
-            let option = RPCOption::new(Duration::from_secs(5));
-            client.append_entries(rpc, option).await.expect_err("it was refused");
+        let requests = [7, 9, 8].map(|committed| AppendEntriesRequest {
+            vote: Vote::new_committed(1, 1),
+            prev_log_id: None,
+            entries: Vec::new(),
+            leader_commit: Some(LogId::new(leader, committed)),
+        });
+        let answers = client.stream_append(iter(requests), RPCOption::new(APPEND_TIMEOUT)).await;
+        assert_eq!(answers.expect("it begins").count().await, 1);
+        for (path, committed) in [(path::APPEND, 7), (path::COMMIT, 9), (path::COMMIT, 8)] {
+            assert_eq!(heard.recv().await, Some((path.into(), committed, true)));
         }
-        assert_eq!(*heard.lock(), [(7, 7), (9, 9), (8, 9)]);
         assert_eq!(reported.highest(), Revision(9));
     }
 }

@@ -1,4 +1,4 @@
-//! What nodes tell each other about time. Every answer to a member has these headers:
+//! What nodes tell each other about time. Every answer to a member has these:
 //!
 //! - The node's election timeout. It votes for nobody else for that long after it has acknowledged
 //!   a leader, so a leader may rely only on the shortest one.
@@ -12,13 +12,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use http::{HeaderMap, HeaderName};
 use parking_lot::Mutex;
 use roster_probes::observe;
 use roster_registry::names::NodeId;
 use tokio::time::{Instant, sleep};
 
-use super::rpc::header;
+use super::rpc::Times;
 use crate::observed::Observed;
 
 /// Time after which a write counts as held up, unless the election timeout is longer.
@@ -58,12 +57,10 @@ pub struct PeerTiming {
     refusing_since_ms: AtomicU64,
 }
 
-/// The headers of a member's last answer.
+/// The times in a member's last answer.
 #[derive(Clone, Copy, Debug)]
 struct Report {
-    lease_ms: u64,
-    clock_ms: u64,
-    is_stalled: bool,
+    times: Times,
     received: Instant,
 }
 
@@ -113,8 +110,9 @@ impl PeerTiming {
     /// Returns whether the client threads of this node are stalled, or those of a member that has
     /// answered a moment ago.
     pub fn is_any_node_stalled(&self) -> bool {
-        let is_stalled =
-            |report: &Report| report.is_stalled && report.received.elapsed() < self.late_after();
+        let is_stalled = |report: &Report| {
+            report.times.is_stalled && report.received.elapsed() < self.late_after()
+        };
         self.since(&self.pulse_ms) > STALLED_AFTER || self.reports.lock().values().any(is_stalled)
     }
 
@@ -137,7 +135,7 @@ impl PeerTiming {
     /// this node becomes the leader.
     pub fn begin_term(&self) {
         let reports = self.reports.lock();
-        let leases = reports.values().map(|report| report.lease_ms);
+        let leases = reports.values().map(|report| report.times.lease_ms);
         let shortest = leases.fold(millis(self.own_lease), u64::min);
         self.shortest_lease_ms.store(shortest, Ordering::Release);
     }
@@ -147,59 +145,46 @@ impl PeerTiming {
         LATE_AFTER.max(self.own_lease)
     }
 
-    /// Adds this node's headers to an answer.
-    pub fn report(&self, answer: &mut HeaderMap) {
-        answer.insert(header::LEASE_MS, millis(self.own_lease).into());
-        answer.insert(header::CLOCK_MS, millis(self.started.elapsed()).into());
+    /// Returns this node's times for an answer.
+    pub fn report(&self) -> Times {
         // A pulse between two rare refusals does not begin a new minute.
-        if (STALLED_AFTER..STALL_REPORTED_MAX).contains(&self.since(&self.pulse_ms))
-            && self.since(&self.refusing_since_ms) < STALL_REPORTED_MAX
-        {
-            answer.insert(header::STALLED, 1.into());
+        let is_stalled = (STALLED_AFTER..STALL_REPORTED_MAX).contains(&self.since(&self.pulse_ms))
+            && self.since(&self.refusing_since_ms) < STALL_REPORTED_MAX;
+        Times {
+            lease_ms: millis(self.own_lease),
+            clock_ms: millis(self.started.elapsed()),
+            is_stalled,
         }
     }
 
-    /// Records the headers of a member's answer. Must be called before Raft gets the answer, which
+    /// Records the times of a member's answer. Must be called before Raft gets the answer, which
     /// may renew the leader lease.
-    pub fn record(&self, member: NodeId, answer: &HeaderMap) {
-        let lease_ms = number(answer, &header::LEASE_MS);
-        let Some((lease_ms, clock_ms)) = lease_ms.zip(number(answer, &header::CLOCK_MS)) else {
-            return;
-        };
+    pub fn record(&self, member: NodeId, times: Times) {
         observe!(Observed::Hears(member));
-        let is_stalled = answer.contains_key(header::STALLED);
         let mut reports = self.reports.lock();
-        reports.insert(member, Report { lease_ms, clock_ms, is_stalled, received: Instant::now() });
-        self.shortest_lease_ms.fetch_min(lease_ms, Ordering::AcqRel);
+        reports.insert(member, Report { times, received: Instant::now() });
+        self.shortest_lease_ms.fetch_min(times.lease_ms, Ordering::AcqRel);
     }
 
     /// Dates a call by the clock of the called member. The date is early by the time that the
     /// member's last answer took to arrive. A call has none until the member has answered once.
-    pub fn date(&self, member: NodeId, call: &mut HeaderMap) {
-        if let Some(Report { clock_ms, received, .. }) = self.reports.lock().get(&member) {
-            call.insert(
-                header::CLOCK_MS,
-                clock_ms.saturating_add(millis(received.elapsed())).into(),
-            );
-        }
+    pub fn date(&self, member: NodeId) -> Option<u64> {
+        let Report { times, received } = *self.reports.lock().get(&member)?;
+        Some(times.clock_ms.saturating_add(millis(received.elapsed())))
     }
 
     /// Returns whether a call with a body of `bytes` is dated a moment ago. If not, the refusal has
     /// this node's clock, so a caller that still wants the write can send it again at once.
-    pub fn is_in_time(&self, call: &HeaderMap, bytes: usize) -> bool {
+    pub fn is_in_time(&self, date_ms: Option<u64>, bytes: usize) -> bool {
         let limit_ms = millis(self.late_after()) + (bytes / BYTES_PER_MS_MIN) as u64;
         let now_ms = millis(self.started.elapsed());
         // A date in the future is by the clock of an earlier process of this node.
-        number(call, &header::CLOCK_MS).is_some_and(|sent_ms| now_ms.abs_diff(sent_ms) <= limit_ms)
+        date_ms.is_some_and(|sent_ms| now_ms.abs_diff(sent_ms) <= limit_ms)
     }
 }
 
 fn millis(duration: Duration) -> u64 {
     duration.as_millis() as u64
-}
-
-fn number(headers: &HeaderMap, name: &HeaderName) -> Option<u64> {
-    headers.get(name)?.to_str().ok()?.parse().ok()
 }
 
 #[cfg(test)]
@@ -212,25 +197,13 @@ mod tests {
         PeerTiming::new(Duration::from_millis(election_timeout_ms))
     }
 
-    fn answer_of(node: &PeerTiming) -> HeaderMap {
-        let mut answer = HeaderMap::new();
-        node.report(&mut answer);
-        answer
-    }
-
-    fn call_of(node: &PeerTiming, to: NodeId) -> HeaderMap {
-        let mut call = HeaderMap::new();
-        node.date(to, &mut call);
-        call
-    }
-
     #[tokio::test(start_paused = true)]
     async fn a_leader_relies_on_the_shortest_election_timeout_of_its_term() {
         let leader = node(5_000);
-        leader.record(2, &answer_of(&node(250)));
-        leader.record(3, &answer_of(&node(8_000)));
+        leader.record(2, node(250).report());
+        leader.record(3, node(8_000).report());
         assert_eq!(leader.shortest_lease(), Duration::from_millis(250));
-        leader.record(2, &answer_of(&node(8_000)));
+        leader.record(2, node(8_000).report());
         assert_eq!(leader.shortest_lease(), Duration::from_millis(250));
         leader.begin_term();
         assert_eq!(leader.shortest_lease(), Duration::from_secs(5));
@@ -243,7 +216,7 @@ mod tests {
         tokio::spawn(follower.clone().pulse());
         let is_stalled_after = async |time| {
             sleep(time).await;
-            leader.record(2, &answer_of(&follower));
+            leader.record(2, follower.report());
             leader.is_any_node_stalled()
         };
         assert!(!is_stalled_after(REFUSAL_LASTS).await);
@@ -257,16 +230,16 @@ mod tests {
         let leader = node(250);
         advance(Duration::from_secs(100)).await;
         let follower = node(250);
-        assert!(!leader.is_in_time(&call_of(&follower, 1), 0), "it has no date");
+        assert!(!leader.is_in_time(follower.date(1), 0), "it has no date");
 
-        follower.record(1, &answer_of(&leader));
+        follower.record(1, leader.report());
         advance(Duration::from_secs(60)).await;
-        let call = call_of(&follower, 1);
+        let call = follower.date(1);
         advance(LATE_AFTER).await;
-        assert!(leader.is_in_time(&call, 0));
-        assert!(!node(250).is_in_time(&call, 0), "the leader has restarted");
+        assert!(leader.is_in_time(call, 0));
+        assert!(!node(250).is_in_time(call, 0), "the leader has restarted");
         advance(LATE_AFTER).await;
-        assert!(!leader.is_in_time(&call, 0));
-        assert!(leader.is_in_time(&call, 1 << 20), "a large call takes longer");
+        assert!(!leader.is_in_time(call, 0));
+        assert!(leader.is_in_time(call, 1 << 20), "a large call takes longer");
     }
 }

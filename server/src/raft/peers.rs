@@ -27,13 +27,11 @@ pub enum Purpose {
 impl Purpose {
     pub const COUNT: usize = Self::Elections as usize + 1;
 
-    /// Returns the HTTP version for this purpose. Forwarded heartbeats use HTTP/1.1, which takes
-    /// less CPU time. They can do without HTTP/2 because their batches are sent one at a time, and
-    /// are safe to repeat if the connection closes.
+    /// Writes and heartbeats are forwarded in batches, one at a time.
     fn protocol(self) -> Protocol {
         match self {
-            Self::Heartbeats => Protocol::Http1,
-            Self::Writes | Self::Reads | Self::Status | Self::Elections => Protocol::Http2,
+            Self::Writes | Self::Heartbeats => Protocol::Frames,
+            Self::Reads | Self::Status | Self::Elections => Protocol::Http2,
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Protocol of the peer port: paths, headers and bodies (MessagePack with field names).
+//! Protocol of the peer port: paths, headers and bodies (MessagePack with field names). `APPEND`,
+//! `COMMIT`, `PROPOSE` and `HEARTBEATS` come in [frames](crate::listen::frames), and all others over HTTP/2.
 //!
 //! Every call carries the cluster id, the caller's node id and disk id, and the disk id that it
 //! expects of the called node. A disk id is the random id of a node's data folder. A node refuses
@@ -9,6 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use http::{HeaderMap, HeaderName};
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::AppendEntriesRequest;
 use roster_api::registry::{Alarm, ClusterNodeAnswer, HeartbeatError, NodeChange, Renewed};
@@ -25,6 +27,8 @@ use crate::disk::space::Full;
 /// Paths of the peer port.
 pub mod path {
     pub const APPEND: &str = "/raft/append";
+    /// An `APPEND` that only tells what is committed, and gets no answer.
+    pub const COMMIT: &str = "/raft/commit";
     pub const VOTE: &str = "/raft/vote";
     pub const PRE_VOTE: &str = "/raft/pre-vote";
     pub const SNAPSHOT: &str = "/raft/snapshot";
@@ -43,11 +47,11 @@ pub mod path {
     pub const CHANGE_NODE: &str = "/leader/change-node";
 }
 
-/// Headers of every call, which identify the caller.
-pub mod header {
+/// The headers for a [`Caller`] and for [`Times`].
+mod header {
     use http::HeaderName;
 
-    /// The caller's cluster id; missing while it has none.
+    /// The caller's cluster id; empty while it has none.
     pub const CLUSTER: HeaderName = HeaderName::from_static("roster-cluster");
     /// The caller's node id. `FROM_DISK` carries its disk id: the random id of its data folder.
     pub const FROM: HeaderName = crate::listen::FROM;
@@ -65,6 +69,80 @@ pub mod header {
     pub const CLOCK_MS: HeaderName = HeaderName::from_static("roster-clock-ms");
     /// In an answer: present while the called node does not serve its clients' heartbeats.
     pub const STALLED: HeaderName = HeaderName::from_static("roster-stalled");
+}
+
+/// The head of a call's frame: its path and its caller.
+pub type CallHead<'a> = (&'a str, Caller<'a>);
+
+/// The head of an answer's frame: a status as in HTTP, and the times if the caller is a member.
+pub type AnswerHead = (u16, Option<Times>);
+
+/// What every call tells about its caller. A text that it lacks is empty.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Caller<'a> {
+    pub cluster: &'a str,
+    pub from: Option<NodeId>,
+    pub from_disk: &'a str,
+    pub to_disk: &'a str,
+    pub joined_at: Option<u64>,
+    pub date_ms: Option<u64>,
+}
+
+impl<'a> Caller<'a> {
+    pub fn of(headers: &'a HeaderMap) -> Self {
+        let text = |name| headers.get(name).and_then(|v| v.to_str().ok()).unwrap_or("");
+        Self {
+            cluster: text(header::CLUSTER),
+            from: number(headers, header::FROM),
+            from_disk: text(header::FROM_DISK),
+            to_disk: text(header::TO_DISK),
+            joined_at: number(headers, header::JOINED_AT),
+            date_ms: number(headers, header::CLOCK_MS),
+        }
+    }
+
+    pub fn add_to(self, mut request: http::request::Builder) -> http::request::Builder {
+        let numbers = [
+            (header::FROM, self.from),
+            (header::JOINED_AT, self.joined_at),
+            (header::CLOCK_MS, self.date_ms),
+        ];
+        for (name, number) in numbers.into_iter().filter_map(|(name, it)| Some((name, it?))) {
+            request = request.header(name, number);
+        }
+        request
+            .header(header::CLUSTER, self.cluster)
+            .header(header::FROM_DISK, self.from_disk)
+            .header(header::TO_DISK, self.to_disk)
+    }
+}
+
+/// What every answer to a member tells about time. See [`crate::raft::peer_timing`].
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct Times {
+    pub lease_ms: u64,
+    pub clock_ms: u64,
+    pub is_stalled: bool,
+}
+
+impl Times {
+    pub fn of(headers: &HeaderMap) -> Option<Self> {
+        Some(Self {
+            lease_ms: number(headers, header::LEASE_MS)?,
+            clock_ms: number(headers, header::CLOCK_MS)?,
+            is_stalled: headers.contains_key(header::STALLED),
+        })
+    }
+
+    pub fn add_to(self, headers: &mut HeaderMap) {
+        headers.insert(header::LEASE_MS, self.lease_ms.into());
+        headers.insert(header::CLOCK_MS, self.clock_ms.into());
+        headers.extend(self.is_stalled.then(|| (header::STALLED, 1.into())));
+    }
+}
+
+fn number(headers: &HeaderMap, name: HeaderName) -> Option<u64> {
+    headers.get(name)?.to_str().ok()?.parse().ok()
 }
 
 /// The leader's answer to a node that checks in.

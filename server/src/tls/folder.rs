@@ -20,7 +20,7 @@ use x509_parser::certificate::X509Certificate;
 use x509_parser::prelude::FromDer;
 use x509_parser::time::ASN1Time;
 
-use super::{HTTP1, HTTP2, NODE_NAME, node_name};
+use super::{FRAMES, HTTP1, HTTP2, NODE_NAME, node_name};
 
 /// The alarm `certificate-expires` begins when one part in this many is left of a certificate's
 /// lifetime. Tools that renew certificates do so earlier: cert-manager when a third is left.
@@ -247,7 +247,7 @@ impl CertificateSet {
             .map_err(unusable)?
             .with_client_cert_verifier(verifier.map_err(|e| format!("ca.crt: {e}"))?)
             .with_cert_resolver(node.clone());
-        peers.alpn_protocols = vec![HTTP2.into(), HTTP1.into()];
+        peers.alpn_protocols = vec![FRAMES.into(), HTTP2.into(), HTTP1.into()];
         // Session resumption is disabled between nodes, because a caller that resumes a session
         // does not present its certificate again.
         peers.session_storage = Arc::new(NoServerSessionStorage {});

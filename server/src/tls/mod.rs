@@ -35,6 +35,7 @@ pub const NODE_NAME: &str = "node.roster";
 /// ALPN protocol ids.
 pub const HTTP1: &[u8] = b"http/1.1";
 pub const HTTP2: &[u8] = b"h2";
+pub const FRAMES: &[u8] = b"roster-frames";
 
 /// First byte of a TLS connection. No HTTP request begins with it, so it tells TLS from plain HTTP
 /// on the same port.
