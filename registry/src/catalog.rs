@@ -23,6 +23,7 @@ mod store;
 mod tokens;
 mod usage;
 mod verify;
+mod work;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};

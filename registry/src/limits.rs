@@ -110,6 +110,10 @@ pub const IDEMPOTENCY_BYTES_COUNTED_MIN: u64 = 1024;
 /// instance's `draining` state.
 pub const TIMERS_PER_ENTRY_MAX: usize = 1_000;
 
+/// Maximum number of records that a small write may change: about a millisecond of work. A large
+/// write is not applied on Raft's threads, and counts towards its token's quota `work_percent`.
+pub const SMALL_WORK_MAX: usize = 256;
+
 /// Number of log entries between two recorded checksums of the state. All nodes record theirs at
 /// the log indexes divisible by this number, so that the checksums can be compared.
 pub const STATE_HASH_EVERY: u64 = 1_024;

@@ -401,6 +401,10 @@ impl ShardTable {
         self.workers.len()
     }
 
+    pub fn suspect_count(&self) -> usize {
+        self.suspects.len()
+    }
+
     /// Returns the total length of the shards' ids in bytes.
     pub fn id_bytes(&self) -> usize {
         self.id_bytes

@@ -38,6 +38,7 @@
 //! A failed write or fsync stops the node and is never retried, since the content of the disk is
 //! then unknown.
 
+mod applying;
 mod backup;
 mod codec;
 mod decoding;
@@ -59,6 +60,7 @@ use std::sync::Arc;
 
 use roster_registry::catalog::Restore;
 
+pub use applying::Applied;
 pub use backup::{Backup, BackupError, read_stopped_node, send_backup, write_backup};
 pub use codec::Ack;
 pub(crate) use log_files::LogFiles;
@@ -68,7 +70,7 @@ pub use measures::{ApplyMeasures, SnapshotMeasures};
 pub use repair::Repair;
 pub use snapshot::{Incoming, Outgoing, SnapshotFile};
 pub use snapshot_format::Summary;
-pub use state_machine::{Applied, SnapshotBuilder, SnapshotStore, StateMachine};
+pub use state_machine::{SnapshotBuilder, SnapshotStore, StateMachine};
 
 use crate::version::{AppliedState, Observer};
 use crate::volume::Volume;

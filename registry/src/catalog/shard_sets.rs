@@ -452,7 +452,7 @@ impl Catalog {
         }
     }
 
-    fn sets_that(&self, wanted: impl Fn(&ShardSetConfig) -> bool) -> Vec<ShardSetName> {
+    pub(super) fn sets_that(&self, wanted: impl Fn(&ShardSetConfig) -> bool) -> Vec<ShardSetName> {
         // This function is called for every registration, and most clusters have no shard sets.
         // Creating an iterator takes longer than this check.
         if self.shard_sets.is_empty() {

@@ -1,9 +1,13 @@
-//! Measurements of the disk and of applying entries, for metrics only.
+//! Measurements of the disk and of applying entries, for metrics and quotas.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use parking_lot::Mutex;
+use roster_registry::access::Access;
 use roster_registry::histogram::Histogram;
+use roster_registry::names::TokenName;
 use tokio::time::Instant;
 
 const MS: u64 = 1_000_000;
@@ -69,7 +73,7 @@ pub(super) struct Stopwatch(Instant);
 
 #[expect(
     clippy::disallowed_methods,
-    reason = "only metrics depend on it, neither state nor the order of events"
+    reason = "neither the state nor the order of entries depends on it"
 )]
 impl Stopwatch {
     pub fn start() -> Self {
@@ -88,15 +92,33 @@ pub struct ApplyMeasures {
     pub times: Histogram,
     /// The number of entries in each batch.
     pub entries: Histogram,
+    /// The total duration of each token's large writes.
+    by_token: Mutex<BTreeMap<TokenName, Duration>>,
 }
 
 impl Default for ApplyMeasures {
     fn default() -> Self {
-        Self { times: Histogram::new(APPLY_BOUNDS), entries: Histogram::new(BATCH_BOUNDS) }
+        Self {
+            times: Histogram::new(APPLY_BOUNDS),
+            entries: Histogram::new(BATCH_BOUNDS),
+            by_token: Mutex::default(),
+        }
     }
 }
 
 impl ApplyMeasures {
+    /// Returns the total duration of a token's large writes.
+    pub fn time_of(&self, token: &TokenName) -> Duration {
+        self.by_token.lock().get(token).copied().unwrap_or_default()
+    }
+
+    /// Records a large write, and forgets the tokens that are no longer in `access`.
+    pub(super) fn charge(&self, token: TokenName, since: Stopwatch, access: &Access) {
+        let mut by_token = self.by_token.lock();
+        *by_token.entry(token).or_default() += since.elapsed();
+        by_token.retain(|token, _| access.tokens.contains_key(token));
+    }
+
     pub(super) fn applied(&self, entries: usize, since: Stopwatch) {
         self.entries.add(entries as u64);
         self.times.add_time(since.elapsed());

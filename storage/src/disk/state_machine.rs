@@ -1,9 +1,4 @@
-//! openraft's state machine: applies entries with `Catalog::apply`, publishes versions,
-//! writes and installs snapshots.
-//!
-//! Entries are applied in batches. Each batch creates one new [`Version`], which is published as a
-//! whole, then passed to the [`Observer`], and only then are its clients answered. So clients read
-//! their own writes, and the state always matches its index (invariant S8).
+//! openraft's state machine: has entries [applied](super::applying), and writes and installs snapshots.
 
 use std::fs::File;
 use std::io;
@@ -11,27 +6,17 @@ use std::path::Path;
 use std::sync::Arc;
 
 use futures::{Stream, StreamExt};
-use openraft::storage::{
-    ApplyResponder, EntryResponder, RaftSnapshotBuilder, RaftStateMachine, Snapshot,
-};
+use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine, Snapshot};
 use parking_lot::Mutex;
-use roster_probes::{limit, may_stall, observe, sometimes};
+use roster_probes::{limit, may_stall};
 use roster_world as world;
-use tokio::task::yield_now;
 
-use super::decoding::Decoder;
+use super::applying::Applier;
 use super::measures::{ApplyMeasures, SnapshotMeasures, Stopwatch};
 use super::snapshot::{SnapshotFile, Spare};
 use super::{DiskError, ensure_dir};
-use crate::raft_types::{
-    Entry, EntryPayload, LogId, SnapshotMeta, StoredMembership, TypeConfig, alias,
-};
+use crate::raft_types::{Entry, LogId, SnapshotMeta, StoredMembership, TypeConfig, alias};
 use crate::version::{AppliedState, Observer, Published};
-use roster_registry::catalog::At;
-use roster_registry::command::{EncodedCommand, Outcome, Proposal, Reply};
-use roster_registry::events::Change;
-use roster_registry::names::Revision;
-use roster_registry::version::Version;
 
 /// The niceness of the thread that writes snapshots: it gets about a tenth of a contended core.
 const WRITING_NICE: i32 = 10;
@@ -44,20 +29,7 @@ const INSTALLING_NICE: i32 = 5;
 /// its whole batch is applied, so larger batches would add latency while saving little work.
 const APPLY_BATCH_MAX: usize = 512;
 
-/// The memory of a batch's changes at which the batch ends early. A small entry can have a large
-/// change, such as the copy of a ring.
-const APPLY_BYTES_MAX: u64 = 32 << 20;
-
 type RaftSnapshot = alias::SnapshotOf<TypeConfig, SnapshotFile>;
-
-/// An entry that this node has just applied, for the checks of a simulation.
-#[derive(Debug)]
-pub struct Applied {
-    pub entry: Entry,
-    pub outcome: Outcome,
-    /// The state after the entry.
-    pub state: AppliedState,
-}
 
 /// A shared handle to this node's newest snapshot.
 #[derive(Clone)]
@@ -128,10 +100,8 @@ impl SnapshotStore {
 
 /// The replicated state machine that openraft applies entries to.
 pub struct StateMachine {
-    published: Published,
-    observer: Arc<dyn Observer>,
+    applier: Applier,
     snapshots: SnapshotStore,
-    applying: Arc<ApplyMeasures>,
     /// The background job that loads the most recently installed snapshot and publishes its state.
     loading: Option<world::Outcome<Result<(), DiskError>>>,
 }
@@ -162,11 +132,12 @@ impl StateMachine {
             retired: Arc::new(Mutex::new(Spare::left_behind(folder))),
             measures: Arc::default(),
         };
-        Self { published, observer, snapshots, applying: Arc::default(), loading: None }
+        let applier = Applier { published, observer, measures: Arc::default() };
+        Self { applier, snapshots, loading: None }
     }
 
     pub fn published(&self) -> Published {
-        self.published.clone()
+        self.applier.published.clone()
     }
 
     pub fn snapshots(&self) -> SnapshotStore {
@@ -175,7 +146,7 @@ impl StateMachine {
 
     /// Measurements of applying entries.
     pub fn applying(&self) -> Arc<ApplyMeasures> {
-        self.applying.clone()
+        self.applier.measures.clone()
     }
 
     /// Waits until the last snapshot received from the leader is loaded and visible to readers.
@@ -186,115 +157,10 @@ impl StateMachine {
         Ok(loaded??)
     }
 
-    /// Applies `entries` to a copy of the current state and returns the copy. The first entry must
-    /// directly follow the last applied one.
+    /// See [`Applier::replay`].
     pub(super) fn replay(&self, entries: Vec<Entry>) -> io::Result<AppliedState> {
-        let mut state = AppliedState::clone(&self.published.state());
-        for entry in entries {
-            apply_entry(&mut state, entry, &Decoder::Inline, &mut Vec::new())?;
-        }
-        Ok(state)
+        self.applier.replay(entries)
     }
-
-    /// Applies entries until there are none left or their changes reach [`APPLY_BYTES_MAX`], and
-    /// publishes the result.
-    fn apply_batch(
-        &self,
-        batch: impl Iterator<Item = io::Result<EntryResponder<TypeConfig>>>,
-        decoder: &Decoder,
-    ) -> io::Result<()> {
-        let (since, mut entries, mut bytes) = (Stopwatch::start(), 0, 0);
-        let mut state = AppliedState::clone(&self.published.state());
-        let mut changes = Vec::with_capacity(batch.size_hint().0);
-        let mut answers: Vec<(ApplyResponder<TypeConfig>, Outcome)> = Vec::new();
-        for item in batch {
-            let ((entry, responder), known) = (item?, changes.len());
-            let outcome = apply_entry(&mut state, entry, decoder, &mut changes)?;
-            answers.extend(responder.map(|responder| (responder, outcome)));
-            entries += 1;
-            bytes += changes.get(known).map_or(0, |change| change.bytes());
-            if bytes >= limit!(APPLY_BYTES_MAX) {
-                break;
-            }
-        }
-        sometimes!(entries > 1, "several entries were applied at once");
-        let version = state.version.clone();
-        self.published.store(state);
-        self.observer.applied(&version, &changes);
-        for (responder, outcome) in answers {
-            responder.send(outcome);
-        }
-        self.applying.applied(entries, since);
-        Ok(())
-    }
-}
-
-/// The commands in a batch, in order.
-fn commands(
-    batch: &[io::Result<EntryResponder<TypeConfig>>],
-) -> impl Iterator<Item = &EncodedCommand> + Clone {
-    batch.iter().flatten().filter_map(|(entry, _)| match &entry.payload {
-        EntryPayload::Normal(proposal) => Some(&proposal.command),
-        EntryPayload::Blank | EntryPayload::Membership(_) => None,
-    })
-}
-
-/// Applies an entry of any kind and advances the applied index.
-fn apply_entry(
-    state: &mut AppliedState,
-    entry: Entry,
-    decoder: &Decoder,
-    changes: &mut Vec<Arc<Change>>,
-) -> io::Result<Outcome> {
-    let id = entry.log_id;
-    // Readers share the published version, so the first entry of a batch copies it.
-    let version = Arc::make_mut(&mut state.version);
-    let outcome = match &entry.payload {
-        EntryPayload::Blank => empty_outcome(id),
-        EntryPayload::Normal(proposal) => apply_command(version, id, proposal, decoder, changes)?,
-        EntryPayload::Membership(membership) => {
-            state.membership = StoredMembership::new(Some(id), membership.clone());
-            empty_outcome(id)
-        }
-    };
-    state.applied = Some(id);
-    version.mark_applied(Revision(id.index));
-    observe!(Applied { entry, outcome: outcome.clone(), state: state.clone() });
-    Ok(outcome)
-}
-
-/// Applies a command. Stops the node if this binary cannot decode the command. Skipping it would
-/// make this node's state differ from that of the nodes that applied it.
-fn apply_command(
-    version: &mut Version,
-    id: LogId,
-    proposal: &Proposal,
-    decoder: &Decoder,
-    changes: &mut Vec<Arc<Change>>,
-) -> io::Result<Outcome> {
-    let unreadable = |e| {
-        let why = format!(
-            "entry {id}: {e}. If no version of Roster can read it, stop all nodes, run `roster \
-             backup BACKUPS --data-dir DATA --before {}`, and restore that backup",
-            id.index
-        );
-        io::Error::new(io::ErrorKind::InvalidData, why)
-    };
-    let command = decoder.decode(&proposal.command).map_err(unreadable)?;
-    let at = At {
-        revision: Revision(id.index),
-        term: id.committed_leader_id().term,
-        stamp: proposal.stamp,
-    };
-    let author = proposal.command.author().map_err(unreadable)?;
-    let (outcome, events) = version.catalog.apply_by(at, command, author.as_ref());
-    let by = author.map(|author| author.name);
-    changes.push(Arc::new(Change::new(at, events).requested_by(by)));
-    Ok(outcome)
-}
-
-fn empty_outcome(id: LogId) -> Outcome {
-    Outcome { revision: Revision(id.index), result: Ok(Reply::Done) }
 }
 
 impl RaftStateMachine<TypeConfig> for StateMachine {
@@ -303,7 +169,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
     async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
         self.wait_until_loaded().await?;
-        let state = self.published.state();
+        let state = self.applier.published.state();
         Ok((state.applied, state.membership.clone()))
     }
 
@@ -315,22 +181,16 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let mut batches = entries.ready_chunks(limit!(APPLY_BATCH_MAX));
         while let Some(batch) = batches.next().await {
             may_stall!("the state machine stood still");
-            let decoder = Decoder::of(commands(&batch));
-            let mut rest = batch.into_iter();
-            self.apply_batch(&mut rest, &decoder)?;
-            while rest.len() > 0 {
-                yield_now().await;
-                self.apply_batch(&mut rest, &decoder)?;
-            }
+            self.applier.apply(batch).await?;
         }
         Ok(())
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
         SnapshotBuilder {
-            state: Some(self.wait_until_loaded().await.map(|()| self.published.state())),
+            state: Some(self.wait_until_loaded().await.map(|()| self.applier.published.state())),
             snapshots: self.snapshots(),
-            observer: self.observer.clone(),
+            observer: self.applier.observer.clone(),
         }
     }
 
@@ -351,7 +211,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         self.wait_until_loaded().await?;
         let snapshots = self.snapshots();
         let installed = world::blocking(move || snapshots.install(snapshot)).await??;
-        let (published, observer) = (self.published(), self.observer.clone());
+        let Applier { published, observer, .. } = self.applier.clone();
         self.loading = Some(world::thread("snapshot", INSTALLING_NICE, async move {
             may_stall!("the loading of a received snapshot stood still");
             let state = installed.read()?;

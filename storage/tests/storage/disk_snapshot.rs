@@ -4,6 +4,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::thread::{self, ThreadId};
 
 use futures::stream;
 use openraft::Membership;
@@ -568,6 +569,31 @@ impl Observer for Witness {
     }
 }
 
+/// Records the revision of each batch, and whether it was applied on the thread of the test.
+struct Threads(ThreadId, Mutex<Vec<(u64, bool)>>);
+
+impl Observer for Threads {
+    fn applied(&self, version: &Arc<Version>, _: &[Arc<Change>]) {
+        self.1.lock().push((version.revision().0, thread::current().id() == self.0));
+    }
+
+    fn replaced(&self, _: &Arc<Version>) {}
+}
+
+#[tokio::test]
+async fn only_a_little_work_is_applied_on_the_callers_thread() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let threads = Arc::new(Threads(thread::current().id(), Mutex::default()));
+    let mut machine = StateMachine::open(folder.path(), threads.clone()).expect("it opens");
+    let app = AppName::new("pay").expect("a name");
+    let ring = PutRing { app, seed: 0, replicas: 1, condition: Condition::Any };
+    apply(&mut machine, vec![membership(0), register(1), register(2)]).await;
+    apply(&mut machine, (3..=300).map(register).collect()).await;
+    apply(&mut machine, vec![register(301), proposed(302, &ring.into()), register(303)]).await;
+    let batches = [(2, true), (300, false), (301, true), (302, false), (303, false)];
+    assert_eq!(*threads.1.lock(), batches);
+}
+
 #[tokio::test]
 async fn a_batch_is_published_once_and_before_the_observer_is_called() {
     let folder = tempfile::tempdir().expect("a folder");
@@ -603,7 +629,7 @@ async fn a_batch_is_published_in_parts_if_each_entry_copies_a_large_ring() {
     let entries = [join(1), proposed(2, &Command::PutRing(ring))].into_iter();
     apply(&mut machine, entries.chain((3..=120).map(join)).collect()).await;
     let seen = witness.seen.lock();
-    assert_eq!(seen.len(), 2, "the copies have 60 MiB");
+    assert!(seen.len() >= 10, "the copies have 60 MiB, in {} parts", seen.len());
     assert!(seen.iter().flat_map(|(.., at)| at).copied().eq(1..=120));
 }
 

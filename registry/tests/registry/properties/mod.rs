@@ -364,6 +364,27 @@ proptest! {
         }
     }
 
+    /// Events show work that the estimate has missed.
+    #[test]
+    fn a_small_command_changes_no_more_than_was_estimated(actions in actions(120)) {
+        let mut world = World::default();
+        for action in actions {
+            let step = world.step(&action);
+            let work = world.catalog.work_of(&step.command);
+            let work = work + world.catalog.work_of_timers(step.at.stamp.cluster_ms);
+            let (_, events) = apply(&mut world.catalog, &step);
+            let count = |kind: fn(&Event) -> bool| events.iter().filter(|it| kind(it)).count();
+            let most = [
+                count(|it| matches!(it, Event::InstancePut { .. })),
+                count(|it| matches!(it, Event::InstanceDeleted { .. })),
+                count(|it| matches!(it, Event::AssignmentEnded { .. })),
+                count(|it| matches!(it, Event::LockRequestPut { .. })),
+            ];
+            let most = most.into_iter().max().unwrap_or(0);
+            prop_assert!(most <= work, "{:?}: {} changes, estimated {}", step.command, most, work);
+        }
+    }
+
     /// A `Release` command frees exactly the listed shards whose fencing token is current. If a
     /// worker sent the command rather than an operator, the worker must also hold the shard.
     #[test]

@@ -1,0 +1,197 @@
+//! Applies log entries with `Catalog::apply`, and publishes the versions.
+//!
+//! Entries are applied in batches. Each batch creates one new [`Version`], which is published as a
+//! whole, then passed to the [`Observer`], and only then are its clients answered. So clients read
+//! their own writes, and the state always matches its index (invariant S8).
+//!
+//! A little work is done at once, since waking another thread would take longer. All other work leaves
+//! Raft's threads, which must not miss a heartbeat for it.
+
+use std::io;
+use std::iter::Peekable;
+use std::sync::Arc;
+
+use openraft::storage::{ApplyResponder, EntryResponder};
+use roster_probes::{limit, observe, sometimes};
+use roster_registry::access::Author;
+use roster_registry::catalog::At;
+use roster_registry::command::{Command, EncodedCommand, Outcome, Reply};
+use roster_registry::events::Change;
+use roster_registry::limits::SMALL_WORK_MAX;
+use roster_registry::names::Revision;
+use roster_registry::version::Version;
+use roster_world as world;
+
+use super::decoding::Decoder;
+use super::measures::{ApplyMeasures, Stopwatch};
+use crate::raft_types::{Entry, EntryPayload, StoredMembership, TypeConfig};
+use crate::version::{AppliedState, Observer, Published};
+
+/// The work at which a batch ends that is not applied on Raft's threads, in records. That also bounds
+/// the memory of its changes, each of which may have a copy of a ring.
+const BATCH_WORK_MAX: usize = 4 * SMALL_WORK_MAX;
+
+/// The part of a command that is stored in the time of one record, in bytes.
+const BYTES_PER_RECORD: usize = 2 * 1024;
+
+/// An entry that this node has just applied, for the checks of a simulation.
+#[derive(Debug)]
+pub struct Applied {
+    pub entry: Entry,
+    pub outcome: Outcome,
+    /// The state after the entry.
+    pub state: AppliedState,
+}
+
+/// An entry with its command and the author of that, if it has them.
+struct Decoded {
+    entry: Entry,
+    command: Option<(Command, Option<Author>)>,
+}
+
+/// Committed entries in order, each with the way to answer its client.
+type Entries = Peekable<Box<dyn Iterator<Item = io::Result<(Decoded, Responder)>> + Send>>;
+type Responder = Option<ApplyResponder<TypeConfig>>;
+
+#[derive(Clone)]
+pub(super) struct Applier {
+    pub published: Published,
+    pub observer: Arc<dyn Observer>,
+    pub measures: Arc<ApplyMeasures>,
+}
+
+impl Applier {
+    pub async fn apply(
+        &self,
+        entries: Vec<io::Result<EntryResponder<TypeConfig>>>,
+    ) -> io::Result<()> {
+        let (count, small) = (entries.len(), limit!(SMALL_WORK_MAX));
+        let decoder = Decoder::of(entries.iter().flatten().filter_map(|(it, _)| command_of(it)));
+        let decoded = entries.into_iter().map(move |next| {
+            next.and_then(|(entry, responder)| Ok((Decoded::new(entry, &decoder)?, responder)))
+        });
+        let mut rest: Entries =
+            (Box::new(decoded) as Box<dyn Iterator<Item = _> + Send>).peekable();
+        let first = self.published.peek(|version| work_of_next(&mut rest, version));
+        if count <= small && first <= Some(small) {
+            self.apply_batch(&mut rest, small)?;
+        }
+        while rest.peek().is_some() {
+            sometimes!("entries were applied on another thread");
+            let this = self.clone();
+            let apply = move || this.apply_batch(&mut rest, BATCH_WORK_MAX).map(|()| rest);
+            rest = world::blocking(apply).await??;
+        }
+        Ok(())
+    }
+
+    /// Applies the first entry, and further ones up to `work_max`. Publishes the result.
+    fn apply_batch(&self, rest: &mut Entries, work_max: usize) -> io::Result<()> {
+        let (since, mut count, mut total) = (Stopwatch::start(), 0, 0);
+        let mut state = AppliedState::clone(&self.published.state());
+        let (mut changes, mut answers) = (Vec::new(), Vec::new());
+        while let Some(work) = work_of_next(rest, &state.version)
+            && (count == 0 || total + work <= work_max)
+            && let Some(next) = rest.next()
+        {
+            let (decoded, responder) = next?;
+            let large = (work > SMALL_WORK_MAX).then(Stopwatch::start);
+            let (outcome, change) = decoded.apply(&mut state);
+            if let Some(change) = change {
+                if let Some((since, token)) = large.zip(change.by.as_ref()) {
+                    self.measures.charge(token.clone(), since, state.version.catalog.access());
+                }
+                changes.push(Arc::new(change));
+            }
+            answers.extend(responder.map(|responder| (responder, outcome)));
+            (count, total) = (count + 1, total + work);
+            // Its client must not wait for the next large entry.
+            if large.is_some() {
+                break;
+            }
+        }
+        sometimes!(count > 1, "several entries were applied at once");
+        let version = state.version.clone();
+        self.published.store(state);
+        self.observer.applied(&version, &changes);
+        for (responder, outcome) in answers {
+            responder.send(outcome);
+        }
+        self.measures.applied(count, since);
+        Ok(())
+    }
+
+    /// Applies `entries` to a copy of the current state and returns the copy. The first entry must
+    /// directly follow the last applied one.
+    pub fn replay(&self, entries: Vec<Entry>) -> io::Result<AppliedState> {
+        let mut state = AppliedState::clone(&self.published.state());
+        for entry in entries {
+            Decoded::new(entry, &Decoder::Inline)?.apply(&mut state);
+        }
+        Ok(state)
+    }
+}
+
+/// Returns the work of the next entry in records; `None` if there is no entry.
+fn work_of_next(rest: &mut Entries, version: &Version) -> Option<usize> {
+    Some(rest.peek()?.as_ref().map_or(0, |(next, _)| next.work(version)))
+}
+
+fn command_of(entry: &Entry) -> Option<&EncodedCommand> {
+    match &entry.payload {
+        EntryPayload::Normal(proposal) => Some(&proposal.command),
+        EntryPayload::Blank | EntryPayload::Membership(_) => None,
+    }
+}
+
+impl Decoded {
+    /// Fails if this binary cannot decode the command, which stops the node. Skipping it would make
+    /// this node's state differ from that of the nodes that applied it.
+    fn new(entry: Entry, decoder: &Decoder) -> io::Result<Self> {
+        let id = entry.log_id;
+        let decode = |it: &EncodedCommand| decoder.decode(it).and_then(|c| Ok((c, it.author()?)));
+        let command = command_of(&entry).map(decode).transpose().map_err(|e| {
+            let why = format!(
+                "entry {id}: {e}. If no version of Roster can read it, stop all nodes, run `roster \
+                 backup BACKUPS --data-dir DATA --before {}`, and restore that backup",
+                id.index
+            );
+            io::Error::new(io::ErrorKind::InvalidData, why)
+        })?;
+        Ok(Self { entry, command })
+    }
+
+    fn work(&self, Version { catalog, .. }: &Version) -> usize {
+        match (&self.entry.payload, &self.command) {
+            (EntryPayload::Normal(proposal), Some((command, _))) => {
+                let of_timers = catalog.work_of_timers(proposal.stamp.cluster_ms);
+                catalog.work_of(command) + of_timers + proposal.command.len() / BYTES_PER_RECORD
+            }
+            _ => 1,
+        }
+    }
+
+    /// Applies an entry of any kind and advances the applied index.
+    fn apply(self, state: &mut AppliedState) -> (Outcome, Option<Change>) {
+        let Self { entry, command } = self;
+        let (id, revision) = (entry.log_id, Revision(entry.log_id.index));
+        if let EntryPayload::Membership(membership) = &entry.payload {
+            state.membership = StoredMembership::new(Some(id), membership.clone());
+        }
+        // Readers share the published version, so the first entry of a batch copies it.
+        let version = Arc::make_mut(&mut state.version);
+        let (outcome, change) = match (&entry.payload, command) {
+            (EntryPayload::Normal(proposal), Some((command, author))) => {
+                let at =
+                    At { revision, term: id.committed_leader_id().term, stamp: proposal.stamp };
+                let (outcome, events) = version.catalog.apply_by(at, command, author.as_ref());
+                (outcome, Some(Change::new(at, events).requested_by(author.map(|it| it.name))))
+            }
+            _ => (Outcome { revision, result: Ok(Reply::Done) }, None),
+        };
+        state.applied = Some(id);
+        version.mark_applied(revision);
+        observe!(Applied { entry, outcome: outcome.clone(), state: state.clone() });
+        (outcome, change)
+    }
+}
