@@ -11,7 +11,9 @@ use futures::future::BoxFuture;
 use roster_registry::access::{Access, Author};
 use roster_registry::command::{Command, Outcome, TooLarge};
 use roster_registry::events::{Change, EventFilter, Kinds};
-use roster_registry::names::{Incarnation, InstanceKey, NodeId, Revision, SessionId, ShardSetName};
+use roster_registry::names::{
+    Incarnation, InstanceKey, NodeId, Revision, SessionId, ShardSetName, TokenName,
+};
 use roster_registry::version::Version;
 pub use roster_wire::cluster::Role;
 pub use roster_wire::error::CheckName;
@@ -187,6 +189,9 @@ pub trait Monitoring: Send + Sync {
     /// Asks the nodes that may have subscribers about them, each with a short timeout. The result also
     /// has the other members.
     async fn ask_all(&self, question: Question) -> Vec<(NodeId, Asked)>;
+
+    /// Returns the time that this node has spent on applying a token's large writes since its start.
+    fn apply_time_of(&self, token: &TokenName) -> Duration;
 
     /// Returns the recent samples of the cluster's load that this node keeps, oldest first.
     fn samples(&self) -> Vec<Sample>;

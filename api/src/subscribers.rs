@@ -9,6 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::replace;
 use std::net::IpAddr;
+use std::ops::Bound::{self, Excluded, Included};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -21,6 +22,7 @@ use roster_wire::query::LIMIT_MAX;
 use roster_wire::subscriber::{LEASE, SubscriberView};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
+use tokio::task::yield_now;
 use tokio::time::Instant;
 
 /// Time after which no drain waits any longer for a subscriber that does not answer.
@@ -39,7 +41,10 @@ const FOLLOWED_BYTES: usize = 96;
 const LACKING_MAX: usize = 32;
 
 /// Maximum number of dependencies in a report.
-pub(crate) const DEPENDENCIES_MAX: usize = 10_000;
+const DEPENDENCIES_MAX: usize = 10_000;
+
+/// Number of subscribers that a report looks at before other tasks of the thread get a turn.
+const VISITED_AT_ONCE: usize = 512;
 
 /// What a subscriber that has left has acknowledged: it will never use an instance again.
 pub(crate) const LEFT: Revision = Revision(u64::MAX);
@@ -135,8 +140,8 @@ pub enum Question {
         elsewhere: Vec<Name>,
         moved: Vec<Name>,
     },
-    /// The apps that follow each app.
-    Dependencies,
+    /// The apps that follow each of these apps.
+    Dependencies(Readable),
     /// Passes on an acknowledgement that has come to another node than its watch.
     Acknowledged(Name, Revision, Relayed),
 }
@@ -160,7 +165,7 @@ pub enum Asked {
 pub struct Report {
     /// The node has just started, so those who followed it before may still be looking for another.
     pub(crate) is_new: bool,
-    pub(crate) subscribers: Vec<(Option<Name>, SubscriberView)>,
+    pub(crate) subscribers: Vec<Listed>,
     /// The number of further ones, and whether any of these is not stalled.
     pub(crate) left_off: usize,
     pub(crate) has_more_to_wait_for: bool,
@@ -170,19 +175,84 @@ pub struct Report {
     pub(crate) settles_in: Option<Duration>,
     /// The same of the clients behind those that acknowledge, which begins when these have.
     pub(crate) relays_in: Option<Duration>,
-    /// The number of subscribers, by the app that they follow and the one that they belong to.
-    pub(crate) dependencies: BTreeMap<(Option<AppName>, Option<AppName>), usize>,
+    pub(crate) dependencies: Dependencies,
 }
 
-impl Report {
-    /// Names the first `limit` of these entries, the stalled ones last.
-    fn name(&mut self, mut entries: Vec<&Entry>, limit: usize, node: NodeId, changed: Revision) {
-        let now = Instant::now();
-        entries.sort_by_key(|entry| entry.is_stalled(now));
-        self.left_off = entries.len().saturating_sub(limit);
-        self.has_more_to_wait_for = entries.get(limit).is_some_and(|next| !next.is_stalled(now));
-        self.subscribers =
-            entries.iter().take(limit).map(|entry| entry.view(node, changed, now)).collect();
+/// A subscriber in a [`Report`].
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Listed {
+    pub name: Option<Name>,
+    pub view: SubscriberView,
+    pub follows_all: bool,
+}
+
+/// The subscribers for a [`Report`]: the first `limit` that are stalled, and that are not.
+struct Listing {
+    limit: usize,
+    waited_for: Vec<Listed>,
+    stalled: Vec<Listed>,
+    count: usize,
+    has_more_to_wait_for: bool,
+}
+
+impl Listing {
+    fn new(limit: usize) -> Self {
+        let (waited_for, stalled) = Default::default();
+        Self { limit, waited_for, stalled, count: 0, has_more_to_wait_for: false }
+    }
+
+    fn add(&mut self, entry: &Entry, node: NodeId, changed: Revision, now: Instant) {
+        let is_stalled = entry.is_stalled(now);
+        let list = if is_stalled { &mut self.stalled } else { &mut self.waited_for };
+        if list.len() < self.limit {
+            list.push(entry.listed(node, changed, now));
+        } else {
+            self.has_more_to_wait_for |= !is_stalled;
+        }
+        self.count += 1;
+    }
+
+    /// Names the first `limit` in the report, the stalled ones last.
+    fn finish(self, report: &mut Report) {
+        report.subscribers =
+            self.waited_for.into_iter().chain(self.stalled).take(self.limit).collect();
+        report.left_off = self.count - report.subscribers.len();
+        report.has_more_to_wait_for = self.has_more_to_wait_for;
+    }
+}
+
+/// The app that subscribers follow, and the one that they belong to.
+pub(crate) type Edge = (Option<AppName>, Option<AppName>);
+
+/// The number of subscribers, by their token and their edge.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Dependencies(BTreeMap<Option<TokenName>, BTreeMap<Edge, usize>>);
+
+impl Dependencies {
+    pub fn add(&mut self, token: Option<TokenName>, edge: Edge, count: usize) {
+        let edges = self.0.entry(token).or_default();
+        if edges.len() < DEPENDENCIES_MAX || edges.contains_key(&edge) {
+            *edges.entry(edge).or_default() += count;
+        }
+    }
+
+    /// Returns at most [`DEPENDENCIES_MAX`] edges. Only the tokens with the most lose some.
+    pub fn fair_share(self) -> impl Iterator<Item = (Option<TokenName>, Edge, usize)> {
+        let (mut tokens, mut room) = (Vec::from_iter(self.0), DEPENDENCIES_MAX);
+        tokens.sort_by_key(|(_, edges)| edges.len());
+        (1..=tokens.len()).rev().zip(tokens).flat_map(move |(left, (token, edges))| {
+            let share = edges.len().min(room / left);
+            room -= share;
+            edges.into_iter().take(share).map(move |(edge, count)| (token.clone(), edge, count))
+        })
+    }
+}
+
+impl FromIterator<(Option<TokenName>, Edge, usize)> for Dependencies {
+    fn from_iter<I: IntoIterator<Item = (Option<TokenName>, Edge, usize)>>(edges: I) -> Self {
+        let mut all = Self::default();
+        edges.into_iter().for_each(|(token, edge, count)| all.add(token, edge, count));
+        all
     }
 }
 
@@ -191,12 +261,15 @@ impl Report {
 pub struct Subscribers {
     table: Arc<Mutex<Table>>,
     is_in_touch: watch::Sender<bool>,
+    /// Until then, subscribers of an earlier process of this node may be looking for another one. It
+    /// is not in the table, whose lock Raft's threads must not wait for.
+    new_until: Arc<Mutex<Instant>>,
 }
 
 impl Default for Subscribers {
     fn default() -> Self {
-        let table = Table { new_until: Some(Instant::now() + LEASE), ..Table::default() };
-        Self { table: Arc::new(table.into()), is_in_touch: watch::Sender::new(true) }
+        let new_until = Arc::new((Instant::now() + LEASE).into());
+        Self { table: Arc::default(), is_in_touch: watch::Sender::new(true), new_until }
     }
 }
 
@@ -219,8 +292,8 @@ impl Subscribers {
 
     /// Records that no earlier process of this node has been in touch with the leader for this long.
     pub fn were_last_served(&self, ago: Duration) {
-        let mut table = self.table();
-        table.new_until = table.new_until.min(Some(Instant::now() + LEASE.saturating_sub(ago)));
+        let mut new_until = self.new_until.lock();
+        *new_until = (Instant::now() + LEASE.saturating_sub(ago)).min(*new_until);
     }
 
     /// Returns the number of subscribers that are stalled. Looks at all of them.
@@ -258,53 +331,55 @@ impl Subscribers {
         self.table().acknowledge(name, revision, Some(relayed))
     }
 
-    /// Answers a question, as the node `node`.
-    pub fn report(&self, node: NodeId, question: &Question) -> Report {
-        let (mut table, now) = (self.table(), Instant::now());
-        let is_new = Some(now) < table.new_until;
-        let mut report = Report { is_new, ..Report::default() };
+    /// Answers a question, as the node `node`. Yields after each few subscribers.
+    pub async fn report(&self, node: NodeId, question: &Question) -> Report {
+        let (mut scan, now) = (Scan { subscribers: self, visited: 0 }, Instant::now());
+        let mut report = Report { is_new: now < *self.new_until.lock(), ..Report::default() };
         match question {
             Question::Subscribers(app, changed) => {
-                let entries = table.following(app).map(|number| &table.entries[&number]);
-                report.name(entries.collect(), LIMIT_MAX, node, *changed);
+                let mut all = Listing::new(LIMIT_MAX);
+                scan.following(app, |_, entry| all.add(entry, node, *changed, now)).await;
+                all.finish(&mut report);
             }
             Question::Lacking { apps, revision, elsewhere, moved } => {
-                moved.iter().for_each(|name| _ = table.acknowledge(name, *revision, None));
-                let mut lacking = BTreeSet::new();
+                moved.iter().for_each(|name| _ = self.table().acknowledge(name, *revision, None));
+                let (mut lacking, mut seen) = (Listing::new(limit!(LACKING_MAX)), BTreeSet::new());
                 for (app, settle) in apps {
-                    for number in Vec::from_iter(table.following(app)) {
-                        let Some(entry) = table.entries.get_mut(&number) else { continue };
+                    let or_own = |usual: Option<Duration>| usual.map(|it| settle.unwrap_or(it));
+                    let visit = |number, entry: &mut Entry| {
                         let usual =
                             entry.subscriber.id.is_none().then_some(entry.protocol.settles_in);
-                        let or_own = |usual: Option<Duration>| usual.map(|it| settle.unwrap_or(it));
                         report.settles_in = report.settles_in.max(or_own(usual));
                         report.relays_in =
                             report.relays_in.max(or_own(entry.relayed.get(app).copied()));
-                        if entry.known() < *revision && lacking.insert(number) {
+                        if entry.known() < *revision && seen.insert(number) {
                             entry.ask(*revision, now);
+                            lacking.add(entry, node, *revision, now);
                         }
-                    }
+                    };
+                    scan.following(app, visit).await;
                 }
-                let lacking = lacking.iter().map(|number| &table.entries[number]);
-                report.name(lacking.collect(), limit!(LACKING_MAX), node, *revision);
+                lacking.finish(&mut report);
                 let has_acknowledged = |name: &&Name| {
-                    let identity = Identity::Named((*name).clone());
+                    let (table, identity) = (self.table(), Identity::Named((*name).clone()));
                     let mut numbers = table.numbers_of(&identity);
                     numbers.any(|number| table.entries[&number].known() >= *revision)
                 };
                 report.acknowledged = elsewhere.iter().filter(has_acknowledged).cloned().collect();
             }
-            Question::Dependencies => {
-                for (to, number) in &table.by_app {
-                    let entry = &table.entries[number];
-                    if entry.known() != LEFT && report.dependencies.len() < DEPENDENCIES_MAX {
-                        let edge = (to.clone(), entry.subscriber.app.clone());
-                        *report.dependencies.entry(edge).or_default() += 1;
+            Question::Dependencies(readable) => {
+                let mut all = Dependencies::default();
+                let visit = |(to, _): &Key, entry: &mut Entry| {
+                    if to.as_ref().map_or(readable.is_all(), |app| readable.covers(app.as_str())) {
+                        let Subscriber { token, app, .. } = &*entry.subscriber;
+                        all.add(token.clone(), (to.clone(), app.clone()), 1);
                     }
-                }
+                };
+                scan.range(Bound::Unbounded, Bound::Unbounded, visit).await;
+                report.dependencies = all.fair_share().collect();
             }
             Question::Acknowledged(name, revision, relayed) => {
-                table.acknowledge(name, *revision, Some(relayed));
+                self.table().acknowledge(name, *revision, Some(relayed));
             }
         }
         report
@@ -318,6 +393,68 @@ impl Subscribers {
             table.remove(number);
         }
         table
+    }
+}
+
+/// A key of [`Table::by_app`].
+type Key = (Option<AppName>, u64);
+
+/// A walk through the table in steps, without those that have left. A subscriber that comes back
+/// meanwhile gets a later key, so it is seen at least once.
+struct Scan<'a> {
+    subscribers: &'a Subscribers,
+    /// The number of keys since the last yield.
+    visited: usize,
+}
+
+impl Scan<'_> {
+    async fn following(&mut self, app: &AppName, mut visit: impl FnMut(u64, &mut Entry)) {
+        for key in [Some(app.clone()), None] {
+            let (from, to) = (Included((key.clone(), 0)), Included((key, u64::MAX)));
+            let visit = |(_, number): &Key, entry: &mut Entry| {
+                if entry.readable.covers(app.as_str()) && (entry.protocol.shows)(app) {
+                    visit(*number, entry);
+                }
+            };
+            self.range(from, to, visit).await;
+        }
+    }
+
+    async fn range(
+        &mut self,
+        mut from: Bound<Key>,
+        to: Bound<Key>,
+        mut visit: impl FnMut(&Key, &mut Entry),
+    ) {
+        while let Some(last) = self.step((from.as_ref(), to.as_ref()), &mut visit) {
+            from = Excluded(last);
+            yield_now().await;
+        }
+        self.visited += 1;
+        if self.visited >= limit!(VISITED_AT_ONCE) {
+            self.visited = 0;
+            yield_now().await;
+        }
+    }
+
+    /// Returns the last key that it has visited, if the step ends before the range does.
+    fn step(
+        &mut self,
+        range: (Bound<&Key>, Bound<&Key>),
+        visit: &mut impl FnMut(&Key, &mut Entry),
+    ) -> Option<Key> {
+        let Table { by_app, entries, .. } = &mut *self.subscribers.table();
+        for key in by_app.range::<Key, _>(range) {
+            if let Some(entry) = entries.get_mut(&key.1).filter(|it| it.known() != LEFT) {
+                visit(key, entry);
+            }
+            self.visited += 1;
+            if self.visited >= limit!(VISITED_AT_ONCE) {
+                self.visited = 0;
+                return Some(key.clone());
+            }
+        }
+        None
     }
 }
 
@@ -448,13 +585,8 @@ impl Entry {
         }
     }
 
-    fn view(
-        &self,
-        node: NodeId,
-        changed: Revision,
-        now: Instant,
-    ) -> (Option<Name>, SubscriberView) {
-        let Subscriber { address, protocol, token, id, app, .. } = &*self.subscriber;
+    fn listed(&self, node: NodeId, changed: Revision, now: Instant) -> Listed {
+        let Subscriber { address, protocol, token, id, app, follows } = &*self.subscriber;
         let view = SubscriberView {
             app: app.as_ref().map(ToString::to_string),
             id: id.as_ref().map(ToString::to_string),
@@ -469,7 +601,8 @@ impl Entry {
                 .filter(|has| *has > 0)
                 .map(|has| changed.0.saturating_sub(has)),
         };
-        (id.clone().map(|id| Name { token: token.clone(), id }), view)
+        let name = id.clone().map(|id| Name { token: token.clone(), id });
+        Listed { name, view, follows_all: follows.is_none() }
     }
 }
 
@@ -479,14 +612,12 @@ struct Table {
     entries: BTreeMap<u64, Entry>,
     last_number: u64,
     /// By the app that they follow; under `None`, those that follow all.
-    by_app: BTreeSet<(Option<AppName>, u64)>,
+    by_app: BTreeSet<Key>,
     /// All that have a name, and the absent ones among the others.
     by_identity: BTreeSet<(Identity, u64)>,
     /// The absent ones.
     by_deadline: BTreeSet<(Instant, u64)>,
     absent_bytes: BTreeMap<Option<TokenName>, usize>,
-    /// Until then, subscribers of an earlier process of this node may be looking for another one.
-    new_until: Option<Instant>,
 }
 
 impl Table {
@@ -548,14 +679,5 @@ impl Table {
     fn numbers_of(&self, identity: &Identity) -> impl Iterator<Item = u64> + use<'_> {
         let range = (identity.clone(), 0)..=(identity.clone(), u64::MAX);
         self.by_identity.range(range).map(|(_, number)| *number)
-    }
-
-    fn following<'a>(&'a self, app: &'a AppName) -> impl Iterator<Item = u64> + use<'a> {
-        let under = |key: Option<AppName>| self.by_app.range((key.clone(), 0)..=(key, u64::MAX));
-        let numbers = under(Some(app.clone())).chain(under(None)).map(|(_, number)| *number);
-        numbers.filter(|number| {
-            let entry @ Entry { protocol, readable, .. } = &self.entries[number];
-            entry.known() != LEFT && readable.covers(app.as_str()) && (protocol.shows)(app)
-        })
     }
 }

@@ -148,6 +148,28 @@ pub fn stall_at(node: u64, text: &str, span: Duration) {
     install(StandsStill { node, place, span });
 }
 
+/// Gives the `limit!` whose expression ends with `name` a small value on all nodes. A scenario can call
+/// either this or [`stall_at`].
+pub fn shrink(name: &'static str, to: u8) {
+    install(Shrunk(name, to));
+}
+
+struct Shrunk(&'static str, u8);
+
+impl Probe for Shrunk {
+    fn limit(&self, expression: &'static str) -> Option<u8> {
+        expression.ends_with(self.0).then_some(self.1)
+    }
+
+    fn reach(&self, _: Mark) {}
+
+    fn stall(&self, _: Mark) -> Option<Stall> {
+        None
+    }
+
+    fn observe(&self, _: &dyn Any) {}
+}
+
 struct StandsStill {
     node: u64,
     place: Mark,

@@ -14,6 +14,7 @@ use cluster_tests::wait::until;
 use cluster_tests::watch::{Form, Line, Stream};
 use cluster_tests::{locks, ports};
 use reqwest::Method;
+use roster_registry::limits::STATIC_SHARDS_MAX;
 use roster_server::runtime::process::raise_file_limit;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
@@ -52,6 +53,9 @@ const FILTER: &str = "!a,!b,!c,!d,!e,!f,!g,!h,!i,!j,!k,!l,!m,!n,!o,!p";
 /// The start of an HTTP/2 connection, with the head of a frame that never ends.
 const UNFINISHED_FRAME: &[u8] =
     b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0\0\x40\0\0\0\0\0\0\x01";
+
+/// Held by the test whose attack runs.
+static CORES: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
 /// The hostile team, which uses the nodes' ports without TLS.
 #[derive(Default)]
@@ -143,17 +147,43 @@ impl Hostile {
         self.repeat((300, plain), (slowly, false), move |_| frame.clone());
         self.repeat((300, peer), (slowly, false), |_| Vec::new());
     }
+
+    /// Sends small requests that mean much work for all nodes.
+    fn give_work(&mut self, [first, second, third]: [SocketAddr; 3]) {
+        let (slowly, again) = ((SLOWLY, true), (Duration::from_secs(1), false));
+        for shards in [1, STATIC_SHARDS_MAX] {
+            let set = json!({"workers": "a-big", "shards": shards});
+            self.repeat((10, first), again, move |_| send("PUT /v1/shard-sets/a-set", &set));
+        }
+        let apps: String = (0..1_000).map(|number| format!("app=a-{number}&")).collect();
+        for number in 0..120 {
+            let wide = format!("/v1/watch?{apps}subscriber_app=a-{number}");
+            self.repeat((1, second), slowly, move |_| get(READER, &wide));
+        }
+        self.repeat((20, first), again, |_| get(READER, "/v1/dependencies"));
+        for number in 0..1_000 {
+            let deaf = format!("/v1/watch?app=a-hot&subscriber={number}");
+            self.repeat((1, third), slowly, move |_| get(WATCHER, &deaf));
+        }
+        let drain = "PUT /v1/apps/a-hot/instances/one/health?wait=20s";
+        self.repeat((300, second), slowly, |_| send(drain, &json!({"status": "draining"})));
+    }
 }
 
 /// Starts a secured cluster. Returns it with each node's port without TLS, and the decent client.
-async fn start() -> (Cluster, Vec<SocketAddr>, Client) {
+async fn start(
+    connections: u64,
+    watchers: u64,
+    in_flight_mib: u64,
+) -> (Cluster, Vec<SocketAddr>, Client) {
+    raise_file_limit();
     let mut cluster = Plan::new(env!("CARGO_BIN_EXE_roster-under-test"))
         .set("--election-timeout", "2s")
         .set("--request-timeout", "20s")
         .set("--max-state-mib", STATE_MIB)
-        .set("--max-connections", CONNECTIONS)
-        .set("--max-watchers", WATCHERS)
-        .set("--max-in-flight-mib", IN_FLIGHT_MIB)
+        .set("--max-connections", connections)
+        .set("--max-watchers", watchers)
+        .set("--max-in-flight-mib", in_flight_mib)
         .prepare();
     let certs = cluster.create_certificates("certs", &[]);
     let credentials =
@@ -170,7 +200,7 @@ async fn start() -> (Cluster, Vec<SocketAddr>, Client) {
     cluster.create_token(1).await;
     let admin = cluster.client().with_timeout(READY_WITHIN);
     for (name, text, grants) in [
-        ("writer", WRITER, json!(["join a-*"])),
+        ("writer", WRITER, json!(["operate a-*"])),
         ("reader", READER, json!(["read a-*"])),
         ("watcher", WATCHER, json!(["read a-*"])),
         ("none", POWERLESS, json!([])),
@@ -194,8 +224,8 @@ async fn start() -> (Cluster, Vec<SocketAddr>, Client) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_team_works_undisturbed_beside_one_that_tries_to_use_up_everything() {
-    raise_file_limit();
-    let (cluster, plain, decent) = start().await;
+    let _alone = CORES.lock().await;
+    let (cluster, plain, decent) = start(CONNECTIONS, WATCHERS, IN_FLIGHT_MIB).await;
     let own = decent.at(1).register("b-pay", "a", "15s").await.expect("registered");
     let session = locks::session(&decent.at(1), "b", "15s").await;
     let acquire = decent.at(1).request(Method::POST, "/v1/locks/b-lock/acquire");
@@ -249,4 +279,48 @@ async fn a_team_works_undisturbed_beside_one_that_tries_to_use_up_everything() {
 
     let holds = locks::holds(&decent.at(1), "b-lock", fencing_token).await;
     assert!(holds.expect("it is checked"), "the lock was lost");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_team_writes_and_drains_beside_one_whose_small_requests_mean_much_work() {
+    let _alone = CORES.lock().await;
+    let (cluster, plain, decent) = start(8_000, 8_000, 512).await;
+    let own = decent.at(1).register("b-pay", "a", "15s").await.expect("registered");
+    let term = decent.at(1).node().await.expect("a status").term;
+
+    let mut hostile = Hostile::default();
+    hostile.give_work(plain.try_into().expect("three nodes"));
+    let is_over = AtomicBool::new(false);
+    let attack = async {
+        until("the hostile team has used up its share", MET_WITHIN, async || {
+            let met = hostile.refusals.lock().expect("not poisoned");
+            met.contains("work_percent").then_some(()).ok_or_else(|| format!("it has met {met:?}"))
+        })
+        .await;
+        sleep(SLOWLY).await;
+        is_over.store(true, Ordering::Relaxed);
+    };
+    let nodes =
+        || cluster.ids().into_iter().cycle().take_while(|_| !is_over.load(Ordering::Relaxed));
+    let heartbeats = async {
+        for at in nodes().map(|id| decent.at(id)) {
+            // Unoptimized, a large write takes longer than a heartbeat waits.
+            drop(at.heartbeat("b-pay", "a", own.incarnation).await);
+            sleep(Duration::from_secs(1)).await;
+        }
+    };
+    let rollouts = async {
+        for (round, at) in nodes().map(|id| decent.at(id)).enumerate() {
+            at.register("b-new", &round.to_string(), "1h").await.expect("registered");
+            let drain = format!("/v1/apps/b-new/instances/{round}/health?wait=1m");
+            let drained = at.put(&drain, &json!({"status": "draining"})).await.expect("answered");
+            assert_eq!(drained.json()["drain"]["complete"], true, "{}", drained.json());
+            sleep(Duration::from_secs(1)).await;
+        }
+    };
+    tokio::join!(attack, heartbeats, rollouts);
+    hostile.tasks.shutdown().await;
+
+    assert_eq!(decent.at(1).list("b-pay").await.expect("listed").1.len(), 1);
+    assert_eq!(decent.at(1).node().await.expect("a status").term, term, "the leader was lost");
 }

@@ -146,7 +146,7 @@ pub struct Grants(pub Vec<Grant>);
 
 /// The names that a caller may read. Lists and watches that ask for no name show these. The default
 /// is all names.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Readable(Option<Arc<[Grant]>>);
 
 impl Readable {

@@ -25,8 +25,8 @@ pub enum Quota {
     Watches,
     /// Bytes of the requests that one node is serving, and of the answers that it is sending.
     BytesInFlight,
-    /// The share of one node's places for searches and long lists, in percent.
-    BackgroundPercent,
+    /// The share of one node's costly work, such as searches and large writes, in percent.
+    WorkPercent,
 }
 
 impl Quota {
@@ -37,7 +37,7 @@ impl Quota {
         Self::Connections,
         Self::Watches,
         Self::BytesInFlight,
-        Self::BackgroundPercent,
+        Self::WorkPercent,
     ];
 
     /// The name in the API.
@@ -49,7 +49,7 @@ impl Quota {
             Self::Connections => "connections",
             Self::Watches => "watches",
             Self::BytesInFlight => "bytes_in_flight",
-            Self::BackgroundPercent => "background_percent",
+            Self::WorkPercent => "work_percent",
         }
     }
 }

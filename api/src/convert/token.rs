@@ -78,7 +78,7 @@ pub(crate) fn usage(budget: &Budget, stored: Usage) -> Vec<UsageView> {
         Quota::Connections => budget.used(Resource::Connections),
         Quota::Watches => budget.used(Resource::Watches),
         Quota::BytesInFlight => budget.used(Resource::Traffic),
-        Quota::BackgroundPercent => budget.used_background_percent(),
+        Quota::WorkPercent => budget.used_work_percent(),
     };
     let view = |quota: Quota| UsageView {
         quota: quota.as_str().into(),

@@ -33,6 +33,7 @@ use smol_str::{SmolStr, ToSmolStr};
 use tokio::sync::mpsc;
 
 use crate::error::{ApiError, Invalid};
+use crate::http::allowance::Work;
 use crate::http::budget::{Accounts, Budget};
 use crate::http::class::Class;
 use crate::http::extract::{ClientConnection, ConnectionKind, DocumentKey};
@@ -41,8 +42,8 @@ use crate::http::in_flight::WatchClaims;
 use crate::http::options::{ApiOptions, Authentication};
 use crate::http::traffic::AccessIssue;
 use crate::registry::{
-    Consistency, Feed, Heartbeat, HistoryPage, HistoryQuery, Node, NodeChange, Registry, Renewal,
-    SubscribeError,
+    ClusterStatus, Consistency, Feed, Heartbeat, HistoryPage, HistoryQuery, LastHeartbeat, Node,
+    NodeChange, Registry, Renewal, SubscribeError, Unavailable,
 };
 
 /// The header in which a browser says whether the page that sent a request belongs to this server
@@ -533,7 +534,12 @@ impl GuardedRegistry {
         let Some(author) = author else {
             return Ok(self.registry.propose(command, None).await?);
         };
-        let outcome = self.registry.propose(command.clone(), Some(author)).await?;
+        let seat = self.budget.write_seat(&*self.registry, &command).await?;
+        let outcome = self.registry.propose(command.clone(), Some(author)).await;
+        if let Some(seat) = seat {
+            seat.leave(&outcome);
+        }
+        let outcome = outcome?;
         if !matches!(outcome.result, Err(Refusal::TokenRestricted(_))) {
             return Ok(outcome);
         }
@@ -585,6 +591,21 @@ impl GuardedRegistry {
     pub async fn clean_up(&self, leave: LeaveQueue) -> Result<Outcome<QueueExit>, ApiError> {
         let outcome = self.registry.propose(leave.into(), None).await?;
         outcome.of::<LeaveQueue>().map_err(ApiError::unexpected)
+    }
+
+    /// See [`crate::registry::Monitoring::cluster`].
+    pub async fn cluster(&self) -> ClusterStatus {
+        let _seat = self.budget.seat(Work::Call).await;
+        self.registry.cluster().await
+    }
+
+    /// See [`crate::registry::Monitoring::last_heard`].
+    pub async fn last_heard(
+        &self,
+        sessions: Vec<SessionId>,
+    ) -> Result<Vec<Option<LastHeartbeat>>, Unavailable> {
+        let _seat = self.budget.seat(Work::Call).await;
+        self.registry.last_heard(sessions).await
     }
 
     /// Checks that the caller may read a subject.

@@ -1,4 +1,5 @@
-//! What the requests of each token use on this node, and the limits for it.
+//! What the requests of each token hold on this node, and the limits for it. Their costly work counts
+//! against its [`Allowance`].
 //!
 //! A request makes a `Claim` for whatever it holds for longer than a moment. A claim is refused if
 //! the token, or the node as a whole, has reached its limit. So the last claim may exceed a limit,
@@ -7,7 +8,6 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 
 use parking_lot::RwLock;
 use roster_probes::sometimes;
@@ -19,14 +19,11 @@ use roster_registry::limits::{
 };
 use roster_registry::names::TokenName;
 use roster_registry::quota::Quota;
-use tokio::sync::{Semaphore, SemaphorePermit};
-use tokio::task::yield_now;
-use tokio::time::timeout;
 
 use crate::error::ApiError;
+use crate::http::allowance::Allowance;
 use crate::http::options::NodeLimits;
 use crate::http::weak_map::WeakMap;
-use crate::registry::IfBusy;
 
 /// By default, a token may use one in this many parts of what the node has.
 const PARTS: u64 = 4;
@@ -39,16 +36,6 @@ const RESERVED_BYTES: u64 = 64 << 10;
 
 /// Bytes that the answers to requests without an account may have in flight.
 const REFUSALS_BYTES_MAX: u64 = 16 << 20;
-
-/// Permits of a token's semaphore for background work. A task takes as many of them as leave room
-/// for the token's number of tasks, which may change at any time.
-const PERMITS: u32 = 1 << 20;
-
-/// Maximum time that long work waits for a place in its token's share of the background threads.
-const PLACE_WAIT_MAX: Duration = Duration::from_secs(5);
-
-/// Number of a token's costly steps that may be ready to run on the client threads at once.
-const TURNS: usize = 2;
 
 /// Something that requests hold on a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -78,10 +65,7 @@ struct Account {
     limits: NodeLimits,
     /// The claims for memory that several requests hold together, by its address.
     shared: WeakMap<u64, Claim>,
-    long_work: Semaphore,
-    short_work: Semaphore,
-    turns: Semaphore,
-    questions: Semaphore,
+    allowance: Allowance,
 }
 
 impl Account {
@@ -91,10 +75,7 @@ impl Account {
             of_node,
             limits,
             shared: WeakMap::default(),
-            long_work: Semaphore::new(PERMITS as usize),
-            short_work: Semaphore::new(PERMITS as usize),
-            turns: Semaphore::new(TURNS),
-            questions: Semaphore::new(1),
+            allowance: Allowance::default(),
         })
     }
 }
@@ -175,7 +156,7 @@ impl Budget {
             Quota::Connections => limits.connections.div_ceil(PARTS),
             Quota::Watches => limits.watches.div_ceil(PARTS),
             Quota::BytesInFlight => limits.bytes_in_flight / PARTS,
-            Quota::BackgroundPercent => 100 / PARTS,
+            Quota::WorkPercent => 100 / PARTS,
         };
         self.token.as_ref()?.1.quota(quota, default)
     }
@@ -183,13 +164,6 @@ impl Budget {
     /// Returns how much of a resource the token uses now.
     pub(crate) fn used(&self, resource: Resource) -> u64 {
         self.account.own.of(resource).load(Ordering::Relaxed)
-    }
-
-    /// Returns the percentage of the node's places for long work that the token has now.
-    pub fn used_background_percent(&self) -> u64 {
-        let taken = PERMITS - self.account.long_work.available_permits() as u32;
-        let tasks = self.permits_per_task().map_or(0, |each| taken.div_ceil(each));
-        u64::from(tasks) * 100 / self.account.limits.background_tasks
     }
 
     /// Fails if the token or the node has reached its limit for `resource`. `wanted` matters only on
@@ -231,14 +205,14 @@ impl Budget {
 
     /// Refuses a command that would store more although the state has reached the node's limit.
     pub fn check_state(&self, catalog: &Catalog, command: &Command) -> Result<(), ApiError> {
-        let (limit, token) = (self.account.limits.state_bytes, self.token.as_ref());
-        if catalog.usage().bytes >= limit && catalog.would_grow(command, token.map(|it| &it.0)) {
+        let limit = self.limits().state_bytes;
+        if catalog.usage().bytes >= limit && catalog.would_grow(command, self.token_name()) {
             return Err(ApiError::state_is_full(limit));
         }
         Ok(())
     }
 
-    fn reached(&self, quota: Quota) -> ApiError {
+    pub(super) fn reached(&self, quota: Quota) -> ApiError {
         sometimes!("a token reached a quota of a node");
         match self.token.as_ref().zip(self.quota(quota)) {
             Some(((token, _), limit)) => {
@@ -268,43 +242,16 @@ impl Budget {
         self.account.shared.get_or_make(key, || self.claim_anyway(resource, bytes))
     }
 
-    fn permits_per_task(&self) -> Option<u32> {
-        let percent = self.quota(Quota::BackgroundPercent)?.min(100);
-        let tasks = self.account.limits.background_tasks * percent / 100;
-        Some(PERMITS / tasks.clamp(1, PERMITS.into()) as u32)
+    pub(super) fn allowance(&self) -> &Allowance {
+        &self.account.allowance
     }
 
-    /// Waits for a place in the token's share of the background threads. A token's tasks queue here,
-    /// so they do not fill the queue that all tokens have in common.
-    pub async fn background_place(
-        &self,
-        if_busy: IfBusy,
-    ) -> Result<Option<SemaphorePermit<'_>>, ApiError> {
-        let Some(permits) = self.permits_per_task() else { return Ok(None) };
-        // The semaphores are never closed.
-        Ok(match if_busy {
-            IfBusy::Wait => self.account.short_work.acquire_many(permits).await.ok(),
-            IfBusy::Refuse => timeout(PLACE_WAIT_MAX, self.account.long_work.acquire_many(permits))
-                .await
-                .map_err(|_| self.reached(Quota::BackgroundPercent))?
-                .ok(),
-        })
+    pub(super) fn limits(&self) -> &NodeLimits {
+        &self.account.limits
     }
 
-    /// Waits before a costly step on the client threads, such as parsing a large body. However many
-    /// such steps a token has, a heartbeat waits behind only a few of them.
-    pub async fn take_turn(&self) {
-        if self.quota(Quota::BackgroundPercent).is_some() {
-            let _turn = self.account.turns.acquire().await;
-            yield_now().await;
-        }
-    }
-
-    /// Waits until the token has no other costly question on its way to the nodes.
-    pub(crate) async fn turn_to_ask(&self) -> Option<SemaphorePermit<'_>> {
-        self.quota(Quota::BackgroundPercent)?;
-        self.take_turn().await;
-        self.account.questions.acquire().await.ok()
+    pub(super) fn token_name(&self) -> Option<&TokenName> {
+        self.token.as_ref().map(|(name, _)| name)
     }
 }
 

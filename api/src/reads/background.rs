@@ -12,6 +12,7 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, sleep};
 
 use crate::error::ApiError;
+use crate::http::allowance::Work;
 use crate::registry::{Background, IfBusy, Unavailable};
 use crate::state::Api;
 
@@ -44,10 +45,10 @@ impl Api {
         outcome(self.run_long(work).boxed(), result)
     }
 
-    async fn run_long(&self, work: Work) -> Result<(), ApiError> {
-        let _place = tokio::select! {
+    async fn run_long(&self, work: Task) -> Result<(), ApiError> {
+        let _seat = tokio::select! {
             biased;
-            place = self.registry.budget.background_place(IfBusy::Refuse) => place?,
+            seat = self.registry.budget.seat(Work::Search) => seat?,
             () = self.until_state_is_replaced() => return Err(ApiError::overloaded(
                 "the state changed too much while this request waited for others of its token; \
                  try again",
@@ -75,8 +76,8 @@ impl Api {
         outcome(self.run_short(work).boxed(), result)
     }
 
-    async fn run_short(&self, work: Work) -> Result<(), ApiError> {
-        let _place = self.registry.budget.background_place(IfBusy::Wait).await?;
+    async fn run_short(&self, work: Task) -> Result<(), ApiError> {
+        let _seat = self.registry.budget.seat(Work::Part).await?;
         run_on(&*self.registry, work, IfBusy::Wait).await
     }
 }
@@ -92,16 +93,16 @@ pub fn run<T: Send + 'static>(
     outcome(run_on(threads, work, if_busy).boxed(), result)
 }
 
-async fn run_on(threads: &dyn Background, work: Work, if_busy: IfBusy) -> Result<(), ApiError> {
+async fn run_on(threads: &dyn Background, work: Task, if_busy: IfBusy) -> Result<(), ApiError> {
     threads.run_in_background(work, if_busy).await.map_err(ApiError::of_read)
 }
 
 /// Work without its type, so that the code that waits for a thread is compiled only once.
-type Work = BoxFuture<'static, ()>;
+type Task = BoxFuture<'static, ()>;
 
 fn boxed<T: Send + 'static>(
     work: impl Future<Output = T> + Send + 'static,
-) -> (Work, oneshot::Receiver<T>) {
+) -> (Task, oneshot::Receiver<T>) {
     let (done, result) = oneshot::channel();
     // The receiver is gone if the client closed the connection.
     (work.map(|value| drop(done.send(value))).boxed(), result)

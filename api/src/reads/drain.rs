@@ -15,9 +15,10 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use crate::convert::scalar;
 use crate::error::ApiError;
 use crate::http::access::Subject;
+use crate::http::allowance::Work;
 use crate::http::budget::{Claim, Resource};
 use crate::state::Api;
-use crate::subscribers::{Asked, Name, Protocol, Question, Subscriber, Subscription};
+use crate::subscribers::{Asked, Listed, Name, Protocol, Question, Subscriber, Subscription};
 
 /// The nodes are asked again after a pause, which doubles from the first to the second of these.
 const PAUSE_MIN: Duration = Duration::from_millis(5);
@@ -76,7 +77,7 @@ impl Drain {
         let (mut has_waited_for_named, mut direct, mut relayed) = Default::default();
         let (complete, settling) = loop {
             let now = Instant::now();
-            let is_acknowledged = round.named.values().all(|it| it.stalled);
+            let is_acknowledged = round.named.values().all(|it| it.view.stalled);
             let is_delivered = round.has_reached_unnamed();
             let settling = Settling::left(&mut direct, round.settles_in, is_delivered, now)
                 .max(Settling::left(&mut relayed, round.relays_in, is_acknowledged, now));
@@ -103,7 +104,7 @@ impl Drain {
             complete && !round.unanswered_nodes.is_empty(),
             "a drain was complete without a node"
         );
-        let (lacking, left_off, unanswered_nodes) = round.first(NAMED_MAX);
+        let (lacking, left_off, unanswered_nodes) = round.first(NAMED_MAX, api);
         DrainView {
             complete,
             lacking,
@@ -153,8 +154,8 @@ async fn change_and_policies(
 /// The subscribers that all nodes have reported at one time, each of them once.
 #[derive(Default)]
 pub(crate) struct Round {
-    named: BTreeMap<Name, SubscriberView>,
-    unnamed: Vec<SubscriberView>,
+    named: BTreeMap<Name, Listed>,
+    unnamed: Vec<Listed>,
     acknowledged: BTreeSet<Name>,
     settles_in: Option<Duration>,
     relays_in: Option<Duration>,
@@ -179,16 +180,16 @@ impl From<Vec<(NodeId, Asked)>> for Round {
             round.settles_in = round.settles_in.max(report.settles_in);
             round.relays_in = round.relays_in.max(report.relays_in);
             round.acknowledged.extend(report.acknowledged);
-            for (name, view) in report.subscribers {
-                let Some(name) = name else {
-                    round.unnamed.push(view);
+            for mut listed in report.subscribers {
+                let Some(name) = listed.name.take() else {
+                    round.unnamed.push(listed);
                     continue;
                 };
                 sometimes!(round.named.contains_key(&name), "two nodes knew the same subscriber");
                 // The node that it has left remembers it for a while, perhaps with a dead connection.
-                let rank = |it: &SubscriberView| (!it.stalled, it.connected);
-                if round.named.get(&name).is_none_or(|other| rank(other) < rank(&view)) {
-                    round.named.insert(name, view);
+                let rank = |it: &Listed| (!it.view.stalled, it.view.connected);
+                if round.named.get(&name).is_none_or(|other| rank(other) < rank(&listed)) {
+                    round.named.insert(name, listed);
                 }
             }
         }
@@ -200,16 +201,22 @@ impl From<Vec<(NodeId, Asked)>> for Round {
 impl Round {
     /// Returns whether the change has gone out to all subscribers that cannot acknowledge it.
     fn has_reached_unnamed(&self) -> bool {
-        !self.has_unknown && self.unnamed.iter().all(|it| it.stalled)
+        !self.has_unknown && self.unnamed.iter().all(|it| it.view.stalled)
     }
 
     /// Returns the first `limit` subscribers, the number of the others, and the nodes whose
-    /// subscribers are unknown.
-    pub fn first(self, limit: usize) -> (Vec<SubscriberView>, usize, Vec<String>) {
-        let mut all = Vec::from_iter(self.named.into_values().chain(self.unnamed));
+    /// subscribers are unknown. Those that follow all apps are shown only to their own token, and to a
+    /// caller that may read all.
+    pub fn first(self, limit: usize, to: &Api) -> (Vec<SubscriberView>, usize, Vec<String>) {
+        let reads_all = to.registry.readable().is_ok_and(|it| it.is_all());
+        let own = to.registry.caller_name().map(|name| name.to_string());
+        let count = self.left_off + self.named.len() + self.unnamed.len();
+        let all = self.named.into_values().chain(self.unnamed);
+        let shown = all.filter(|it| !it.follows_all || reads_all || it.view.token == own);
+        let mut all = Vec::from_iter(shown.map(|it| it.view));
         all.sort_unstable();
-        let left_off = self.left_off + all.len().saturating_sub(limit);
         all.truncate(limit);
+        let left_off = count - all.len();
         (all, left_off, self.unanswered_nodes)
     }
 }
@@ -225,7 +232,8 @@ impl Api {
     /// Asks all nodes a question for which each looks at many subscribers. A token asks one at a time,
     /// so that its drains and lists cannot keep the nodes from answering each other.
     pub(crate) async fn ask_in_turn(&self, question: Question) -> Vec<(NodeId, Asked)> {
-        let _turn = self.registry.budget.turn_to_ask().await;
+        self.registry.budget.take_turn().await;
+        let _seat = self.registry.budget.seat(Work::Question).await;
         self.registry.ask_all(question).await
     }
 

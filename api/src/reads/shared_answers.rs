@@ -125,7 +125,7 @@ impl Api {
         drop(read);
         let queue = self.cache::<Questions>().get_or_make((text, compression), Queue::default);
         // This comes first, so that other tokens do not wait behind one that has used up its share.
-        let _place = self.registry.budget.background_place(if_busy).await?;
+        let _seat = self.registry.budget.seat(if_busy.into()).await?;
         let mut last = queue.lock().await;
         let is_good = |last: &&LastAnswer| {
             last.revision >= wanted && (last.result.is_ok() || last.ended > asked)

@@ -20,7 +20,7 @@ use crate::reads::drain::{Drain, Round, unanswered};
 use crate::registry::Unavailable;
 use crate::route::{Routes, routes};
 use crate::state::Api;
-use crate::subscribers::{Asked, DEPENDENCIES_MAX, LEFT, Name, Question, Relayed};
+use crate::subscribers::{Asked, Dependencies, LEFT, Name, Question, Relayed};
 
 #[cfg(feature = "openapi")]
 use crate::openapi::refusals::{BODY, READ, Refused};
@@ -58,8 +58,10 @@ async fn list(api: Api, App(app): App, Query(params): Query<DrainWaitParams>) ->
     }
     let changed = api.registry.newest().catalog.app(&app).map(|it| it.record.members_changed);
     let reports = api.ask_in_turn(Question::Subscribers(app, changed.unwrap_or_default())).await;
+    let caller = api.clone();
     let render = async move {
-        let (subscribers, left_off, unanswered_nodes) = Round::from(reports).first(LIMIT_MAX);
+        let (subscribers, left_off, unanswered_nodes) =
+            Round::from(reports).first(LIMIT_MAX, &caller);
         Answer::json(&SubscriberList { subscribers, left_off, unanswered_nodes, drain })
     };
     api.run_in_background(render).await
@@ -78,23 +80,20 @@ async fn list(api: Api, App(app): App, Query(params): Query<DrainWaitParams>) ->
     ),
 ))]
 async fn dependencies(api: Api, _: Query<()>) -> HandlerResult {
-    let readable = api.registry.readable()?;
-    let reports = api.ask_in_turn(Question::Dependencies).await;
+    let reports = api.ask_in_turn(Question::Dependencies(api.registry.readable()?)).await;
     let render = async move {
         let (unanswered_nodes, mut sums) = (unanswered(&reports), BTreeMap::new());
-        let edges = reports.into_iter().flat_map(|(_, asked)| match asked {
-            Asked::Answered(report) => report.dependencies,
-            Asked::Silent | Asked::Lapsed => BTreeMap::new(),
+        let of_nodes = reports.into_iter().filter_map(|(_, asked)| match asked {
+            Asked::Answered(report) => Some(report.dependencies.fair_share()),
+            Asked::Silent | Asked::Lapsed => None,
         });
-        for ((to, from), count) in edges {
-            if to.as_ref().map_or(readable.is_all(), |app| readable.covers(app.as_str())) {
-                *sums.entry((to, from)).or_default() += count;
-            }
+        for (_, edge, count) in Dependencies::from_iter(of_nodes.flatten()).fair_share() {
+            *sums.entry(edge).or_default() += count;
         }
         let text = |app: Option<AppName>| app.map(|app| app.to_string());
         let edge =
             |((to, from), subscribers)| Dependency { from: text(from), to: text(to), subscribers };
-        let dependencies = sums.into_iter().take(DEPENDENCIES_MAX).map(edge).collect();
+        let dependencies = sums.into_iter().map(edge).collect();
         Answer::json(&DependencyList { dependencies, unanswered_nodes })
     };
     api.run_in_background(render).await

@@ -3,6 +3,8 @@
 
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use axum::body::{Body, HttpBody};
 use bytes::Bytes;
@@ -13,6 +15,7 @@ use roster_api::registry::IfBusy;
 use roster_api::{ApiOptions, Authentication, ClientConnection, ConnectionKind, InUse, NodeLimits};
 use serde_json::{Value, json};
 use tokio::task::yield_now;
+use tokio::time::Instant;
 use tower::ServiceExt;
 
 use crate::access::{digest, secured, text_of};
@@ -237,7 +240,7 @@ async fn an_answer_that_alone_is_over_the_quota_is_refused() {
 async fn small_requests_count_with_the_memory_that_they_will_take() {
     let server = secured();
     let a = server.team("a", json!({"bytes_in_flight": 100_000})).await;
-    server.registry.answers_slowly.store(true, std::sync::atomic::Ordering::Relaxed);
+    server.registry.answers_slowly.store(true, Ordering::Relaxed);
     let mut items = vec![json!(0); 999];
     items.push(json!({"op": "register", "app": "a-pay", "id": "one"}));
     let batch = Body::from(json!({"items": items}).to_string());
@@ -464,11 +467,48 @@ async fn the_searches_of_one_token_wait_for_each_other_and_not_for_those_of_anot
     let held = server.registry.background_gate.lock().await;
     let mut running = server.call_as(&a, search, "").boxed_local();
     assert!(is_waiting(&mut running).await);
-    assert_over(&server.call_as(&a, search, "").await, "background_percent");
+    assert_over(&server.call_as(&a, search, "").await, "work_percent");
     assert_eq!(*server.registry.background_calls.lock(), [IfBusy::Refuse]);
     drop(held);
     running.await;
     server.succeeds(&b, "GET /v1/apps/b-pay/instances?q=one", "").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn large_writes_get_a_quarter_of_the_time_and_hold_up_no_other_write() {
+    let server = secured();
+    let (a, b) = (server.team("a", json!({})).await, server.team("b", json!({})).await);
+    server.succeeds(&a, &format!("PUT {INSTANCE}"), "{}").await;
+    server.succeeds(&b, "PUT /v1/apps/b-pay/instances/one", "{}").await;
+    let seconds_for = async |token: &str, line: &str| {
+        let began = Instant::now();
+        server.succeeds(token, line, "{}").await;
+        began.elapsed().as_secs()
+    };
+    let have_taken =
+        |seconds| server.registry.apply_times.lock().insert("a", Duration::from_secs(seconds));
+    let large = "PUT /v1/apps/a-pay/ring";
+    assert_eq!(seconds_for(&a, large).await, 0);
+    have_taken(1);
+    assert_eq!(seconds_for(&a, large).await, 3);
+
+    have_taken(5);
+    assert_over(&server.call_as(&a, large, "{}").await, "work_percent");
+    assert_eq!(seconds_for(&b, "PUT /v1/apps/b-pay/ring").await, 0);
+    assert_eq!(seconds_for(&a, &format!("PUT {INSTANCE}")).await, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_large_write_whose_client_has_gone_delays_the_next_one() {
+    let server = secured();
+    let a = server.team("a", json!({})).await;
+    server.succeeds(&a, &format!("PUT {INSTANCE}"), "{}").await;
+    let write = || server.succeeds(&a, "PUT /v1/apps/a-pay/ring", "{}").boxed_local();
+    server.registry.delays_next_write.store(true, Ordering::Relaxed);
+    assert!(is_waiting(&mut write()).await);
+    let began = Instant::now();
+    write().await;
+    assert_eq!(began.elapsed().as_secs(), 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -561,7 +601,7 @@ async fn the_history_names_who_made_a_shard_set_although_its_client_left() {
     let server = secured();
     let a = server.team("a", json!({})).await;
     server.succeeds(&a, &format!("PUT {INSTANCE}"), "{}").await;
-    server.registry.answers_slowly.store(true, std::sync::atomic::Ordering::Relaxed);
+    server.registry.answers_slowly.store(true, Ordering::Relaxed);
     let set = r#"{"apps":["a-pay"],"workers":"a-pay"}"#;
     assert!(server.call_as(&a, "PUT /v1/shard-sets/a-set", set).now_or_never().is_none());
     let events = server.as_admin("GET /v1/events?kind=audit", Value::Null).await.json();

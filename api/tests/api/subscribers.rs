@@ -3,8 +3,11 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures::FutureExt;
 use futures::future::{join, join_all};
 use roster_api::ApiOptions;
+use roster_api::subscribers::Question;
+use roster_registry::access::Readable;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
@@ -184,6 +187,68 @@ async fn a_token_sees_the_subscribers_of_its_own_apps_and_acknowledges_only_for_
             edges
         );
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn who_follows_all_apps_is_waited_for_but_shown_only_to_those_who_may_read_all() {
+    let server = secured();
+    let pay = server.token("pay", "s", &["join pay"]).await;
+    let audit = server.token("audit", "s", &["read *"]).await;
+    server.call_as(&pay, "PUT /v1/apps/pay/instances/a", "{}").await;
+    let mut watches = Vec::new();
+    for token in [&pay, &audit] {
+        let authorization = format!("Bearer {token}");
+        watches.push(
+            server.stream("/v1/watch?subscriber=s", &[("authorization", &authorization)]).await,
+        );
+    }
+    let shown = |list: &Value, key: &str| {
+        let tokens = list[key].as_array().expect("a list").iter().map(|it| it["token"].clone());
+        json!([Vec::from_iter(tokens), list["left_off"]])
+    };
+    for (token, expected) in [(&pay, json!([["pay"], 1])), (&audit, json!([["audit", "pay"], 0]))] {
+        let listed = server.call_as(token, "GET /v1/apps/pay/subscribers", "").await.json();
+        assert_eq!(shown(&listed, "subscribers"), expected);
+    }
+    let line = "PUT /v1/apps/pay/instances/a/health?wait=0s";
+    let drained = server.call_as(&pay, line, r#"{"status":"draining"}"#).await.json();
+    assert_eq!(shown(&drained["drain"], "lacking"), json!([["pay"], 1]));
+    let graph = server.call_as(&pay, "GET /v1/dependencies", "").await.json();
+    assert_eq!(graph["dependencies"], json!([]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_token_with_too_many_edges_pushes_only_its_own_out_of_the_graph() {
+    let server = secured();
+    let wide = server.token("wide", "s", &["read a-*"]).await;
+    let shop = server.token("shop", "s", &["read pay"]).await;
+    let all = server.token("all", "s", &["read *"]).await;
+    let apps: String = (0..1_000).map(|it| format!("app=a-{it}&")).collect();
+    let queries = (0..11).map(|it| (&wide, format!("{apps}subscriber_app=w{it}")));
+    let mut watches = Vec::new();
+    for (token, query) in queries.chain([(&shop, "app=pay&subscriber_app=shop".into())]) {
+        let (path, authorization) = (format!("/v1/watch?{query}"), format!("Bearer {token}"));
+        watches.push(server.stream(&path, &[("authorization", &authorization)]).await);
+    }
+    for (token, count) in [(&shop, 1), (&all, 10_000)] {
+        let graph = server.call_as(token, "GET /v1/dependencies", "").await.json();
+        let edges = graph["dependencies"].as_array().expect("a list");
+        assert_eq!(edges.len(), count);
+        assert_eq!(edges.last(), Some(&json!({"from": "shop", "to": "pay", "subscribers": 1})));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_report_on_many_subscribers_lets_other_tasks_run_and_misses_none() {
+    let server = Server::new();
+    let mut watches = Vec::new();
+    for _ in 0..1_100 {
+        watches.push(server.lines("/v1/watch?app=pay").await);
+    }
+    let question = Question::Dependencies(Readable::default());
+    assert!(server.registry.subscribers.report(1, &question).now_or_never().is_none());
+    let graph = server.get("/v1/dependencies").await.json();
+    assert_eq!(graph["dependencies"][0]["subscribers"], 1_100);
 }
 
 #[tokio::test(start_paused = true)]

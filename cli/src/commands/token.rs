@@ -45,7 +45,7 @@ enum TokenCommand {
     ///
     /// Quotas keep a token from using up what others need. It may store 25,000 `objects` of 64MiB
     /// (`bytes`), and 16 `shard_sets`. On each node, it may use a quarter of the `connections`,
-    /// `watches`, `bytes_in_flight` and background threads (`background_percent`). A token with
+    /// `watches`, `bytes_in_flight` and costly work (`work_percent`). A token with
     /// `admin *` has only the quotas that you set.
     ///
     /// To allow requests without a token, create a token named `anonymous`: they get its grants.

@@ -4,10 +4,12 @@
 use std::time::Duration;
 
 use cluster_tests::cluster::READY_WITHIN;
+use cluster_tests::simulation::{shrink, stall_at};
 use cluster_tests::wait::{holds_throughout, until};
 use cluster_tests::{apply, simulated};
+use futures::future::join_all;
 use simulator::network::{Impairment, impair, reset};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::three_nodes;
 
@@ -53,7 +55,7 @@ async fn a_follower_that_cannot_call_the_leader_pauses_the_ttls_for_one_minute_o
                 sleep(pause).await;
             }
         };
-        let _ = tokio::time::timeout(span, calling).await;
+        let _ = timeout(span, calling).await;
     };
 
     call_for(Duration::from_secs(50), Duration::ZERO).await;
@@ -61,4 +63,41 @@ async fn a_follower_that_cannot_call_the_leader_pauses_the_ttls_for_one_minute_o
     // Even between these calls, the node has a moment without a refusal.
     call_for(Duration::from_secs(10) + TTL, Duration::from_secs(1)).await;
     assert_eq!(count().await, 0, "the node keeps it from expiring for more than a minute");
+}
+
+#[apply(simulated)]
+async fn a_client_whose_heartbeats_overfill_the_queue_keeps_nobody_from_expiring() {
+    shrink("waiting_max", 2);
+    let cluster = three_nodes().start().await;
+    let client = cluster.client();
+    let at = client.at(cluster.leader().await);
+    let own = at.register("flood", "a", "1h").await.expect("registered");
+    at.register("pay", "dead", "8s").await.expect("registered");
+    let flood = async {
+        loop {
+            let sent = join_all((0..10).map(|_| at.heartbeat("flood", "a", own.incarnation))).await;
+            assert!(sent.iter().any(Result::is_err), "the queue has room for all");
+            sleep(Duration::from_millis(500)).await;
+        }
+    };
+    let _ = timeout(TTL * 3 / 2, flood).await;
+    assert_eq!(at.list("pay").await.expect("listed").1.len(), 0);
+}
+
+#[apply(simulated)]
+async fn nobody_expires_while_heartbeats_wait_for_a_large_write() {
+    let cluster = three_nodes().start().await;
+    let (client, leader) = (cluster.client(), cluster.leader().await);
+    let at = client.at(leader);
+    let own = at.register("pay", "a", "1s").await.expect("registered");
+    stall_at(leader, "the state machine stood still", Duration::from_secs(2));
+    let beating = async {
+        loop {
+            let sent = at.heartbeat("pay", "a", own.incarnation).await;
+            assert!(!sent.is_err_and(|it| it.status() == Some(404)), "it has expired");
+            sleep(Duration::from_millis(300)).await;
+        }
+    };
+    let (_, written) = tokio::join!(timeout(TTL, beating), at.register("other", "a", "1h"));
+    written.expect("registered");
 }

@@ -44,7 +44,8 @@ impl Leader {
     pub async fn check_in(&self, node: NodeId) -> Result<CheckedIn, NotLeader> {
         let revision = self.heartbeats(&[], node).await?.revision;
         let before = self.check_ins().latest.insert(node, Instant::now());
-        Ok(CheckedIn { revision, last_ago: before.map_or(Duration::ZERO, |at| at.elapsed()) })
+        let last_ago = before.map_or(Duration::ZERO, |at| at.elapsed());
+        Ok(CheckedIn { revision, last_ago, majority_full: self.disk.full().majority })
     }
 
     /// Returns the nodes that may have served subscribers within the last lease. Only a leader with a
@@ -59,7 +60,7 @@ impl Leader {
         let mut check_ins = self.check_ins.lock();
         let membership = self.server.borrow_watched().membership_config.clone();
         check_ins.update(
-            self.term(),
+            self.raft.leading_term(),
             membership.nodes().map(|(id, _)| *id).collect(),
             Instant::now(),
         );

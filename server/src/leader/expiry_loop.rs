@@ -29,7 +29,7 @@ const OPENING_RETRY: Duration = Duration::from_millis(10);
 
 /// Runs the expiry loop whenever this node leads, until the node stops.
 pub async fn run(leader: Arc<Leader>, settings: SelfPreservationSettings) {
-    leader.in_each_term(|term| lead(&leader, term, settings)).await;
+    leader.raft.in_each_term(|term| lead(&leader, term, settings)).await;
 }
 
 async fn lead(leader: &Arc<Leader>, term: u64, settings: SelfPreservationSettings) {
@@ -47,7 +47,7 @@ async fn maintain_leases(leader: &Arc<Leader>, term: u64, settings: SelfPreserva
     let leases = &leader.leases;
     let mut clock = leases.clock.ticks();
     let lease_ms = leader.lease.as_millis() as u64;
-    let still_leads = || leader.term() == Some(term);
+    let still_leads = || leader.raft.leading_term() == Some(term);
     observe!(Observed::OpensLeases { term });
     let Some(table) = leases.open(term, &leader.published, lease_ms, still_leads).await else {
         return;
@@ -66,14 +66,17 @@ async fn maintain_leases(leader: &Arc<Leader>, term: u64, settings: SelfPreserva
     while still_leads() {
         ticks.tick().await;
         // Session TTLs run on `clock`, which pauses unless this loop ticks it. So time in which the
-        // leadership cannot be confirmed does not count towards TTLs (rule 5 in `leases`).
+        // leadership cannot be confirmed does not count towards TTLs (rule 5 in `leases`), nor does time
+        // in which heartbeats wait for a large write.
         let asked = Instant::now();
-        match leader.confirm().await {
-            Ok(confirmed) if confirmed.term == term => {}
-            Ok(_) => return,
-            Err(_) => continue,
+        let Ok(confirmed) = leader.confirm_for_heartbeats().await else { continue };
+        if confirmed.term != term {
+            return;
         }
         let confirmed_in = asked.elapsed();
+        if leader.wait_applied(confirmed.revision).await.is_err() {
+            continue;
+        }
         sometimes!(!leader.may_propose(), "TTLs paused for full disks");
         sometimes!(
             leader.timing.is_any_node_stalled(),
@@ -114,7 +117,7 @@ fn pause_ms(leader: &Leader, table: &LeaseTable, now: u64) -> Option<u64> {
 /// Gets a Raft read index in `term` and waits until it is applied, so that the state contains all
 /// writes that earlier leaders committed. Returns false if the leadership ended before that.
 async fn first_read_index_applied(leader: &Leader, term: u64) -> bool {
-    while leader.term() == Some(term) {
+    while leader.raft.leading_term() == Some(term) {
         if let Ok(linearizer) = leader.first_read_index().await
             && linearizer.read_log_id().committed_leader_id().term == term
             && linearizer.await_ready(&leader.raft).await.is_ok()

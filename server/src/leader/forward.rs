@@ -9,7 +9,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use bytes::Bytes;
 use roster_api::registry::{Heartbeat, LastHeartbeat, Unavailable};
 use roster_probes::{observe, sometimes};
 use roster_registry::command::{EncodedCommand, Outcome};
@@ -20,9 +19,10 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::leader::Leader;
 use crate::leader::batcher::{BatchLimits, Batcher};
+use crate::listen::frames::Frames;
 use crate::observed::Observed;
 use crate::raft::link::{CallError, Link};
-use crate::raft::peers::{Peers, Purpose};
+use crate::raft::peers::{Peers, Purpose, Series};
 use crate::raft::rpc::{self, CheckedIn, NotAppended, NotLeader, Proposed, Renewals, path};
 use crate::raft::{Raft, known_leader, leader_becomes};
 
@@ -32,7 +32,7 @@ use crate::raft::{Raft, known_leader, leader_becomes};
 /// with two concurrent batches and no pause, at the same throughput.
 const WRITES: BatchLimits = BatchLimits {
     max_in_flight: 1,
-    bytes: 8 << 20,
+    bytes: 1 << 20,
     pause: Duration::from_millis(1),
     gather: Duration::ZERO,
     waiting_max: usize::MAX,
@@ -88,8 +88,7 @@ pub(super) struct LeaderRouter {
     leader: Arc<Leader>,
     peers: Arc<Peers>,
     timeout: Duration,
-    /// Counters of forwarded calls, by [`Purpose`].
-    forwarded: [ForwardedCalls; Purpose::COUNT],
+    forwarded: Forwarded,
 }
 
 impl Forward {
@@ -107,7 +106,7 @@ impl Forward {
             leader,
             peers,
             timeout,
-            forwarded: Default::default(),
+            forwarded: Forwarded::default(),
         });
         let (for_writes, for_reads) = (router.clone(), router.clone());
         Self {
@@ -161,14 +160,14 @@ impl Forward {
             if leader == router.id {
                 return Ok(router.leader.check_in(leader).await);
             }
-            router.call(leader, Purpose::Status, path::CHECK_IN, &(), limit).await
+            let link = router.frames(leader, Series::CheckIns)?;
+            router.while_leading(&link, Duration::ZERO, link.call(path::CHECK_IN, &(), limit)).await
         };
         router.ask_leader(router.deadline(), ask).await
     }
 
-    /// Returns the counts of this node's calls to leaders for a purpose, such as writes.
-    pub fn forwarded(&self, purpose: Purpose) -> &ForwardedCalls {
-        &self.router.forwarded[purpose as usize]
+    pub fn forwarded(&self) -> &Forwarded {
+        &self.router.forwarded
     }
 
     pub async fn last_heard(
@@ -179,8 +178,14 @@ impl Forward {
     }
 }
 
-/// Counts of this node's calls to leaders since its start, for one [`Purpose`] such as writes. Each
-/// call carries a batch of requests.
+/// Counts of this node's calls to leaders since its start. Each call carries a batch of requests.
+#[derive(Debug, Default)]
+pub struct Forwarded {
+    pub writes: ForwardedCalls,
+    pub reads: ForwardedCalls,
+    pub heartbeats: ForwardedCalls,
+}
+
 #[derive(Debug, Default)]
 pub struct ForwardedCalls {
     made: AtomicU64,
@@ -188,6 +193,12 @@ pub struct ForwardedCalls {
 }
 
 impl ForwardedCalls {
+    fn count<A>(&self, answer: Result<A, CallError>) -> Result<A, CallError> {
+        self.made.fetch_add(1, Ordering::Relaxed);
+        self.failed.fetch_add(answer.is_err().into(), Ordering::Relaxed);
+        answer
+    }
+
     /// Returns the total number of calls, and the number of calls that failed.
     pub fn counts(&self) -> (u64, u64) {
         let failed = self.failed.load(Ordering::Relaxed);
@@ -259,58 +270,45 @@ impl LeaderRouter {
         }
     }
 
-    async fn call<Q: Serialize, A: DeserializeOwned>(
+    fn frames(&self, leader: NodeId, series: Series) -> Result<Arc<Link<Frames>>, CallError> {
+        self.peers.frames(&self.raft, leader, series).ok_or_else(|| no_member(leader))
+    }
+
+    async fn read<Q: Serialize, A: DeserializeOwned>(
         &self,
         leader: NodeId,
-        purpose: Purpose,
         path: &str,
         question: &Q,
         left: Duration,
     ) -> Result<A, CallError> {
-        self.ask(leader, purpose, |link| async move { link.call(path, question, left).await }).await
+        let link = self.peers.link(&self.raft, leader, Purpose::Reads);
+        let link = link.ok_or_else(|| no_member(leader))?;
+        let call = link.call(path, question, left);
+        self.forwarded.reads.count(self.while_leading(&link, Duration::ZERO, call).await)
     }
 
-    /// Makes one call to a node, and gives up when that node is no longer the leader.
-    async fn ask<A, C>(
+    /// Waits for a call, and gives up `grace` after the called node has ceased to be the leader.
+    async fn while_leading<A, C>(
         &self,
-        leader: NodeId,
-        purpose: Purpose,
-        call: impl FnOnce(Arc<Link>) -> C,
-    ) -> Result<A, CallError>
-    where
-        C: Future<Output = Result<A, CallError>>,
-    {
-        let link = self
-            .peers
-            .link(&self.raft, leader, purpose)
-            .ok_or_else(|| CallError::NotSent(format!("node {leader}, which is not a member")))?;
-        let counts = &self.forwarded[purpose as usize];
-        counts.made.fetch_add(1, Ordering::Relaxed);
-        let grace = match purpose {
-            Purpose::Writes => FORMER_LEADER_GRACE,
-            Purpose::Reads | Purpose::Heartbeats | Purpose::Status | Purpose::Elections => {
-                Duration::ZERO
-            }
-        };
+        link: &Link<C>,
+        grace: Duration,
+        call: impl Future<Output = Result<A, CallError>>,
+    ) -> Result<A, CallError> {
         let no_longer_leads = async {
             // An error means that Raft stopped. Keep waiting for the call then, because its result
             // is more informative.
-            if leader_becomes(&self.raft, |known| known != Some(leader)).await.is_err() {
+            if leader_becomes(&self.raft, |known| known != Some(link.target)).await.is_err() {
                 std::future::pending::<()>().await;
             }
             sleep(grace).await;
         };
-        let answer = tokio::select! {
-            answer = call(link.clone()) => answer,
+        tokio::select! {
+            answer = call => answer,
             () = no_longer_leads => {
                 sometimes!("a call was given up because the leader had changed");
                 Err(CallError::Unanswered(format!("{link}, which is no longer the leader")))
             }
-        };
-        if answer.is_err() {
-            counts.failed.fetch_add(1, Ordering::Relaxed);
         }
-        answer
     }
 
     async fn write(&self, writes: Vec<Write>, deadline: Instant) -> Vec<Written> {
@@ -370,7 +368,13 @@ impl LeaderRouter {
             }));
         }
         let question = rpc::Propose { commands };
-        match self.call(leader, Purpose::Writes, path::PROPOSE, &question, left).await {
+        let link = self.frames(leader, Series::Writes).map_err(|e| e.to_string())?;
+        let call = self.while_leading(
+            &link,
+            FORMER_LEADER_GRACE,
+            link.call(path::PROPOSE, &question, left),
+        );
+        match self.forwarded.writes.count(call.await) {
             Ok(proposed) => Ok(proposed),
             Err(e @ (CallError::NotSent(_) | CallError::Refused(_))) => Err(e.to_string()),
             Err(e @ CallError::Unanswered(_)) => Ok(vec![Proposed::Unknown(e.to_string()); count]),
@@ -403,7 +407,7 @@ impl LeaderRouter {
             if leader == self.id {
                 return Ok(self.leader.read_index().await);
             }
-            self.call(leader, Purpose::Reads, path::READ_INDEX, &(), limit).await
+            self.read(leader, path::READ_INDEX, &(), limit).await
         };
         self.ask_leader(deadline, ask).await.map(|log_id| log_id.index)
     }
@@ -418,10 +422,9 @@ impl LeaderRouter {
             if leader == self.id {
                 return Ok(self.leader.heartbeats(heartbeats, self.id).await);
             }
-            let call = |link: Arc<Link>| async move {
-                link.call_encoded(path::HEARTBEATS, encode(heartbeats), limit).await
-            };
-            self.ask(leader, Purpose::Heartbeats, call).await
+            let (link, question) = (self.frames(leader, Series::Heartbeats)?, encode(heartbeats));
+            let call = link.call_encoded(path::HEARTBEATS, &question, limit);
+            self.forwarded.heartbeats.count(self.while_leading(&link, Duration::ZERO, call).await)
         };
         self.ask_leader(deadline, ask).await
     }
@@ -436,16 +439,20 @@ impl LeaderRouter {
             if leader == self.id {
                 return Ok(self.leader.last_heard(&question.sessions));
             }
-            self.call(leader, Purpose::Reads, path::LAST_HEARD, question, limit).await
+            self.read(leader, path::LAST_HEARD, question, limit).await
         };
         self.ask_leader(deadline, ask).await
     }
 }
 
+fn no_member(leader: NodeId) -> CallError {
+    CallError::NotSent(format!("node {leader}, which is not a member"))
+}
+
 /// Encodes heartbeats without field names, which would be most of their bytes.
-pub(super) fn encode(heartbeats: &[Heartbeat]) -> Bytes {
+pub(super) fn encode(heartbeats: &[Heartbeat]) -> Vec<u8> {
     // This never fails: numbers and text can always be encoded into memory.
-    rmp_serde::to_vec(heartbeats).unwrap_or_default().into()
+    rmp_serde::to_vec(heartbeats).unwrap_or_default()
 }
 
 /// Classifies the reply of node `asked` to a proposed command. `Ok` has the final answer for the

@@ -46,7 +46,6 @@ type Answer = Result<Renewal, Unavailable>;
 pub struct HeartbeatQueue {
     batcher: Batcher<Heartbeat, Answer>,
     calls: CallCounter,
-    timing: Arc<PeerTiming>,
     timeout: Duration,
 }
 
@@ -59,27 +58,31 @@ impl HeartbeatQueue {
         request_timeout: Duration,
         clients: &Handle,
     ) -> Self {
-        let (router, of_batches) = (forward.router.clone(), timing.clone());
+        let router = forward.router.clone();
         let _on_client_runtime = clients.enter();
         let batcher = Batcher::start(HEARTBEATS, move |heartbeats: Vec<_>, deadline| {
-            let (router, timing) = (router.clone(), of_batches.clone());
+            let (router, timing) = (router.clone(), timing.clone());
             async move {
                 let answer = router.renew(&heartbeats, deadline).await;
-                split(answer.inspect(|_| timing.heartbeats_passed()), heartbeats.len())
+                match answer {
+                    Ok(_) => timing.heartbeats_passed(),
+                    Err(_) => timing.heartbeats_failed(),
+                }
+                split(answer, heartbeats.len())
             }
         });
         let timeout = request_timeout.min(HEARTBEAT_TIMEOUT_MAX);
-        Self { batcher, calls: CallCounter::default(), timing, timeout }
+        Self { batcher, calls: CallCounter::default(), timeout }
     }
 
-    /// Takes a heartbeat to the leader, and returns its answer.
+    /// Takes a heartbeat to the leader, and returns its answer. One that finds no room in the queue pauses
+    /// no TTL, or any client could keep the dead registered.
     pub async fn renew(&self, heartbeat: Heartbeat) -> Answer {
         let (call, bytes) = (self.calls.begin(), weight(&heartbeat));
         let answer = self.batcher.ask(heartbeat, bytes, call.since() + self.timeout).await;
         let answer = answer.map_err(Unavailable::from).flatten();
         if answer.is_err() {
             call.refused();
-            self.timing.heartbeat_refused();
         }
         answer
     }

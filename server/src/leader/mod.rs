@@ -17,7 +17,6 @@ mod renew;
 use std::collections::BTreeSet;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::StreamExt;
@@ -51,6 +50,7 @@ use crate::raft::Raft;
 use crate::raft::network::ReportedCommit;
 use crate::raft::peer_timing::PeerTiming;
 use crate::raft::rpc::{NotAppended, NotLeader, Proposed, Renewals};
+use crate::raft::steering::transfer::Transfers;
 
 /// Limits for batches of reads that need a read index. All reads of a batch share one read index.
 /// Two batches may run concurrently, so that a read that arrives during a batch need not wait for
@@ -65,6 +65,9 @@ const READS: BatchLimits = BatchLimits {
 
 /// Number of heartbeats that are renewed before other tasks of the thread get a turn.
 const HEARTBEATS_AT_ONCE: usize = 1_024;
+
+/// Time for which heartbeats wait for a large write, unless the leader lease is longer.
+const APPLY_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// Receiver for the outcome of a command that the leader proposed itself with [`Leader::submit`].
 pub type Submitted =
@@ -118,12 +121,7 @@ pub struct Leader {
     reported_commit: ReportedCommit,
     /// Tracker of the proposals that have no outcome yet, so that shutdown can wait for them.
     proposing: TaskTracker,
-    /// Number of leadership transfers that this node began.
-    transfers: AtomicU64,
-    /// Value of `transfers` at the start of this node's current leadership. If `transfers` is
-    /// higher, this node has begun to hand that leadership over and must not rely on its leader
-    /// lease.
-    transfers_ended: AtomicU64,
+    pub transfers: Transfers,
     lease: Duration,
     check_ins: Mutex<check_ins::CheckIns>,
 }
@@ -156,8 +154,7 @@ impl Leader {
             data: raft.data_metrics(),
             reported_commit,
             proposing: TaskTracker::new(),
-            transfers: AtomicU64::new(0),
-            transfers_ended: AtomicU64::new(0),
+            transfers: Transfers::default(),
             raft,
             published,
             leases,
@@ -171,11 +168,6 @@ impl Leader {
         }
     }
 
-    /// Returns the current term if this node leads.
-    pub fn term(&self) -> Option<u64> {
-        self.raft.leading_term()
-    }
-
     /// Returns the newest term that this node knows, whichever node leads in it.
     pub fn known_term(&self) -> u64 {
         self.server.borrow_watched().vote.leader_id.term
@@ -184,28 +176,12 @@ impl Leader {
     /// Returns whether this node leads and has applied all entries of earlier leaders. Until then its
     /// state may be outdated, or even empty while it loads a snapshot.
     pub fn has_newest_state(&self) -> bool {
-        self.leases.table().is_some_and(|table| Some(table.term()) == self.term())
+        self.leases.table().is_some_and(|table| Some(table.term()) == self.raft.leading_term())
     }
 
     /// Returns the index of the last applied entry, which is this node's revision.
     pub fn applied(&self) -> u64 {
         self.published.peek(Version::revision).0
-    }
-
-    /// Calls `lead` with the term each time that this node becomes leader, until Raft stops. `lead`
-    /// must return when the leadership ends.
-    pub async fn in_each_term<L: Future<Output = ()>>(&self, lead: impl Fn(u64) -> L) {
-        let mut changes = self.raft.role_changes();
-        loop {
-            let term = self.term();
-            if let Some(term) = term {
-                lead(term).await;
-            }
-            // If Raft stops while this node leads, the term stays, and `lead` may return at once.
-            if self.term() == term && changes.changed().await.is_err() {
-                return;
-            }
-        }
     }
 
     /// Subscribes to applied entries and to changes of the leadership, so that the leader's
@@ -218,7 +194,7 @@ impl Leader {
     /// lead. They are the wall-clock time and the cluster time, which advances only while there is
     /// a leader.
     pub fn stamp(&self) -> Option<Stamp> {
-        let term = self.term()?;
+        let term = self.raft.leading_term()?;
         let applied_ms = self.published.load().catalog.clock().cluster_ms;
         Some(Stamp { cluster_ms: self.cluster_clock.now(term, applied_ms), wall_ms: wall_ms() })
     }
@@ -299,7 +275,10 @@ impl Leader {
             })
             .ok()?;
         may_stall!("a decision of the leader stood still before it was appended");
-        sometimes!(self.term() != Some(term), "a decision of the leader outlived its term");
+        sometimes!(
+            self.raft.leading_term() != Some(term),
+            "a decision of the leader outlived its term"
+        );
         let (responder, answer) = ProgressResponder::complete_only();
         let leader = alias::CommittedLeaderIdOf::<TypeConfig>::new(term);
         let submitted = self
@@ -347,7 +326,7 @@ impl Leader {
 
     /// Confirms that this node leads *now*, and in which term. Requests received before this call
     /// may be acknowledged once it returns.
-    pub async fn confirm(&self) -> Result<Confirmed, NotLeader> {
+    async fn confirm(&self) -> Result<Confirmed, NotLeader> {
         let option =
             LinearizerOption::new(Some(self.confirm_within()), true).with_wait_timeout(self.lease);
         let linearizer = self.raft.get_read_linearizer(option).await;
@@ -359,12 +338,12 @@ impl Leader {
     /// Returns the first read index of a new leadership. This node must apply the log up to that
     /// index before it builds its table of session leases, so that the table misses no session.
     pub async fn first_read_index(&self) -> Result<Linearizer<TypeConfig>, NotLeader> {
-        let transfers = self.transfers.load(Ordering::Acquire);
+        let transfers = self.transfers.begun();
         let linearizer = self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await;
         let linearizer = linearizer.map_err(|e| not_confirmed(&self.raft, e, self.lease))?;
         // Raft has just confirmed this node as leader, which it never does during a leadership
         // transfer. So all transfers that this node began before have ended.
-        self.transfers_ended.store(transfers, Ordering::Release);
+        self.transfers.end(transfers);
         Ok(linearizer)
     }
 
@@ -398,12 +377,9 @@ impl Leader {
     ) -> Result<Renewals, NotLeader> {
         let confirmed = self.confirm_for_heartbeats().await?;
         may_stall!("heartbeats stood still after the leadership was confirmed");
-        if !heartbeats.is_empty() && self.applied() < confirmed.revision.0 {
+        if !heartbeats.is_empty() {
             // A follower may have shown that revision, and with it the end of a session (S12).
-            sometimes!("heartbeats waited for the leader's state machine");
-            let mut applied = self.leases.applied();
-            let caught_up = applied.wait_for(|applied| *applied >= confirmed.revision.0);
-            drop(timeout(self.lease, caught_up).await.map_err(|_| NotLeader::Busy)?);
+            self.wait_applied(confirmed.revision).await?;
         }
         let table = self.leases.table().filter(|table| table.term() == confirmed.term);
         sometimes!(table.is_none(), "a heartbeat came before a new leader was ready");
@@ -423,6 +399,20 @@ impl Leader {
         }
         self.leases.count_heartbeats(heartbeats.len() as u64);
         Ok(Renewals { revision, results })
+    }
+
+    async fn wait_applied(&self, Revision(index): Revision) -> Result<(), NotLeader> {
+        if self.applied() < index {
+            sometimes!("heartbeats waited for the leader's state machine");
+            let mut applied = self.leases.applied();
+            let caught_up = applied.wait_for(|applied| *applied >= index);
+            drop(
+                timeout(APPLY_WAIT_MAX.max(self.lease), caught_up)
+                    .await
+                    .map_err(|_| NotLeader::Busy)?,
+            );
+        }
+        Ok(())
     }
 
     /// Confirms that this node leads, so that heartbeats received before this call may be renewed.
@@ -446,24 +436,9 @@ impl Leader {
     fn lease_status(&self) -> LeaseStatus {
         let acked = self.data.borrow_watched().last_quorum_acked;
         LeaseStatus {
-            leads: self.term(),
-            has_lease: self.transfers.load(Ordering::Acquire)
-                == self.transfers_ended.load(Ordering::Acquire),
+            leads: self.raft.leading_term(),
+            has_lease: !self.transfers.is_any_open(),
             acked_ago: acked.map(|acked| acked.elapsed()),
-        }
-    }
-
-    /// Transfers the leadership to another node. From then on, this node's leader lease no longer
-    /// proves that it leads, because the new leader takes over without waiting for the lease to
-    /// end.
-    pub async fn transfer_to(&self, target: NodeId) {
-        if self.term().is_none() {
-            return;
-        }
-        sometimes!("the leadership was handed over");
-        self.transfers.fetch_add(1, Ordering::AcqRel);
-        if let Err(fatal) = self.raft.trigger().transfer_leader(target).await {
-            tracing::error!("Raft stopped because of an error, and this node exits: {fatal}");
         }
     }
 
@@ -663,7 +638,7 @@ impl ClusterClock {
 mod tests {
     use std::collections::BTreeMap;
     use std::path::Path;
-    use std::sync::atomic::AtomicBool;
+    use std::sync::atomic::{AtomicBool, Ordering};
     use std::thread;
 
     use futures::FutureExt;
@@ -788,7 +763,7 @@ mod tests {
         let timing = Arc::new(PeerTiming::new(lease));
         let leader = Leader::new(raft, published.clone(), leases, guard, commit, timing, true);
         drop(leader.first_read_index().await.expect("it leads"));
-        let term = leader.term().expect("it leads");
+        let term = leader.raft.leading_term().expect("it leads");
         held.leases.begin_table(term, &published, 0).0.finish_filling();
         leader
     }
@@ -821,14 +796,14 @@ mod tests {
         wait_until(async || leader.confirm().await.expect("it leads").revision >= committed).await;
         // Pretend that a leadership transfer has begun. The leader then cannot rely on its lease,
         // and confirms the next heartbeat through Raft.
-        leader.transfers.fetch_add(1, Ordering::AcqRel);
+        leader.transfers.begin();
         let heartbeats = [heartbeat];
         let mut by_raft = pin!(leader.heartbeats(&heartbeats, 1));
         tokio::select! {
             early = &mut by_raft => panic!("it is answered before the write is applied: {early:?}"),
             () = wait_until(async || leader.reported_commit.highest() >= committed) => {}
         }
-        leader.transfers_ended.fetch_add(1, Ordering::AcqRel);
+        leader.transfers.end(leader.transfers.begun());
         let mut by_lease = pin!(leader.heartbeats(&heartbeats, 1));
         assert!(by_lease.as_mut().now_or_never().is_none(), "it is answered from the older state");
         drop(holding);

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use roster_probes::sometimes;
-use roster_registry::command::{Command, Rebalance};
+use roster_registry::command::Rebalance;
 use roster_registry::names::ShardSetName;
 use roster_registry::shards::RebalanceReason;
 use tokio::time::{Instant, sleep};
@@ -30,13 +30,17 @@ const AFTER_JOIN: Duration = Duration::from_secs(5);
 /// Delay between the first change of any other kind, such as a new shard, and the rebalance.
 const AFTER_CHANGE: Duration = Duration::from_secs(1);
 
+/// After a rebalance, its sets rest for this many times as long as it took, and at most [`AFTER_JOIN`].
+/// All writes wait for a rebalance, so workers that keep changing must not cause one after the other.
+const REST_FACTOR: u32 = 3;
+
 /// Delay between a change of the state and the next check for shard sets that need a rebalance.
 /// While a set waits for its rebalance, this is also the interval between checks.
 const CHECK_EVERY: Duration = Duration::from_millis(20);
 
 /// Proposes rebalances of shard sets whenever this node leads, until the node stops.
 pub async fn run(leader: Arc<Leader>) {
-    leader.in_each_term(|term| lead(&leader, term)).await;
+    leader.raft.in_each_term(|term| lead(&leader, term)).await;
 }
 
 /// Proposes rebalances during one leadership. Waits for the outcome of each before it proposes the
@@ -45,8 +49,8 @@ async fn lead(leader: &Leader, term: u64) {
     let mut waiting = Waiting::default();
     let mut changes = leader.changes();
     changes.mark_changed();
-    while leader.term() == Some(term) {
-        if waiting.0.is_empty() {
+    while leader.raft.leading_term() == Some(term) {
+        if waiting.due_at.is_empty() {
             changes.next().await;
         }
         sleep(CHECK_EVERY).await;
@@ -59,9 +63,13 @@ async fn lead(leader: &Leader, term: u64) {
             .shard_sets()
             .filter_map(|(name, set)| Some((name, set.table.rebalance_due()?)));
         let sets = waiting.due(Instant::now(), rebalance_due);
+        // Or this thread would free all that the rebalance replaces.
+        drop(version);
         if !sets.is_empty() {
             sometimes!("shards were rebalanced");
-            leader.submit_and_wait(term, &Command::Rebalance(Rebalance { sets })).await;
+            let (began, rebalance) = (Instant::now(), Rebalance { sets: sets.clone() });
+            leader.submit_and_wait(term, &rebalance.into()).await;
+            waiting.rest(sets, Instant::now(), began.elapsed());
             // Check again in any case. If the command failed, the state has not changed, so nothing
             // else would wake this loop to retry.
             changes.mark_changed();
@@ -69,11 +77,21 @@ async fn lead(leader: &Leader, term: u64) {
     }
 }
 
-/// Shard sets that wait for a rebalance, each with the time at which it is due.
+/// Shard sets that wait for a rebalance.
 #[derive(Debug, Default)]
-struct Waiting(BTreeMap<ShardSetName, Instant>);
+struct Waiting {
+    due_at: BTreeMap<ShardSetName, Instant>,
+    resting_until: BTreeMap<ShardSetName, Instant>,
+}
 
 impl Waiting {
+    /// Records a rebalance that has just ended. See [`REST_FACTOR`].
+    fn rest(&mut self, sets: Vec<ShardSetName>, now: Instant, took: Duration) {
+        let until = now + AFTER_JOIN.min(took * REST_FACTOR);
+        self.resting_until.retain(|_, until| now < *until);
+        self.resting_until.extend(sets.into_iter().map(|set| (set, until)));
+    }
+
     /// Returns the shard sets whose delay has passed, and forgets them. If such a set still needs a
     /// rebalance at the next check, its delay starts again.
     fn due<'a>(
@@ -81,7 +99,7 @@ impl Waiting {
         now: Instant,
         rebalance_due: impl Iterator<Item = (&'a ShardSetName, RebalanceReason)>,
     ) -> Vec<ShardSetName> {
-        let before = std::mem::take(&mut self.0);
+        let before = std::mem::take(&mut self.due_at);
         let mut due = Vec::new();
         for (name, what) in rebalance_due {
             let at = now
@@ -91,10 +109,10 @@ impl Waiting {
                     RebalanceReason::WorkerLost => AFTER_LOSS,
                 };
             let at = before.get(name).map_or(at, |known| at.min(*known));
-            if at <= now {
+            if at <= now && self.resting_until.get(name).is_none_or(|until| *until <= now) {
                 due.push(name.clone());
             } else {
-                self.0.insert(name.clone(), at);
+                self.due_at.insert(name.clone(), at);
             }
         }
         due
@@ -137,6 +155,20 @@ mod tests {
         let mixed =
             [(0, PlanInputChanged), (300, WorkerLost), (480, WorkerLost), (500, WorkerLost)];
         assert_eq!(plan_times(&mixed.map(|(ms, what)| (ms, Some(what)))), [500]);
+    }
+
+    #[test]
+    fn a_set_rests_after_a_long_rebalance_and_others_do_not() {
+        let [large, small]: [ShardSetName; 2] =
+            ["large", "small"].map(|it| it.parse().expect("a name"));
+        let (begin, mut waiting) = (Instant::now(), Waiting::default());
+        waiting.rest(vec![large.clone()], begin, Duration::from_millis(500));
+        let lost = || [&large, &small].map(|set| (set, RebalanceReason::WorkerLost)).into_iter();
+        let mut due_at = |ms| waiting.due(begin + Duration::from_millis(ms), lost());
+        assert_eq!(
+            [0, 200, 1_500].map(&mut due_at),
+            [vec![], vec![small.clone()], vec![large.clone()]]
+        );
     }
 
     #[test]

@@ -16,8 +16,7 @@ use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio_util::sync::CancellationToken;
 
-/// Maximum length of a frame. Far above what even a batch of forwarded requests needs.
-const BYTES_MAX: u32 = 64 << 20;
+use super::CALL_BYTES_MAX;
 
 /// The most memory that is taken for a frame before its bytes have arrived.
 const RESERVED_BYTES_MAX: u32 = 1 << 20;
@@ -31,7 +30,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> Stream for S {}
 
 /// Returns whether a frame can begin with this byte. Neither HTTP nor TLS does.
 pub fn begin_with(first: u8) -> bool {
-    first <= BYTES_MAX.to_be_bytes()[0]
+    usize::from(first) <= CALL_BYTES_MAX >> 24
 }
 
 /// A frame that is ready to be sent.
@@ -70,7 +69,7 @@ impl Frames {
     /// Returns the next frame, without its length.
     pub async fn read(&mut self) -> io::Result<Vec<u8>> {
         let length = self.0.read_u32().await?;
-        if length > BYTES_MAX {
+        if length as usize > CALL_BYTES_MAX {
             return Err(io::Error::other(format!("a frame of {length} bytes is too long")));
         }
         let mut frame = Vec::with_capacity(length.min(RESERVED_BYTES_MAX) as usize);
@@ -119,5 +118,34 @@ impl Frames {
 impl std::fmt::Debug for Frames {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Frames").finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::duplex;
+
+    use super::*;
+
+    async fn read(bytes: &[u8]) -> io::Result<Vec<u8>> {
+        let (mut sender, receiver) = duplex(1_024);
+        sender.write_all(bytes).await.expect("it fits");
+        drop(sender);
+        Frames::new(receiver).read().await
+    }
+
+    #[tokio::test]
+    async fn a_frame_that_is_cut_off_or_too_long_or_lacks_its_head_is_refused() {
+        let Frame(whole) = Frame::new(&"head", b"body");
+        let frame = read(&whole).await.expect("it is whole");
+        assert_eq!(split(&frame), Some(("head", &b"body"[..])));
+        for length in 0..whole.len() {
+            let cut_off = read(&whole[..length]).await.expect_err("it is not whole");
+            assert_eq!(cut_off.kind(), io::ErrorKind::UnexpectedEof);
+        }
+        let too_long = read(&(CALL_BYTES_MAX as u32 + 1).to_be_bytes()).await.expect_err("refused");
+        assert!(too_long.to_string().contains("too long"), "{too_long}");
+        assert_eq!(split::<&str>(&frame[..6]), None, "the head is cut off");
+        assert_eq!(split::<u64>(&frame), None, "the head is of another type");
     }
 }

@@ -19,3 +19,7 @@ pub const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The header in which a node sends its id with every call to a peer.
 pub const FROM: HeaderName = HeaderName::from_static("roster-from");
+
+/// Maximum size of a call between nodes, and of its answer. Far above what even a batch of forwarded
+/// requests needs. Snapshots are streamed, and may be larger.
+pub const CALL_BYTES_MAX: usize = 64 << 20;

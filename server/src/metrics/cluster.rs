@@ -12,7 +12,7 @@ use roster_registry::version::Version;
 use super::encoder::{Families, NANOSECONDS, family};
 use super::{MetricsSource, flag};
 use crate::disk::space::DiskGuard;
-use crate::raft::peers::Purpose;
+use crate::leader::forward::Forwarded;
 use crate::replica::Replica;
 use crate::replica::raft_node::{RaftNode, Storage};
 
@@ -108,7 +108,7 @@ fn raft(
 /// Writes the lag of each follower, which only the leader knows.
 fn followers(replica: Option<&Replica>, to: &mut Families<'_>) -> Result<(), Error> {
     let mut lags = BTreeMap::new();
-    if let Some(replica) = replica.filter(|replica| replica.leader.term().is_some()) {
+    if let Some(replica) = replica.filter(|replica| replica.raft.leading_term().is_some()) {
         let metrics = replica.raft.metrics();
         let metrics = metrics.borrow_watched();
         let last = metrics.last_log_index.unwrap_or(0);
@@ -400,13 +400,11 @@ fn expiry(
 }
 
 fn forwarded(running: Option<&RaftNode>, to: &mut Families<'_>) -> Result<(), Error> {
-    let purposes = [
-        ("writes", Purpose::Writes),
-        ("reads", Purpose::Reads),
-        ("heartbeats", Purpose::Heartbeats),
-    ];
-    let counts =
-        running.map(|r| purposes.map(|(label, of)| (label, r.forward.forwarded(of).counts())));
+    let counts = running.map(|r| {
+        let Forwarded { writes, reads, heartbeats } = r.forward.forwarded();
+        [("writes", writes), ("reads", reads), ("heartbeats", heartbeats)]
+            .map(|(label, calls)| (label, calls.counts()))
+    });
     to.counters(
         family(
             "forwarded_requests",

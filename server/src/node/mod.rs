@@ -29,6 +29,7 @@ use crate::raft::local_node::LocalNode;
 use crate::raft::rpc::{LogEnd, Probe, ProbeAnswer};
 use crate::raft::{Raft, known_leader};
 use crate::replica::raft_node::RaftNode;
+use crate::runtime::RuntimeHandles;
 use crate::runtime::background::BackgroundPool;
 
 /// How far a node has got since its start. It goes through the phases in this order. Before the
@@ -48,6 +49,7 @@ enum Phase {
 struct Node {
     local: Arc<LocalNode>,
     phase: ArcSwap<Phase>,
+    clients: Handle,
     background: BackgroundPool,
     /// Open client connections.
     connections: TaskTracker,
@@ -64,11 +66,11 @@ struct Node {
 }
 
 impl Node {
-    /// Creates a node on which Raft does not run yet. `background` is the runtime for slow
-    /// requests, such as searches.
-    fn new(local: Arc<LocalNode>, background: Handle) -> Self {
+    /// Creates a node on which Raft does not run yet.
+    fn new(local: Arc<LocalNode>, RuntimeHandles { clients, background }: RuntimeHandles) -> Self {
         let (count, timeout) = (local.config.threads.background, local.config.request_timeout);
         Self {
+            clients,
             background: BackgroundPool::new(background, count, timeout),
             stored_access: stored_access::load(&local.data),
             local,

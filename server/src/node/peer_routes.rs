@@ -27,10 +27,12 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
+use tokio_util::task::AbortOnDropHandle;
 
 use super::Node;
 use crate::config::Config;
 use crate::disk::space::VOTES_BYTES;
+use crate::listen::CALL_BYTES_MAX;
 use crate::listen::frames::{self, Frame};
 use crate::observed::Observed;
 use crate::raft::Raft;
@@ -41,9 +43,6 @@ use crate::raft::rpc::{
 };
 use crate::replica::raft_node::RaftNode;
 use crate::replica::subscribers::answer_about_subscribers;
-
-/// Maximum size of the body of a peer's call. Snapshots are streamed, and may be larger.
-const BODY_BYTES_MAX: usize = 64 << 20;
 
 /// Maximum time between two chunks of a received snapshot.
 const SNAPSHOT_PIECE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -78,12 +77,16 @@ async fn answer_frame(node: Arc<Node>, call: Vec<u8>) -> Option<Frame> {
                 path::APPEND | path::COMMIT => append(&node, &running, body).await,
                 path::PROPOSE => propose(&node, &running, caller, body).await,
                 path::HEARTBEATS => heartbeats(&running, caller, body).await,
+                path::CHECK_IN => check_in(&running, caller).await,
                 _ => Err(Refused(StatusCode::NOT_FOUND, format!("no frame has the path {path}"))),
             };
             (answer, Some(node.local.timing.report()))
         }
         Err(refused) => (Err(refused), None),
     };
+    if let (path::COMMIT, Err(Refused(_, why))) = (path, &answer) {
+        tracing::debug!(from = caller.from, "a commit index was refused: {why}");
+    }
     (path != path::COMMIT).then(|| frame(answer, times))
 }
 
@@ -97,7 +100,6 @@ pub(super) fn router(node: Arc<Node>) -> Router {
         .route(path::STATUS, post(status))
         .route(path::SUBSCRIBERS, post(subscribers))
         .route(path::READ_INDEX, post(read_index))
-        .route(path::CHECK_IN, post(check_in))
         .route(path::LAST_HEARD, post(last_heard))
         .route(path::CHANGE_NODE, post(change_node))
         .route(path::DRAIN, post(drain))
@@ -109,7 +111,7 @@ pub(super) fn router(node: Arc<Node>) -> Router {
         .layer(middleware::from_fn_with_state(peer.clone(), no_browsers))
         .merge(members)
         .layer(middleware::from_fn_with_state(peer.clone(), notice_former_cluster))
-        .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
+        .layer(DefaultBodyLimit::max(CALL_BYTES_MAX))
         .with_state(peer)
 }
 
@@ -173,7 +175,7 @@ async fn members_only(State(peer): State<Peer>, request: Request, next: Next) ->
         Err(refused) => {
             // The rest of the request is read first: closing a socket with unread data resets the
             // connection, and the caller might lose the reason.
-            let mut rest = Limited::new(request.into_body(), BODY_BYTES_MAX);
+            let mut rest = Limited::new(request.into_body(), CALL_BYTES_MAX);
             while let Some(Ok(_)) = rest.frame().await {}
             refused.into_response()
         }
@@ -219,15 +221,15 @@ impl Caller<'_> {
     /// Checks the caller's identity against this node's membership (invariant S14).
     fn admit(&self, node: &Node) -> Result<Arc<RaftNode>, Refused> {
         let running = node.running().ok_or_else(|| not_serving(node.why_down()))?;
-        let from = self.from.unwrap_or_default();
+        let from = || self.from.map_or("a caller without an id".into(), |id| format!("node {id}"));
         match self.check(&running) {
             Ok(CallerStatus::Member) => Ok(running),
             Ok(CallerStatus::Removed) => {
                 sometimes!("a removed node called a member");
-                Err(Refused(StatusCode::GONE, format!("node {from} was removed from the cluster")))
+                Err(Refused(StatusCode::GONE, format!("{} was removed from the cluster", from())))
             }
             Err(why) => {
-                node.local.refusals.record(format!("this node refuses node {from}: {why}"));
+                node.local.refusals.record(format!("this node refuses {}: {why}", from()));
                 Err(Refused(StatusCode::FORBIDDEN, why))
             }
         }
@@ -487,17 +489,17 @@ async fn status(State(peer): State<Peer>) -> Answer {
     render(&peer.running()?.status.answer())
 }
 
+/// Clients decide how much work this is, so it is none for Raft's threads.
 async fn subscribers(State(peer): State<Peer>, body: Bytes) -> Answer {
-    render(&answer_about_subscribers(
-        &peer.running()?.replica,
-        &peer.node.subscribers,
-        &parse(&body)?,
-    ))
+    let (running, subscribers) = (peer.running()?, peer.node.subscribers.clone());
+    let answer = async move {
+        render(&answer_about_subscribers(&running.replica, &subscribers, &parse(&body)?).await)
+    };
+    AbortOnDropHandle::new(peer.node.clients.spawn(answer)).await.map_err(not_serving)?
 }
 
-async fn check_in(State(peer): State<Peer>, headers: HeaderMap) -> Answer {
-    let node = Caller::of(&headers).node().map_err(not_serving)?;
-    render(&peer.running()?.replica.leader.check_in(node).await)
+async fn check_in(running: &RaftNode, caller: Caller<'_>) -> Answer {
+    render(&running.replica.leader.check_in(caller.node().map_err(not_serving)?).await)
 }
 
 async fn propose(node: &Node, running: &RaftNode, caller: Caller<'_>, body: &[u8]) -> Answer {

@@ -19,7 +19,7 @@ use roster_probes::{limit, may_stall, sometimes};
 use roster_registry::access::{Access, Author};
 use roster_registry::command::{Command, EncodedCommand, Outcome};
 use roster_registry::events::{EventFilter, Kinds};
-use roster_registry::names::{NodeId, Revision, SessionId, ShardSetName};
+use roster_registry::names::{NodeId, Revision, SessionId, ShardSetName, TokenName};
 use roster_registry::version::Version;
 use roster_storage::disk::send_backup;
 use roster_storage::raft_types::PeerNode;
@@ -383,6 +383,10 @@ impl Monitoring for Node {
             return vec![(self.local.config.node_id, Asked::Silent)];
         };
         ask_about_subscribers(&it.replica, &it.status, &self.subscribers, &question).await
+    }
+
+    fn apply_time_of(&self, token: &TokenName) -> Duration {
+        self.running().map(|it| it.storage.apply_measures.time_of(token)).unwrap_or_default()
     }
 
     fn samples(&self) -> Vec<Sample> {

@@ -127,7 +127,7 @@ async fn run_to_end(
         "starting node"
     );
     let local = Arc::new(LocalNode::new(config, encryption.clone(), data, identity));
-    let node = Arc::new(Node::new(local.clone(), runtimes.background.clone()));
+    let node = Arc::new(Node::new(local.clone(), runtimes.clone()));
     runtimes.clients.spawn(local.timing.clone().pulse());
     let tasks = TaskTracker::new();
     let peers_stop = CancellationToken::new();
@@ -276,9 +276,7 @@ async fn join_cluster(
     let (forward, subscribers) = (running.forward.clone(), node.subscribers.clone());
     tasks.spawn(keep_in_touch(replica.clone(), forward, subscribers).boxed());
     if is_creator {
-        // The node that created the cluster starts an election immediately instead of waiting for a
-        // timeout, since no other node can lead yet.
-        replica.raft.trigger().elect(false).await.map_err(|e| StartError::Raft(e.to_string()))?;
+        running.candidacy.stand_as_creator().await.map_err(|e| StartError::Raft(e.to_string()))?;
     }
     tokio::select! {
         Err(e) = forget_earlier_lease(local, abstains_until) => Err(e.into()),

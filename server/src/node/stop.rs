@@ -55,7 +55,7 @@ async fn stop_running(running: &RaftNode, ports: Ports, error: Option<&StartErro
     running.member_changes.hand_over_before_stop().await;
     // A follower closes its peer port last, since unfinished reads may need more entries from the
     // leader. A node that still leads closes it at once, which makes the others elect a new leader.
-    if running.replica.leader.term().is_some() {
+    if running.replica.raft.leading_term().is_some() {
         ports.peers_stop.cancel();
     }
     ports.close().await;

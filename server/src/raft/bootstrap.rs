@@ -32,7 +32,7 @@ use roster_storage::raft_types::PeerNode;
 use roster_world::wall_ms;
 use tokio::time::sleep;
 
-use super::link::{Link, Protocol};
+use super::link::Link;
 use super::local_node::LocalNode;
 use super::rpc::{AddMember, CalledBy, FormCluster, Probe, ProbeAnswer, path};
 use crate::config::{ClusterList, Config};
@@ -180,7 +180,7 @@ fn probe(node: &LocalNode) -> Probe {
 
 /// Probes a member of this node's cluster; `None` if it does not answer.
 pub async fn probe_member(node: &LocalNode, id: NodeId, member: &PeerNode) -> Option<ProbeAnswer> {
-    let link = Link::new(id, member.clone(), Arc::new(node.link_context()), Protocol::Http2);
+    let link: Link = Link::new(id, member.clone(), Arc::new(node.link_context()));
     link.call(path::PROBE, &probe(node), PROBE_TIMEOUT).await.ok()
 }
 
@@ -235,7 +235,7 @@ fn ensure_lists_agree(node: &LocalNode) -> Result<(), BootstrapError> {
 
 fn link_to(node: &LocalNode, id: NodeId, address: &str) -> Link {
     let member = PeerNode { peer: address.into(), ..PeerNode::default() };
-    Link::new(id, member, Arc::new(node.link_context()), Protocol::Http2)
+    Link::new(id, member, Arc::new(node.link_context()))
 }
 
 fn check_answer(
@@ -491,7 +491,7 @@ async fn request_membership(node: &LocalNode, cluster_id: &str, answers: &Answer
              its nodes must run and reach each other"
         ));
     };
-    let link = Link::new(leader, member.clone(), Arc::new(node.link_context()), Protocol::Http2);
+    let link: Link = Link::new(leader, member.clone(), Arc::new(node.link_context()));
     let question =
         AddMember { cluster_id: cluster_id.into(), node: own, member: node.member(), level: LEVEL };
     node.report_waiting(match link.call::<_, ()>(path::ADD, &question, ADD_TIMEOUT).await {

@@ -1,5 +1,6 @@
 //! An open connection to a peer, for HTTP/2 or for frames.
 
+use std::fmt::Debug;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -38,69 +39,41 @@ pub enum ConnectError {
     TimedOut,
 }
 
-/// With either, a peer that shuts down reports which calls it did not process; those can be repeated
-/// safely.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Protocol {
-    /// Any number of concurrent calls.
-    Http2,
-    /// One call at a time, for less CPU time.
-    Frames,
-}
+/// An open connection for sending calls. With either kind, a peer that shuts down reports which calls it
+/// did not process; those can be repeated safely.
+pub trait Connection: Debug + Send + Sized + 'static {
+    /// The protocol's id for the TLS handshake.
+    const ALPN: &[u8];
 
-impl Protocol {
-    /// Returns the protocol's ALPN id for the TLS handshake.
-    fn alpn(self) -> &'static [u8] {
-        match self {
-            Self::Http2 => tls::HTTP2,
-            Self::Frames => tls::FRAMES,
-        }
-    }
-}
-
-/// Open connection for sending calls.
-#[derive(Debug)]
-pub enum Connection {
-    Http2(http2::SendRequest<Body>),
-    Frames(Frames),
-}
-
-impl Connection {
-    /// Opens a connection. One for HTTP/2 has a task, which increments `disconnects` when it closes.
-    pub async fn open(
-        protocol: Protocol,
-        peer: String,
-        lookups: Arc<Lookups>,
-        encryption: Encryption,
-        disconnects: watch::Sender<u64>,
-    ) -> Result<Self, ConnectError> {
-        let addresses = lookups.addresses(&peer).await?;
-        if let Some(certificates) = encryption.certificates() {
-            let stream = connect(&addresses).await?;
-            match certificates.connect(stream, protocol.alpn()).await {
-                Ok(stream) => return Self::over(stream, protocol, disconnects).await,
-                Err(why) if matches!(encryption, Encryption::Required(_)) => return Err(why.into()),
-                Err(why) => {
-                    tracing::info!("the connection to {peer} is not encrypted, because {why}");
-                }
-            }
-        }
-        Self::over(connect(&addresses).await?, protocol, disconnects).await
-    }
-
-    async fn over(
+    fn over(
         stream: impl Stream,
-        protocol: Protocol,
         disconnects: watch::Sender<u64>,
-    ) -> Result<Self, ConnectError> {
-        match protocol {
-            Protocol::Http2 => Self::http2(stream, disconnects).await,
-            Protocol::Frames => Ok(Self::Frames(Frames::new(stream))),
-        }
-        .map_err(ConnectError::Http)
+    ) -> impl Future<Output = hyper::Result<Self>> + Send;
+
+    /// Returns the connection stored in `kept` for use in a call, if it is still open.
+    fn take(kept: &mut Option<Self>) -> Option<Self>;
+}
+
+/// Serves one call at a time, for less CPU time, so a call moves it out of its place.
+impl Connection for Frames {
+    const ALPN: &[u8] = tls::FRAMES;
+
+    async fn over(stream: impl Stream, _: watch::Sender<u64>) -> hyper::Result<Self> {
+        Ok(Self::new(stream))
     }
 
-    async fn http2(stream: impl Stream, disconnects: watch::Sender<u64>) -> hyper::Result<Self> {
+    fn take(kept: &mut Option<Self>) -> Option<Self> {
+        kept.take().and_then(|mut frames| frames.is_quiet().then_some(frames))
+    }
+}
+
+/// Serves any number of concurrent calls. Its task increments `disconnects` when it closes.
+pub type Http2 = http2::SendRequest<Body>;
+
+impl Connection for Http2 {
+    const ALPN: &[u8] = tls::HTTP2;
+
+    async fn over(stream: impl Stream, disconnects: watch::Sender<u64>) -> hyper::Result<Self> {
         let (sender, connection) = http2::Builder::new(TokioExecutor::new())
             .timer(TokioTimer::new())
             .keep_alive_interval(KEEP_ALIVE_EVERY)
@@ -120,21 +93,31 @@ impl Connection {
             drop(connection.await);
             disconnects.send_modify(|count| *count += 1);
         });
-        Ok(Self::Http2(sender))
+        Ok(sender)
     }
 
-    /// Returns the connection stored in `kept` for use in a call, if it is still open. One for frames
-    /// is moved out of `kept`. An HTTP/2 connection is shared, so it also stays there.
-    pub fn take(kept: &mut Option<Self>) -> Option<Self> {
-        match kept.take()? {
-            Self::Http2(sender) if !sender.is_closed() => {
-                *kept = Some(Self::Http2(sender.clone()));
-                Some(Self::Http2(sender))
-            }
-            Self::Http2(_) => None,
-            Self::Frames(mut frames) => frames.is_quiet().then_some(Self::Frames(frames)),
+    fn take(kept: &mut Option<Self>) -> Option<Self> {
+        kept.take_if(|sender| sender.is_closed());
+        kept.clone()
+    }
+}
+
+pub async fn open<C: Connection>(
+    peer: String,
+    lookups: Arc<Lookups>,
+    encryption: Encryption,
+    disconnects: watch::Sender<u64>,
+) -> Result<C, ConnectError> {
+    let addresses = lookups.addresses(&peer).await?;
+    if let Some(certificates) = encryption.certificates() {
+        let stream = connect(&addresses).await?;
+        match certificates.connect(stream, C::ALPN).await {
+            Ok(stream) => return Ok(C::over(stream, disconnects).await?),
+            Err(why) if matches!(encryption, Encryption::Required(_)) => return Err(why.into()),
+            Err(why) => tracing::info!("the connection to {peer} is not encrypted, because {why}"),
         }
     }
+    Ok(C::over(connect(&addresses).await?, disconnects).await?)
 }
 
 /// Nodes keep idle connections open, to avoid slow DNS lookups. TCP's probes detect a peer that dies

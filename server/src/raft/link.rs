@@ -9,7 +9,6 @@ use bytes::Bytes;
 use http::StatusCode;
 use http_body_util::{BodyExt, Full};
 use hyper::client::conn::TrySendError;
-use hyper::client::conn::http2::SendRequest;
 use roster_registry::names::NodeId;
 use roster_storage::raft_types::PeerNode;
 use serde::Serialize;
@@ -19,19 +18,17 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
-pub use super::connection::{Body, Protocol};
-use super::connection::{CONNECT_TIMEOUT, ConnectError, Connection};
+use super::connection::{self, CONNECT_TIMEOUT, ConnectError, Connection};
+pub use super::connection::{Body, Http2};
 use super::dns::Lookups;
 use super::peer_timing::PeerTiming;
 use super::removal::{Dismissal, Removal};
 use super::rpc::{AnswerHead, Caller, Times};
 use crate::disk::identity::Identity;
+use crate::listen::CALL_BYTES_MAX;
 use crate::listen::frames::{self, Frame, Frames};
 use crate::listen::refusals::Refusals;
 use crate::tls::Encryption;
-
-/// Maximum size of a peer's response. Far above what even a batch of forwarded requests needs.
-const ANSWER_BYTES_MAX: usize = 64 << 20;
 
 /// Reason why a call failed. The variant tells the caller whether the request may have been
 /// executed, and so whether a retry is safe.
@@ -85,140 +82,44 @@ impl LinkContext {
 }
 
 #[derive(Debug)]
-pub struct Link {
+pub struct Link<C = Http2> {
     pub target: NodeId,
     node: PeerNode,
     link_context: Arc<LinkContext>,
-    protocol: Protocol,
     /// Runtime on which the link was created. It drives the connection, even if a task on another
     /// runtime opens it.
     runtime: Handle,
-    connection: Mutex<KeptConnection>,
+    connection: Mutex<KeptConnection<C>>,
     /// Number of connections of this link that have closed. Tasks subscribe to it to learn of a
     /// lost connection immediately.
     disconnects: watch::Sender<u64>,
 }
 
 /// Connection that is kept between calls.
-#[derive(Debug, Default)]
-struct KeptConnection {
-    open: Option<Connection>,
+#[derive(Debug)]
+struct KeptConnection<C> {
+    open: Option<C>,
     /// Attempt to open a connection. It continues after its caller has given up, and the next call
     /// waits for the same attempt or uses its connection. Otherwise a peer would never be reached
     /// if connecting takes longer than a call may wait.
-    opening: Option<AbortOnDropHandle<Result<Connection, ConnectError>>>,
+    opening: Option<AbortOnDropHandle<Result<C, ConnectError>>>,
 }
 
-impl Link {
+impl<C: Connection> Link<C> {
     /// Creates a link without connecting yet. The current runtime will drive its connections.
-    pub fn new(
-        target: NodeId,
-        node: PeerNode,
-        link_context: Arc<LinkContext>,
-        protocol: Protocol,
-    ) -> Self {
+    pub fn new(target: NodeId, node: PeerNode, link_context: Arc<LinkContext>) -> Self {
         Self {
             target,
             node,
             link_context,
-            protocol,
             runtime: Handle::current(),
-            connection: Mutex::default(),
+            connection: Mutex::new(KeptConnection { open: None, opening: None }),
             disconnects: watch::Sender::new(0),
         }
     }
 
     pub fn node(&self) -> &PeerNode {
         &self.node
-    }
-
-    /// Returns a receiver that changes whenever an HTTP/2 connection of this link closes.
-    pub fn subscribe_disconnects(&self) -> watch::Receiver<u64> {
-        self.disconnects.subscribe()
-    }
-
-    /// Opens the connection unless it is open.
-    pub async fn connect(&self) -> Result<(), CallError> {
-        let connection = self.take().await?;
-        self.put_back(connection).await;
-        Ok(())
-    }
-
-    /// Sends a request and returns the response; both are encoded as MessagePack.
-    pub async fn call<Q: Serialize, A: DeserializeOwned>(
-        &self,
-        path: &str,
-        question: &Q,
-        limit: Duration,
-    ) -> Result<A, CallError> {
-        self.call_encoded(path, encode(question)?, limit).await
-    }
-
-    /// Like [`Link::call`], with a request that is already encoded.
-    pub async fn call_encoded<A: DeserializeOwned>(
-        &self,
-        path: &str,
-        question: Bytes,
-        limit: Duration,
-    ) -> Result<A, CallError> {
-        let answer = match self.protocol {
-            Protocol::Http2 => {
-                let body = Full::new(question).map_err(|never| match never {}).boxed();
-                Box::pin(self.send(path, body, limit)).await?
-            }
-            Protocol::Frames => {
-                let call = self.frame(path, &question);
-                let exchange = async |frames: &mut Frames| {
-                    frames.write(&call).await?;
-                    frames.read().await
-                };
-                self.read_answer(&self.with_frames(limit, exchange).await?).await?
-            }
-        };
-        rmp_serde::from_slice(&answer).map_err(|e| {
-            CallError::Unanswered(format!("{self}: cannot decode its response to {path}: {e}"))
-        })
-    }
-
-    /// Sends a frame that gets no answer.
-    pub async fn tell<Q: Serialize>(
-        &self,
-        path: &str,
-        news: &Q,
-        limit: Duration,
-    ) -> Result<(), CallError> {
-        let frame = self.frame(path, &encode(news)?);
-        self.with_frames(limit, async |frames| frames.write(&frame).await).await
-    }
-
-    /// Sends a body over HTTP/2, and returns the bytes of the response.
-    pub async fn send(&self, path: &str, body: Body, limit: Duration) -> Result<Bytes, CallError> {
-        let request = http::Request::post(format!("http://{}{path}", self.node.peer));
-        let request = self.as_caller(|caller| caller.add_to(request)).body(body);
-        let request = request.map_err(|e| CallError::NotSent(format!("{self}: {e}")))?;
-        let Connection::Http2(sender) = self.take_within(limit).await? else {
-            return Err(CallError::NotSent(format!("{self}: the link is not for HTTP/2")));
-        };
-        let answer = timeout(limit, self.exchange(sender, request)).await;
-        match answer.unwrap_or_else(|_| Err(self.late())) {
-            Ok((status, times, body)) => self.accept(status, times, body),
-            Err(e) => {
-                self.disconnect().await;
-                Err(e)
-            }
-        }
-    }
-
-    async fn exchange(
-        &self,
-        mut sender: SendRequest<Body>,
-        request: http::Request<Body>,
-    ) -> Result<(StatusCode, Option<Times>, Bytes), CallError> {
-        let response = sender.try_send_request(request).await.map_err(|e| self.call_error(&e))?;
-        let (status, times) = (response.status(), Times::of(response.headers()));
-        let body = http_body_util::Limited::new(response.into_body(), ANSWER_BYTES_MAX);
-        let body = body.collect().await.map_err(|e| self.connection_lost(&*e))?;
-        Ok((status, times, body.to_bytes()))
     }
 
     fn as_caller<T>(&self, read: impl FnOnce(Caller<'_>) -> T) -> T {
@@ -234,39 +135,6 @@ impl Link {
         })
     }
 
-    fn frame(&self, path: &str, body: &[u8]) -> Frame {
-        self.as_caller(|caller| Frame::new(&(path, caller), body))
-    }
-
-    /// Lends the connection to `work`. It closes unless that succeeds, so that no later call gets the
-    /// answer to this one.
-    async fn with_frames<T>(
-        &self,
-        limit: Duration,
-        work: impl AsyncFnOnce(&mut Frames) -> std::io::Result<T>,
-    ) -> Result<T, CallError> {
-        let Connection::Frames(mut frames) = self.take_within(limit).await? else {
-            return Err(CallError::NotSent(format!("{self}: the link is not for frames")));
-        };
-        let done = timeout(limit, work(&mut frames)).await.map_err(|_| self.late())?;
-        let done = done.map_err(|e| self.connection_lost(&e))?;
-        self.put_back(Connection::Frames(frames)).await;
-        Ok(done)
-    }
-
-    async fn read_answer(&self, frame: &[u8]) -> Result<Bytes, CallError> {
-        if frame.is_empty() {
-            self.disconnect().await;
-            return Err(self.closing());
-        }
-        let answer = frames::split::<AnswerHead>(frame).and_then(|((status, times), body)| {
-            Some((StatusCode::from_u16(status).ok()?, times, body))
-        });
-        let (status, times, body) = answer
-            .ok_or_else(|| CallError::Unanswered(format!("{self}: cannot decode its response")))?;
-        self.accept(status, times, Bytes::copy_from_slice(body))
-    }
-
     fn accept(
         &self,
         status: StatusCode,
@@ -279,6 +147,12 @@ impl Link {
         if status.is_success() { Ok(body) } else { Err(self.status_error(status, &body)) }
     }
 
+    fn decode<A: DeserializeOwned>(&self, path: &str, answer: &[u8]) -> Result<A, CallError> {
+        rmp_serde::from_slice(answer).map_err(|e| {
+            CallError::Unanswered(format!("{self}: cannot decode its response to {path}: {e}"))
+        })
+    }
+
     fn late(&self) -> CallError {
         CallError::Unanswered(format!("{self} in time"))
     }
@@ -287,15 +161,6 @@ impl Link {
         CallError::Refused(format!(
             "{self} is closing its connections, probably because it is shutting down"
         ))
-    }
-
-    fn call_error(&self, e: &TrySendError<http::Request<Body>>) -> CallError {
-        // `e.message()` holds the request if hyper never sent it.
-        if e.message().is_some() || was_not_processed(e.error()) {
-            tracing::debug!("{self} did not process a call: {:?}", e.error());
-            return self.closing();
-        }
-        self.connection_lost(e.error())
     }
 
     fn connection_lost(&self, e: &dyn std::error::Error) -> CallError {
@@ -326,44 +191,164 @@ impl Link {
         self.connection.lock().await.open = None;
     }
 
-    async fn take_within(&self, limit: Duration) -> Result<Connection, CallError> {
+    async fn take_within(&self, limit: Duration) -> Result<C, CallError> {
         let taken = timeout(limit.min(CONNECT_TIMEOUT), self.take()).await;
         taken.map_err(|_| CallError::NotSent(self.to_string()))?
     }
 
-    /// Takes the connection for one call, opening it if necessary. One for frames serves
-    /// one call at a time: it is taken out until [`Self::put_back`], and closes if the call is
-    /// dropped.
-    async fn take(&self) -> Result<Connection, CallError> {
+    /// Takes the connection for one call, opening it if necessary.
+    async fn take(&self) -> Result<C, CallError> {
         let mut kept = self.connection.lock().await;
         if let Some(opened) = kept.opening.take_if(|opening| opening.is_finished()) {
             kept.open = opened.await.ok().and_then(Result::ok);
         }
-        if let Some(connection) = Connection::take(&mut kept.open) {
+        if let Some(connection) = C::take(&mut kept.open) {
             return Ok(connection);
         }
         let opened = kept.opening.get_or_insert_with(|| self.open()).await;
         kept.opening = None;
         let opened = opened.unwrap_or_else(|stopped| Err(ConnectError::Tcp(stopped.into())));
         kept.open = Some(opened.map_err(|e| CallError::NotSent(format!("{self}: {e}")))?);
-        Connection::take(&mut kept.open)
+        C::take(&mut kept.open)
             .ok_or_else(|| CallError::NotSent(format!("{self}: it closed the connection at once")))
     }
 
-    async fn put_back(&self, connection: Connection) {
-        if self.protocol == Protocol::Frames {
-            self.connection.lock().await.open = Some(connection);
-        }
-    }
-
-    fn open(&self) -> AbortOnDropHandle<Result<Connection, ConnectError>> {
+    fn open(&self) -> AbortOnDropHandle<Result<C, ConnectError>> {
         let LinkContext { encryption, lookups, .. } = &*self.link_context;
         let (peer, disconnects) = (self.node.peer.clone(), self.disconnects.clone());
-        let opening =
-            Connection::open(self.protocol, peer, lookups.clone(), encryption.clone(), disconnects);
+        let opening = connection::open(peer, lookups.clone(), encryption.clone(), disconnects);
         AbortOnDropHandle::new(self.runtime.spawn(async {
             timeout(CONNECT_TIMEOUT, opening).await.unwrap_or(Err(ConnectError::TimedOut))
         }))
+    }
+}
+
+impl Link<Http2> {
+    /// Returns a receiver that changes whenever a connection of this link closes.
+    pub fn subscribe_disconnects(&self) -> watch::Receiver<u64> {
+        self.disconnects.subscribe()
+    }
+
+    /// Opens the connection unless it is open.
+    pub async fn connect(&self) -> Result<(), CallError> {
+        self.take().await.map(drop)
+    }
+
+    /// Sends a request and returns the response; both are encoded as MessagePack.
+    pub async fn call<Q: Serialize, A: DeserializeOwned>(
+        &self,
+        path: &str,
+        question: &Q,
+        limit: Duration,
+    ) -> Result<A, CallError> {
+        let body = Full::new(encode(question)?).map_err(|never| match never {}).boxed();
+        self.decode(path, &Box::pin(self.send(path, body, limit)).await?)
+    }
+
+    /// Sends a body, and returns the bytes of the response.
+    pub async fn send(&self, path: &str, body: Body, limit: Duration) -> Result<Bytes, CallError> {
+        let request = http::Request::post(format!("http://{}{path}", self.node.peer));
+        let request = self.as_caller(|caller| caller.add_to(request)).body(body);
+        let request = request.map_err(|e| CallError::NotSent(format!("{self}: {e}")))?;
+        let sender = self.take_within(limit).await?;
+        let answer = timeout(limit, self.exchange(sender, request)).await;
+        match answer.unwrap_or_else(|_| Err(self.late())) {
+            Ok((status, times, body)) => self.accept(status, times, body),
+            Err(e) => {
+                self.disconnect().await;
+                Err(e)
+            }
+        }
+    }
+
+    async fn exchange(
+        &self,
+        mut sender: Http2,
+        request: http::Request<Body>,
+    ) -> Result<(StatusCode, Option<Times>, Bytes), CallError> {
+        let response = sender.try_send_request(request).await.map_err(|e| self.call_error(&e))?;
+        let (status, times) = (response.status(), Times::of(response.headers()));
+        let body = http_body_util::Limited::new(response.into_body(), CALL_BYTES_MAX);
+        let body = body.collect().await.map_err(|e| self.connection_lost(&*e))?;
+        Ok((status, times, body.to_bytes()))
+    }
+
+    fn call_error(&self, e: &TrySendError<http::Request<Body>>) -> CallError {
+        // `e.message()` holds the request if hyper never sent it.
+        if e.message().is_some() || was_not_processed(e.error()) {
+            tracing::debug!("{self} did not process a call: {:?}", e.error());
+            return self.closing();
+        }
+        self.connection_lost(e.error())
+    }
+}
+
+impl Link<Frames> {
+    /// Sends a request and returns the response; both are encoded as MessagePack.
+    pub async fn call<Q: Serialize, A: DeserializeOwned>(
+        &self,
+        path: &str,
+        question: &Q,
+        limit: Duration,
+    ) -> Result<A, CallError> {
+        self.call_encoded(path, &encode(question)?, limit).await
+    }
+
+    /// Like [`Self::call`], with a request that is already encoded.
+    pub async fn call_encoded<A: DeserializeOwned>(
+        &self,
+        path: &str,
+        question: &[u8],
+        limit: Duration,
+    ) -> Result<A, CallError> {
+        let call = self.frame(path, question);
+        let exchange = async |frames: &mut Frames| {
+            frames.write(&call).await?;
+            frames.read().await
+        };
+        self.decode(path, &self.read_answer(&self.with_frames(limit, exchange).await?).await?)
+    }
+
+    /// Sends a frame that gets no answer.
+    pub async fn tell<Q: Serialize>(
+        &self,
+        path: &str,
+        news: &Q,
+        limit: Duration,
+    ) -> Result<(), CallError> {
+        let frame = self.frame(path, &encode(news)?);
+        self.with_frames(limit, async |frames| frames.write(&frame).await).await
+    }
+
+    fn frame(&self, path: &str, body: &[u8]) -> Frame {
+        self.as_caller(|caller| Frame::new(&(path, caller), body))
+    }
+
+    /// Lends the connection to `work`. It closes unless that succeeds, so that no later call gets the
+    /// answer to this one.
+    async fn with_frames<T>(
+        &self,
+        limit: Duration,
+        work: impl AsyncFnOnce(&mut Frames) -> std::io::Result<T>,
+    ) -> Result<T, CallError> {
+        let mut frames = self.take_within(limit).await?;
+        let done = timeout(limit, work(&mut frames)).await.map_err(|_| self.late())?;
+        let done = done.map_err(|e| self.connection_lost(&e))?;
+        self.connection.lock().await.open = Some(frames);
+        Ok(done)
+    }
+
+    async fn read_answer(&self, frame: &[u8]) -> Result<Bytes, CallError> {
+        if frame.is_empty() {
+            self.disconnect().await;
+            return Err(self.closing());
+        }
+        let answer = frames::split::<AnswerHead>(frame).and_then(|((status, times), body)| {
+            Some((StatusCode::from_u16(status).ok()?, times, body))
+        });
+        let (status, times, body) = answer
+            .ok_or_else(|| CallError::Unanswered(format!("{self}: cannot decode its response")))?;
+        self.accept(status, times, Bytes::copy_from_slice(body))
     }
 }
 
@@ -394,7 +379,7 @@ fn is_refusal(status: StatusCode) -> bool {
         || matches!(status, StatusCode::SERVICE_UNAVAILABLE | StatusCode::INSUFFICIENT_STORAGE)
 }
 
-impl std::fmt::Display for Link {
+impl<C> std::fmt::Display for Link<C> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "node {} at {}", self.target, self.node.peer)
     }
@@ -414,9 +399,15 @@ mod tests {
 
     const LIMIT: Duration = Duration::from_secs(5);
 
-    fn link_to(peer: String, refusals: Arc<Refusals>, protocol: Protocol) -> Link {
+    #[derive(Clone, Copy)]
+    enum Protocol {
+        Http2,
+        Frames,
+    }
+
+    fn link_to<C: Connection>(peer: String, refusals: Arc<Refusals>) -> Link<C> {
         let link_context = LinkContext::of_new_disk(refusals);
-        Link::new(2, PeerNode { peer, ..PeerNode::default() }, Arc::new(link_context), protocol)
+        Link::new(2, PeerNode { peer, ..PeerNode::default() }, Arc::new(link_context))
     }
 
     fn answer(status: StatusCode, body: &[u8]) -> Frame {
@@ -439,8 +430,11 @@ mod tests {
             Encryption::Off,
             stop,
         ));
-        let link = link_to(peer, refusals, protocol);
-        link.call::<_, ()>("/call", &(), LIMIT).await.expect_err("it is no success")
+        let called: Result<(), _> = match protocol {
+            Protocol::Http2 => link_to::<Http2>(peer, refusals).call("/call", &(), LIMIT).await,
+            Protocol::Frames => link_to::<Frames>(peer, refusals).call("/call", &(), LIMIT).await,
+        };
+        called.expect_err("it is no success")
     }
 
     #[tokio::test]
@@ -473,7 +467,7 @@ mod tests {
             }
             stream.write_all(frame).await.expect("it is sent");
         });
-        let link = link_to(peer, Arc::default(), Protocol::Http2);
+        let link = link_to::<Http2>(peer, Arc::default());
         link.call::<_, ()>("/call", &(), LIMIT).await.expect_err("it is no success")
     }
 
@@ -527,14 +521,14 @@ mod tests {
     /// A peer that takes frames, and a link to it.
     struct OneByOne {
         peer: TcpListener,
-        link: Link,
+        link: Link<Frames>,
     }
 
     impl OneByOne {
         async fn start() -> Self {
             let peer = TcpListener::bind("127.0.0.1:0").await.expect("a port");
             let address = peer.local_addr().expect("its address").to_string();
-            Self { peer, link: link_to(address, Arc::default(), Protocol::Frames) }
+            Self { peer, link: link_to(address, Arc::default()) }
         }
 
         /// Accepts the next connection.
@@ -561,9 +555,9 @@ mod tests {
     }
 
     /// Waits until the link can see that its connection is no longer of use.
-    async fn until_noticed(link: &Link) {
+    async fn until_noticed(link: &Link<Frames>) {
         let mut kept = link.connection.lock().await;
-        let Some(Connection::Frames(frames)) = &mut kept.open else { panic!("it has none") };
+        let Some(frames) = &mut kept.open else { panic!("it has none") };
         while frames.is_quiet() {
             tokio::task::yield_now().await;
         }

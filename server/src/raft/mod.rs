@@ -79,6 +79,22 @@ impl Raft {
         let metrics = metrics.borrow_watched();
         metrics.state.is_leader().then_some(metrics.vote.leader_id.term)
     }
+
+    /// Calls `lead` with the term each time that this node becomes leader, until Raft stops. `lead`
+    /// must return when the leadership ends.
+    pub async fn in_each_term<L: Future<Output = ()>>(&self, lead: impl Fn(u64) -> L) {
+        let mut changes = self.role_changes();
+        loop {
+            let term = self.leading_term();
+            if let Some(term) = term {
+                lead(term).await;
+            }
+            // If Raft stops while this node leads, the term stays, and `lead` may return at once.
+            if self.leading_term() == term && changes.changed().await.is_err() {
+                return;
+            }
+        }
+    }
 }
 
 /// Returns the leader if the node knows one.

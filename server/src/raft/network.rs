@@ -31,14 +31,13 @@ use roster_probes::observe;
 use roster_registry::names::{NodeId, Revision};
 use roster_storage::disk::SnapshotFile;
 use roster_storage::raft_types::{LogId, PeerNode, TypeConfig, Vote, alias};
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 use tokio::sync::{Semaphore, SemaphorePermit, watch};
 use tokio::time::timeout;
 
-use super::link::{CallError, Link, Protocol};
+use super::link::{CallError, Link};
 use super::peers::{Peers, Purpose};
 use super::rpc::{Append, LogEnd, SnapshotHead, path};
+use crate::listen::frames::Frames;
 use crate::observed::Observed;
 
 /// Minimum time limit for a peer to append a batch of entries. openraft suggests its much shorter
@@ -117,7 +116,8 @@ impl Network {
 
     fn client(&self, target: NodeId, node: &PeerNode, lane: Lane) -> Client {
         Client {
-            link: Arc::new(self.peers.own_link(target, node.clone(), lane.protocol())),
+            link: Arc::new(self.peers.own_link(target, node.clone())),
+            snapshots: self.peers.own_link(target, node.clone()),
             elections: self.peers.link_to(target, node.clone(), Purpose::Elections),
             reported: self.reported.clone(),
             acknowledged: self.acknowledged.clone(),
@@ -135,15 +135,6 @@ enum Lane {
     Log,
     Heartbeat,
     Snapshot,
-}
-
-impl Lane {
-    fn protocol(self) -> Protocol {
-        match self {
-            Self::Log | Self::Heartbeat => Protocol::Frames,
-            Self::Snapshot => Protocol::Http2,
-        }
-    }
 }
 
 impl RaftNetworkFactory<TypeConfig> for Network {
@@ -166,7 +157,8 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 /// connection.
 #[derive(Debug)]
 pub struct Client {
-    link: Arc<Link>,
+    link: Arc<Link<Frames>>,
+    snapshots: Link,
     /// Link for votes and leadership transfers. All clients for the peer share it, since openraft
     /// creates a new client for each vote and transfer.
     elections: Arc<Link>,
@@ -180,23 +172,12 @@ pub struct Client {
 }
 
 impl Client {
-    async fn call<Q: Serialize, A: DeserializeOwned>(
-        link: &Link,
-        action: RPCTypes,
-        path: &str,
-        question: &Q,
-        limit: Duration,
-    ) -> Rpc<A> {
-        link.call(path, question, limit).await.map_err(|e| match e {
-            CallError::NotSent(_) | CallError::Refused(_) => {
-                tracing::debug!(peer = %link, ?action, "not sent: {e}");
-                RPCError::Unreachable(Unreachable::new(&e))
-            }
-            CallError::Unanswered(_) => {
-                tracing::debug!(peer = %link, ?action, "{e}");
-                RPCError::Network(NetworkError::new(&e))
-            }
-        })
+    fn rpc_error(&self, action: RPCTypes, e: &CallError) -> RPCError<TypeConfig> {
+        tracing::debug!(peer = %self.link, ?action, "{e}");
+        match e {
+            CallError::NotSent(_) | CallError::Refused(_) => Unreachable::new(e).into(),
+            CallError::Unanswered(_) => NetworkError::new(e).into(),
+        }
     }
 }
 
@@ -215,8 +196,9 @@ impl RaftNetworkV2<TypeConfig> for Client {
         let vote = rpc.vote;
         let append =
             Append { request: rpc, acknowledged: self.acknowledged.by(self.link.node(), vote) };
+        let answer = self.link.call(path::APPEND, &append, limit).await;
         let answer: StreamAppendResult<TypeConfig> =
-            Self::call(&self.link, RPCTypes::AppendEntries, path::APPEND, &append, limit).await?;
+            answer.map_err(|e| self.rpc_error(RPCTypes::AppendEntries, &e))?;
         if let Ok(last) = answer {
             self.acknowledged.record(self.link.node(), vote, last);
         }
@@ -242,7 +224,9 @@ impl RaftNetworkV2<TypeConfig> for Client {
                     return Some(request);
                 }
                 let commit = Append { request, acknowledged: None };
-                drop(link.tell(path::COMMIT, &commit, APPEND_TIMEOUT).await);
+                if let Err(e) = link.tell(path::COMMIT, &commit, APPEND_TIMEOUT).await {
+                    tracing::debug!("a commit index was not sent: {e}");
+                }
                 None
             }
         });
@@ -254,7 +238,8 @@ impl RaftNetworkV2<TypeConfig> for Client {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Rpc<VoteResponse<TypeConfig>> {
-        Self::call(&self.elections, RPCTypes::Vote, path::VOTE, &rpc, option.soft_ttl()).await
+        let answer = self.elections.call(path::VOTE, &rpc, option.soft_ttl()).await;
+        answer.map_err(|e| self.rpc_error(RPCTypes::Vote, &e))
     }
 
     async fn pre_vote(
@@ -263,7 +248,8 @@ impl RaftNetworkV2<TypeConfig> for Client {
         option: RPCOption,
     ) -> Rpc<VoteResponse<TypeConfig>> {
         observe!(Observed::Stands);
-        Self::call(&self.elections, RPCTypes::Vote, path::PRE_VOTE, &rpc, option.soft_ttl()).await
+        let answer = self.elections.call(path::PRE_VOTE, &rpc, option.soft_ttl()).await;
+        answer.map_err(|e| self.rpc_error(RPCTypes::Vote, &e))
     }
 
     async fn full_snapshot(
@@ -286,7 +272,8 @@ impl RaftNetworkV2<TypeConfig> for Client {
         option: RPCOption,
     ) -> Rpc<TransferLeaderResponse<TypeConfig>> {
         let limit = option.soft_ttl();
-        Self::call(&self.elections, RPCTypes::TransferLeader, path::TRANSFER, &req, limit).await
+        let answer = self.elections.call(path::TRANSFER, &req, limit).await;
+        answer.map_err(|e| self.rpc_error(RPCTypes::TransferLeader, &e))
     }
 
     /// Retries at a constant interval; openraft's own backoff grows to a second.
@@ -328,9 +315,9 @@ impl Client {
         let body = snapshot_body(&head, snapshot, progress)
             .map_err(|e| unreachable(&CallError::NotSent(e.to_string())))?;
         let answer = tokio::select! {
-            answer = self.link.send(path::SNAPSHOT, body, limit) => answer,
+            answer = self.snapshots.send(path::SNAPSHOT, body, limit) => answer,
             () = stalls(taken, SNAPSHOT_STALL_TIMEOUT, one_at_a_time) => {
-                self.link.disconnect().await;
+                self.snapshots.disconnect().await;
                 let what = format!("{}, which stopped reading the snapshot", self.link);
                 Err(CallError::Unanswered(what))
             }

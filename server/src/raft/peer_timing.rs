@@ -27,14 +27,14 @@ const LATE_AFTER: Duration = Duration::from_millis(500);
 const BYTES_PER_MS_MIN: usize = 1_000;
 
 /// Interval at which the client threads show that they run.
-const PULSE_EVERY: Duration = Duration::from_millis(100);
+const PULSE_EVERY: Duration = Duration::from_millis(200);
 
 /// Time without a pulse after which the client threads count as stalled.
-const STALLED_AFTER: Duration = Duration::from_millis(300);
+const STALLED_AFTER: Duration = Duration::from_millis(400);
 
-/// Time for which a refused heartbeat suppresses the pulse. Heartbeats are refused in batches, so it
-/// is longer than one of those waits for the leader.
-const REFUSAL_LASTS: Duration = Duration::from_secs(3);
+/// Time for which a failed batch of heartbeats suppresses the pulse. It is longer than the next one
+/// waits for the leader.
+const FAILURE_LASTS: Duration = Duration::from_secs(3);
 
 /// Time after which a stalled follower counts as one that is down, and no longer keeps all sessions
 /// from expiring. Its clients have had time to turn to another node.
@@ -52,9 +52,9 @@ pub struct PeerTiming {
     /// The time of the client threads' last pulse, on this node's clock.
     pulse_ms: AtomicU64,
     /// The time before which there is no pulse, on this node's clock.
-    refusing_until_ms: AtomicU64,
-    /// The time of the first refusal since a heartbeat has got through, or `u64::MAX`.
-    refusing_since_ms: AtomicU64,
+    failing_until_ms: AtomicU64,
+    /// The time of the first failure since a heartbeat has got through, or `u64::MAX`.
+    failing_since_ms: AtomicU64,
 }
 
 /// The times in a member's last answer.
@@ -72,8 +72,8 @@ impl PeerTiming {
             reports: Mutex::default(),
             shortest_lease_ms: AtomicU64::new(millis(election_timeout)),
             pulse_ms: AtomicU64::new(0),
-            refusing_until_ms: AtomicU64::new(0),
-            refusing_since_ms: AtomicU64::new(u64::MAX),
+            failing_until_ms: AtomicU64::new(0),
+            failing_since_ms: AtomicU64::new(u64::MAX),
         }
     }
 
@@ -81,24 +81,24 @@ impl PeerTiming {
     pub async fn pulse(self: Arc<Self>) {
         loop {
             let now_ms = millis(self.started.elapsed());
-            if now_ms >= self.refusing_until_ms.load(Ordering::Relaxed) {
+            if now_ms >= self.failing_until_ms.load(Ordering::Relaxed) {
                 self.pulse_ms.store(now_ms, Ordering::Relaxed);
             }
             sleep(PULSE_EVERY).await;
         }
     }
 
-    /// Records that a heartbeat did not get through to the leader. For its sender, that is the same
-    /// as if the client threads were stalled.
-    pub fn heartbeat_refused(&self) {
+    /// Records that a batch of heartbeats did not get through to the leader. For their senders, that is
+    /// the same as if the client threads were stalled.
+    pub fn heartbeats_failed(&self) {
         let now_ms = millis(self.started.elapsed());
-        self.refusing_since_ms.fetch_min(now_ms, Ordering::Relaxed);
-        self.refusing_until_ms.store(now_ms + millis(REFUSAL_LASTS), Ordering::Relaxed);
+        self.failing_since_ms.fetch_min(now_ms, Ordering::Relaxed);
+        self.failing_until_ms.store(now_ms + millis(FAILURE_LASTS), Ordering::Relaxed);
     }
 
     /// Records that a batch of heartbeats has got through to the leader.
     pub fn heartbeats_passed(&self) {
-        self.refusing_since_ms.store(u64::MAX, Ordering::Relaxed);
+        self.failing_since_ms.store(u64::MAX, Ordering::Relaxed);
     }
 
     fn since(&self, time_ms: &AtomicU64) -> Duration {
@@ -147,9 +147,9 @@ impl PeerTiming {
 
     /// Returns this node's times for an answer.
     pub fn report(&self) -> Times {
-        // A pulse between two rare refusals does not begin a new minute.
+        // A pulse between two rare failures does not begin a new minute.
         let is_stalled = (STALLED_AFTER..STALL_REPORTED_MAX).contains(&self.since(&self.pulse_ms))
-            && self.since(&self.refusing_since_ms) < STALL_REPORTED_MAX;
+            && self.since(&self.failing_since_ms) < STALL_REPORTED_MAX;
         Times {
             lease_ms: millis(self.own_lease),
             clock_ms: millis(self.started.elapsed()),
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_follower_that_refuses_heartbeats_counts_as_stalled_until_it_serves_them_again() {
+    async fn a_follower_whose_heartbeats_do_not_get_through_counts_as_stalled_until_they_do() {
         let (leader, follower) = (Arc::new(node(250)), Arc::new(node(250)));
         tokio::spawn(leader.clone().pulse());
         tokio::spawn(follower.clone().pulse());
@@ -219,10 +219,10 @@ mod tests {
             leader.record(2, follower.report());
             leader.is_any_node_stalled()
         };
-        assert!(!is_stalled_after(REFUSAL_LASTS).await);
-        follower.heartbeat_refused();
-        assert!(is_stalled_after(REFUSAL_LASTS / 2).await);
-        assert!(!is_stalled_after(REFUSAL_LASTS).await);
+        assert!(!is_stalled_after(FAILURE_LASTS).await);
+        follower.heartbeats_failed();
+        assert!(is_stalled_after(FAILURE_LASTS / 2).await);
+        assert!(!is_stalled_after(FAILURE_LASTS).await);
     }
 
     #[tokio::test(start_paused = true)]

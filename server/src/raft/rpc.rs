@@ -1,5 +1,6 @@
 //! Protocol of the peer port: paths, headers and bodies (MessagePack with field names). `APPEND`,
-//! `COMMIT`, `PROPOSE` and `HEARTBEATS` come in [frames](crate::listen::frames), and all others over HTTP/2.
+//! `COMMIT`, `PROPOSE`, `HEARTBEATS` and `CHECK_IN` come in [frames](crate::listen::frames), and all others
+//! over HTTP/2.
 //!
 //! Every call carries the cluster id, the caller's node id and disk id, and the disk id that it
 //! expects of the called node. A disk id is the random id of a node's data folder. A node refuses
@@ -146,12 +147,14 @@ fn number(headers: &HeaderMap, name: HeaderName) -> Option<u64> {
 }
 
 /// The leader's answer to a node that checks in.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct CheckedIn {
     /// The node is in touch once it has applied this revision.
     pub revision: Revision,
     /// The node has not checked in with any leader for at least this long.
     pub last_ago: Duration,
+    /// Set while no majority of the nodes has free disk space.
+    pub majority_full: Option<Full>,
 }
 
 /// A node's answer about its subscribers.
@@ -348,8 +351,6 @@ pub struct StatusAnswer {
     pub followers_up: BTreeSet<NodeId>,
     /// Set while the disk of this node is full.
     pub disk_full: Option<Full>,
-    /// Set while no majority of the nodes has free disk space, as far as this node knows.
-    pub majority_full: Option<Full>,
     /// Heartbeats per second that the leader processes; `None` if this node is not the leader.
     pub heartbeats_per_second: Option<u64>,
     /// Problems that only this node knows of.

@@ -155,7 +155,7 @@ impl LeaderStatus {
     /// Returns whether this node is the leader and a majority acknowledged it within the leader
     /// lease.
     pub fn is_self(&self) -> bool {
-        self.own.term().is_some() && self.own.has_quorum()
+        self.raft.leading_term().is_some() && self.own.has_quorum()
     }
 
     /// Returns the role that this node reports. A leader that has lost its majority is reported as

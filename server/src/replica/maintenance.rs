@@ -20,8 +20,8 @@ use super::samples::Samples;
 use super::status::Status;
 use crate::disk::space::{CHECK_EVERY, VOTES_BYTES};
 use crate::leader::forward::Forward;
-use crate::raft::Raft;
 use crate::raft::steering::candidacy::Candidacy;
+use crate::raft::{Raft, known_leader};
 use crate::watch::Watches;
 
 type Fatal = openraft::errors::Fatal<TypeConfig>;
@@ -86,7 +86,7 @@ impl Maintenance {
                 // A leader with a full disk transfers its leadership, but only if a majority of the
                 // nodes has free disk space. Without such a majority, the new leader could not
                 // commit its first entry, and so could not even serve reads and heartbeats.
-                if self.replica.leader.term().is_some()
+                if self.replica.raft.leading_term().is_some()
                     && self.status.find_full_majority().await.is_none()
                     && let Err(why) = self.member_changes.hand_over(None).await
                 {
@@ -258,11 +258,17 @@ pub async fn check_leader(
         ticks.tick().await;
         status.check_heartbeat_rate();
         let answer = timeout(limit, forward.check_leader());
-        let (answered, full_majority, ()) = tokio::join!(
-            answer,
-            status.find_full_majority(),
-            take_sample(&replica, &status, &samples)
-        );
+        let check_disks = async {
+            match known_leader(&replica.raft) {
+                None => replica.disk.set_majority(None),
+                Some(leader) if leader == replica.id() => {
+                    replica.disk.set_majority(status.find_full_majority().await);
+                }
+                Some(_) => {}
+            }
+        };
+        let (answered, (), ()) =
+            tokio::join!(answer, check_disks, take_sample(&replica, &status, &samples));
         let answered = match answered {
             Ok(Ok(revision)) => {
                 replica.leader_status.record_revision(revision);
@@ -279,7 +285,6 @@ pub async fn check_leader(
             tokio::spawn(async move { status.ask_all().await });
         }
         replica.leader_status.record_check(answered);
-        replica.disk.set_majority(full_majority);
     }
 }
 

@@ -25,7 +25,7 @@ use super::status::Status;
 use crate::config::Config;
 use crate::disk::identity::Identity;
 use crate::leader::named;
-use crate::raft::link::Protocol;
+use crate::raft::link::Http2;
 use crate::raft::peers::{Peers, Purpose};
 use crate::raft::rpc::{AddMember, ChangeNode, Probe, ProbeAnswer, StatusAnswer, path};
 use crate::raft::steering::candidacy::{Candidacy, SILENT_TIMEOUTS};
@@ -275,7 +275,7 @@ impl MemberChanges {
     async fn is_at_its_address(&self, id: NodeId, member: &PeerNode) -> bool {
         // Uses a separate connection, because the shared link for this node id must stay connected
         // to the existing member, if there is one.
-        let link = self.peers.own_link(id, member.clone(), Protocol::Http2);
+        let link = self.peers.own_link::<Http2>(id, member.clone());
         let answer = link.call::<_, ProbeAnswer>(path::PROBE, &self.probe, PROBE_TIMEOUT).await;
         answer.is_ok_and(|answer| answer.node == id && answer.member.disk_id == member.disk_id)
     }
@@ -326,7 +326,7 @@ impl MemberChanges {
         &self,
         &ChangeNode { node: id, change }: &ChangeNode,
     ) -> Result<Result<(), NodeRefusal>, Unchanged> {
-        if self.replica.leader.term().is_none() {
+        if self.replica.raft.leading_term().is_none() {
             return Err(Unchanged::NotLeader(self.replica.id()));
         }
         let own = self.replica.id();
@@ -481,7 +481,7 @@ impl MemberChanges {
         } else {
             tracing::info!(term, revision = applied, "node no longer drained");
         }
-        if !is_drained || self.replica.leader.term().is_none() {
+        if !is_drained || self.replica.raft.leading_term().is_none() {
             return Ok(());
         }
         self.hand_over(None).await.map_err(|why| {
@@ -514,8 +514,9 @@ impl MemberChanges {
             }
             let (term, applied) = (self.replica.term(), self.replica.applied());
             tracing::info!(to = target, term, revision = applied, "transferring leadership");
-            self.candidacy.limit_transfer(target, TAKES_OVER_WITHIN + self.voter_limits.lease);
-            self.replica.leader.transfer_to(target).await;
+            let (Replica { raft, leader, .. }, limit) =
+                (&*self.replica, TAKES_OVER_WITHIN + self.voter_limits.lease);
+            leader.transfers.hand_over(raft, self.candidacy.clone(), target, limit).await;
             let another =
                 leader_becomes(&self.replica.raft, |leader| leader.is_some_and(|id| id != own));
             if timeout(TAKES_OVER_WITHIN, another).await.is_ok() {
@@ -530,7 +531,7 @@ impl MemberChanges {
     /// timeout.
     pub async fn hand_over_before_stop(&self) {
         self.status.set_stopping();
-        if self.replica.leader.term().is_none() {
+        if self.replica.raft.leading_term().is_none() {
             return;
         }
         let deadline = Instant::now() + HAND_OVER_TIMEOUT;
@@ -577,7 +578,7 @@ impl MemberChanges {
                 let warnings = LogLimiter::default();
                 // The change that failed last. It is announced only at its first attempt.
                 let mut failed = None;
-                while this.replica.leader.term() == Some(term) {
+                while this.replica.raft.leading_term() == Some(term) {
                     sleep(CHECK_EVERY).await;
                     let seen = see_members(&this.replica.raft, elected.elapsed());
                     let Some(change) = this.next_change(&seen) else { continue };
@@ -600,7 +601,7 @@ impl MemberChanges {
                 }
             }
         };
-        self.replica.leader.in_each_term(adjust).await;
+        self.replica.raft.in_each_term(adjust).await;
     }
 
     /// Returns the next change of the voters, if there is one.

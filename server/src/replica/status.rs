@@ -18,10 +18,9 @@ use super::members::{followers_up, voter_limits};
 use super::round_trips::RoundTrips;
 use super::{CAUGHT_UP_WITHIN, Replica};
 use crate::VERSION;
-use crate::disk::space::{Full, FullDisks};
+use crate::disk::space::Full;
 use crate::leader::heartbeat_alarm::HeartbeatAlarm;
 use crate::leases::Leases;
-use crate::raft::known_leader;
 use crate::raft::local_node::LocalNode;
 use crate::raft::peers::{Peers, Purpose};
 use crate::raft::rpc::{StatusAnswer, SubscribersAnswer, path};
@@ -89,7 +88,7 @@ impl Status {
         // Measures the free space again, because a leader whose disk has become full uses this
         // answer to choose the next leader.
         self.replica.disk.measure();
-        let FullDisks { own: disk_full, majority: majority_full } = self.replica.disk.full();
+        let disk_full = self.replica.disk.full().own;
         StatusAnswer {
             node: self.own_answer(),
             can_lead: disk_full.is_none()
@@ -99,7 +98,6 @@ impl Status {
             is_caught_up: disk_full.is_none() && self.replica.caught_up().is_ok(),
             followers_up: followers_up(&self.replica, self.voter_limits),
             disk_full,
-            majority_full,
             heartbeats_per_second: self
                 .replica
                 .leader_status
@@ -171,21 +169,13 @@ impl Status {
         id: NodeId,
         question: &Question,
     ) -> Option<SubscribersAnswer> {
-        let link = self.peers.link(&self.replica.raft, id, Purpose::Status)?;
+        let link = self.peers.link(&self.replica.raft, id, Purpose::Subscribers)?;
         link.call(path::SUBSCRIBERS, question, STATUS_TIMEOUT).await.ok()
     }
 
     /// Checks whether full disks leave the cluster without a majority that can store entries, and
-    /// returns the explanation if so. The leader finds out by asking all nodes; any other node asks
-    /// the leader.
+    /// returns the explanation if so. For the leader, which tells the others when they check in.
     pub async fn find_full_majority(&self) -> Option<Full> {
-        let leader = known_leader(&self.replica.raft)?;
-        if leader != self.replica.id() {
-            return match self.ask(leader).await {
-                Some(answer) => answer.majority_full,
-                None => self.replica.disk.full().majority,
-            };
-        }
         let answers = self.ask_all().await;
         for (id, _, answer) in &answers {
             self.round_trips.record_answer(*id, answer.is_some());

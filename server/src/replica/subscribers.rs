@@ -31,6 +31,9 @@ pub async fn keep_in_touch(replica: Arc<Replica>, forward: Arc<Forward>, subscri
             let sent = Instant::now();
             let answer = forward.check_in().await.ok()?;
             subscribers.were_last_served(answer.last_ago);
+            if replica.raft.leading_term().is_none() {
+                replica.disk.set_majority(answer.majority_full);
+            }
             // There is no limit, so that a node that gets no entries does not check in either.
             replica.wait_applied(answer.revision.0, Duration::MAX).await.ok()?;
             Some(sent + SILENCE_MAX)
@@ -50,13 +53,14 @@ pub async fn keep_in_touch(replica: Arc<Replica>, forward: Arc<Forward>, subscri
     }
 }
 
-pub fn answer_about_subscribers(
+/// Run it on the client threads, which also change the subscribers.
+pub async fn answer_about_subscribers(
     replica: &Replica,
     subscribers: &Subscribers,
     question: &Question,
 ) -> SubscribersAnswer {
     let (serving, is_certain) = replica.leader.serving_nodes();
-    let report = subscribers.report(replica.id(), question);
+    let report = subscribers.report(replica.id(), question).await;
     SubscribersAnswer { report, serving: is_certain.then_some(serving) }
 }
 
@@ -70,7 +74,7 @@ pub async fn ask_about_subscribers(
 ) -> Vec<(NodeId, Asked)> {
     let ask = async |node| {
         if node == replica.id() {
-            return (node, Some(answer_about_subscribers(replica, subscribers, question)));
+            return (node, Some(answer_about_subscribers(replica, subscribers, question).await));
         }
         (node, status.ask_subscribers(node, question).await)
     };

@@ -1,16 +1,18 @@
 //! Threads of a node, in three groups, so that client requests cannot keep a leader from leading.
 //!
 //! - The **core** runs Raft, the port for peers, the expiry loop and forwarding to the leader,
-//!   except for heartbeats. Everything that arrives there is already bounded and batched.
+//!   except for heartbeats. Everything that arrives there is already bounded and batched, and large
+//!   writes are applied on threads for blocking work.
 //! - The **client threads** serve the API: they parse requests, answer the cheap ones and write to
-//!   sockets. They also batch heartbeats and send them to the leader, so nothing slow may run
-//!   there.
+//!   sockets. They also batch heartbeats and send them to the leader, and report on subscribers in
+//!   steps, so nothing slow may run there.
 //! - The **background threads** do the slow work: searches, long lists, the initial state of
 //!   watches, and reads of the history. They run at low priority.
 
 pub(crate) mod background;
 pub mod process;
 
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use tokio::runtime::{Builder, Handle, Runtime};
@@ -71,8 +73,14 @@ impl Threads {
     pub fn start(counts: ThreadCounts) -> std::io::Result<Self> {
         let mut background = group("background", counts.background);
         background.on_thread_start(lower_priority);
+        // tokio starts the workers first, and would give their name to its threads for blocking work.
+        let (mut core, started) = (group("core", counts.core), AtomicUsize::new(0));
+        core.thread_name_fn(move || {
+            let is_worker = started.fetch_add(1, Ordering::Relaxed) < counts.core;
+            if is_worker { "core" } else { "blocking" }.into()
+        });
         Ok(Self {
-            core: group("core", counts.core).build()?,
+            core: core.build()?,
             clients: group("clients", counts.clients).build()?,
             background: background.build()?,
         })

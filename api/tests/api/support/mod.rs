@@ -29,7 +29,7 @@ use roster_registry::command::{
     AppPolicy, Command, Condition, EncodedCommand, LEVEL, Outcome, PutApp, Rebalance, Stamp,
 };
 use roster_registry::events::{Change, EventFilter, Kinds, WatchCache, WatchCacheLimits};
-use roster_registry::names::{NodeId, Revision, SessionId, ShardSetName};
+use roster_registry::names::{NodeId, Revision, SessionId, ShardSetName, TokenName};
 use roster_registry::version::Version;
 use serde_json::Value;
 use tokio::sync::Notify;
@@ -52,7 +52,7 @@ pub const STARTED_MS: u64 = 1_795_293_377_350;
 
 #[derive(Default)]
 pub struct SingleNode {
-    subscribers: Subscribers,
+    pub subscribers: Subscribers,
     /// The number of questions about subscribers that are on their way, and its maximum.
     asking: AtomicU64,
     pub asking_max: AtomicU64,
@@ -82,6 +82,8 @@ pub struct SingleNode {
     /// Revision of the state that the last read returned.
     pub read_at: Mutex<Option<Revision>>,
     pub ago_ms: AtomicU64,
+    /// The time that the large writes of each token are said to have taken.
+    pub apply_times: Mutex<BTreeMap<&'static str, Duration>>,
     /// The leader's wall clock at the first entry, if it is not [`STARTED_MS`].
     pub started_ms: Mutex<Option<u64>>,
     /// Added to the revision in answers to heartbeats, to simulate a leader that is ahead of this
@@ -460,7 +462,11 @@ impl Monitoring for SingleNode {
             tokio::task::yield_now().await;
         }
         self.asking.fetch_sub(1, Ordering::Relaxed);
-        vec![(1, Asked::Answered(self.subscribers.report(1, &question)))]
+        vec![(1, Asked::Answered(self.subscribers.report(1, &question).await))]
+    }
+
+    fn apply_time_of(&self, token: &TokenName) -> Duration {
+        self.apply_times.lock().get(token.as_str()).copied().unwrap_or_default()
     }
 
     async fn last_heard(

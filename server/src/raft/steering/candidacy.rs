@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use openraft::async_runtime::{Instant as _, WatchReceiver};
+use openraft::errors::Fatal;
 use openraft::raft::VoteRequest;
 use parking_lot::Mutex;
 use roster_probes::{observe, sometimes};
@@ -149,22 +150,15 @@ impl Candidacy {
         members.filter(|(id, _)| **id < own).count() as u32
     }
 
-    /// Lets this node stand for election again if it still leads after `limit`, although it is about to
-    /// hand over to `target`. Until then, Raft refuses all writes.
-    pub fn limit_transfer(self: &Arc<Self>, target: NodeId, limit: Duration) {
-        let (Some(term), this) = (self.raft.leading_term(), self.clone()) else { return };
-        tokio::spawn(async move {
-            sleep(limit).await;
-            if this.raft.leading_term() == Some(term) {
-                sometimes!("a transfer of the leadership failed");
-                tracing::warn!(
-                    term,
-                    "node {target} has not taken over the leadership, so an election follows"
-                );
-                this.failed_transfer.store(term, Ordering::Relaxed);
-                this.update_timer();
-            }
-        });
+    /// Starts an election without waiting for a timeout, since no other node of a new cluster can lead.
+    pub async fn stand_as_creator(&self) -> Result<(), Fatal<TypeConfig>> {
+        self.raft.trigger().elect(false).await
+    }
+
+    /// Lets this node stand for election although it leads in `term`.
+    pub(super) fn stand_after_failed_transfer(&self, term: u64) {
+        self.failed_transfer.store(term, Ordering::Relaxed);
+        self.update_timer();
     }
 
     /// Turns openraft's election timer on or off. Elections that this node triggers itself ignore

@@ -15,26 +15,21 @@ const PER_ELECTION_TIMEOUT: u32 = 3;
 
 /// Sends heartbeats whenever this node leads, until Raft stops. Entries and reads stand in for them.
 pub async fn send_heartbeats(raft: Raft, timing: Arc<PeerTiming>) {
-    let mut changes = raft.role_changes();
-    loop {
-        let Some(term) = raft.leading_term() else {
-            match changes.changed().await {
-                Ok(()) => continue,
-                Err(_) => return,
+    raft.in_each_term(|term| lead(&raft, &timing, term)).await;
+}
+
+async fn lead(raft: &Raft, timing: &PeerTiming, term: u64) {
+    timing.begin_term();
+    while raft.leading_term() == Some(term) {
+        let every = timing.shortest_lease() / PER_ELECTION_TIMEOUT;
+        let mut pause = every.saturating_sub(longest_silence(raft));
+        if pause < every / 4 {
+            if raft.trigger().heartbeat().await.is_err() {
+                return;
             }
-        };
-        timing.begin_term();
-        while raft.leading_term() == Some(term) {
-            let every = timing.shortest_lease() / PER_ELECTION_TIMEOUT;
-            let mut pause = every.saturating_sub(longest_silence(&raft));
-            if pause < every / 4 {
-                if raft.trigger().heartbeat().await.is_err() {
-                    return;
-                }
-                pause = every;
-            }
-            sleep(pause).await;
+            pause = every;
         }
+        sleep(pause).await;
     }
 }
 

@@ -1,0 +1,183 @@
+//! A token's share of the costly work of a node, after Kubernetes' fair queuing. Each kind of [`Work`]
+//! waits for a seat in a queue of the token's own, so the queues that all tokens have in common get
+//! only a few tasks of each. The quota `work_percent` is the size of the share.
+//!
+//! Tasks with a seat yield after short steps, and so take turns. A large write cannot, and all other
+//! writes wait for it. So a token also has only its share of the time for applying them.
+
+use std::time::Duration;
+
+use roster_probes::sometimes;
+use roster_registry::command::{Command, Outcome};
+use roster_registry::limits::SMALL_WORK_MAX;
+use roster_registry::names::Revision;
+use roster_registry::quota::Quota;
+use tokio::sync::{MappedMutexGuard, Mutex, MutexGuard, Semaphore, SemaphorePermit};
+use tokio::task::yield_now;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::error::ApiError;
+use crate::http::budget::Budget;
+use crate::registry::{Consistency, IfBusy, Registry, Unavailable};
+
+/// Permits of each semaphore. A task takes as many of them as leave room for the token's number of
+/// seats, which may change at any time.
+const PERMITS: u32 = 1 << 20;
+
+/// Maximum time that a search or a large write waits for a seat.
+const WAIT_MAX: Duration = Duration::from_secs(5);
+
+/// The time by which a token's large writes may be ahead of its share, and the most that they can be.
+const CREDIT: Duration = Duration::from_secs(1);
+const DEBT_MAX: Duration = Duration::from_secs(60);
+
+/// What a large write costs whose outcome is unknown, as when its client has gone.
+const ABANDONED: Duration = CREDIT.saturating_mul(2);
+
+/// A kind of costly work. Each has its own seats, so that a slow kind does not hold up a quick one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Work {
+    /// A search or a long list, on the background threads.
+    Search,
+    /// The next part of an answer that has begun, on the background threads.
+    Part,
+    /// A step on the client threads, such as parsing a large body.
+    Step,
+    /// A question for which all nodes look at many subscribers.
+    Question,
+    /// A short call that Raft's threads of other nodes answer, such as that for their status.
+    Call,
+}
+
+impl From<IfBusy> for Work {
+    fn from(if_busy: IfBusy) -> Self {
+        match if_busy {
+            IfBusy::Refuse => Self::Search,
+            IfBusy::Wait => Self::Part,
+        }
+    }
+}
+
+pub(super) struct Allowance {
+    seats: [Semaphore; 5],
+    /// The one seat for large writes.
+    writes: Mutex<Option<Writes>>,
+}
+
+/// A token's large writes, through all nodes.
+struct Writes {
+    /// The revision of the last one through this node.
+    last: Revision,
+    /// The time in which its share covers what it has used.
+    debt: Duration,
+    /// When the debt was computed, and the time that this node had then spent on applying them.
+    at: Instant,
+    spent: Duration,
+}
+
+impl Writes {
+    fn update_debt(&mut self, spent: Duration, percent: u32) -> Duration {
+        let owed = self.debt + spent.saturating_sub(self.spent) * 100 / percent;
+        self.debt = owed.saturating_sub(self.at.elapsed()).min(DEBT_MAX);
+        (self.at, self.spent) = (Instant::now(), spent);
+        self.debt
+    }
+}
+
+impl Default for Allowance {
+    fn default() -> Self {
+        Self { seats: [(); 5].map(|()| Semaphore::new(PERMITS as usize)), writes: Mutex::default() }
+    }
+}
+
+impl Budget {
+    /// Waits for a seat. Only [`Work::Search`] can be refused. A caller without the quota needs none.
+    pub async fn seat(&self, work: Work) -> Result<Option<SemaphorePermit<'_>>, ApiError> {
+        let Some(permits) = self.permits_per_task(work) else { return Ok(None) };
+        // The semaphores are never closed.
+        let seat = self.allowance().seats[work as usize].acquire_many(permits);
+        Ok(match work {
+            Work::Search => self.in_time(seat).await?.ok(),
+            Work::Part | Work::Step | Work::Question | Work::Call => seat.await.ok(),
+        })
+    }
+
+    /// Waits before a [`Work::Step`]. However many a token has, a heartbeat waits behind only a few.
+    pub async fn take_turn(&self) {
+        if let Ok(Some(_seat)) = self.seat(Work::Step).await {
+            yield_now().await;
+        }
+    }
+
+    /// Returns the percentage of the node's seats for searches that the token has now.
+    pub fn used_work_percent(&self) -> u64 {
+        let free = self.allowance().seats[Work::Search as usize].available_permits() as u32;
+        let each = self.permits_per_task(Work::Search);
+        let tasks = each.map_or(0, |each| (PERMITS - free).div_ceil(each));
+        u64::from(tasks) * 100 / self.limits().background_tasks
+    }
+
+    /// Waits for the seat if `command` is a large write. Those that give something up need none.
+    pub(super) async fn write_seat(
+        &self,
+        registry: &dyn Registry,
+        command: &Command,
+    ) -> Result<Option<WriteSeat<'_>>, ApiError> {
+        use Command::{CloseSession, Deregister, LeaveQueue, ReleaseLock};
+        let Some((token, percent)) = self.token_name().zip(self.percent()) else { return Ok(None) };
+        if matches!(command, Deregister(_) | CloseSession(_) | LeaveQueue(_) | ReleaseLock(_))
+            || registry.newest().catalog.work_of(command) <= SMALL_WORK_MAX
+        {
+            return Ok(None);
+        }
+        let seat = async {
+            let mut writes = MutexGuard::map(self.allowance().writes.lock().await, |writes| {
+                let (last, debt, spent) =
+                    (Revision(0), Duration::ZERO, registry.apply_time_of(token));
+                writes.get_or_insert(Writes { last, debt, at: Instant::now(), spent })
+            });
+            // The leader answers before this node has applied a write, and knows what it took.
+            drop(registry.read(Consistency::Stale, Some(writes.last)).await);
+            while writes.update_debt(registry.apply_time_of(token), percent) > CREDIT {
+                sometimes!("a large write waited for its token's share");
+                sleep(writes.debt - CREDIT).await;
+            }
+            writes.debt += ABANDONED;
+            Some(WriteSeat(writes))
+        };
+        self.in_time(Box::pin(seat)).await
+    }
+
+    fn percent(&self) -> Option<u32> {
+        Some(self.quota(Quota::WorkPercent)?.clamp(1, 100) as u32)
+    }
+
+    fn permits_per_task(&self, work: Work) -> Option<u32> {
+        let share = self.limits().background_tasks * u64::from(self.percent()?) / 100;
+        Some(match work {
+            Work::Search | Work::Part => PERMITS / share.clamp(1, PERMITS.into()) as u32,
+            Work::Step => PERMITS / 2,
+            Work::Question => PERMITS,
+            Work::Call => PERMITS / 8,
+        })
+    }
+
+    async fn in_time<T>(&self, wait: impl Future<Output = T>) -> Result<T, ApiError> {
+        timeout(WAIT_MAX, wait).await.map_err(|_| self.reached(Quota::WorkPercent))
+    }
+}
+
+/// The seat for a large write.
+pub(super) struct WriteSeat<'a>(MappedMutexGuard<'a, Writes>);
+
+impl WriteSeat<'_> {
+    /// Gives the seat up. A write that may still be on its way costs [`ABANDONED`].
+    pub fn leave(mut self, result: &Result<Outcome, Unavailable>) {
+        match result {
+            Ok(outcome) => self.0.last = outcome.revision,
+            Err(Unavailable::Unknown(_) | Unavailable::Timeout(_)) => return,
+            Err(_) => {}
+        }
+        self.0.debt -= ABANDONED;
+    }
+}
