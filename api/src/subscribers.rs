@@ -46,6 +46,10 @@ const DEPENDENCIES_MAX: usize = 10_000;
 /// Number of subscribers that a report looks at before other tasks of the thread get a turn.
 const VISITED_AT_ONCE: usize = 512;
 
+/// An acknowledgement sets the settling times of the newest watches with its name, until they have this
+/// many apps.
+const RELAYED_APPS_MAX: usize = 4_000;
+
 /// What a subscriber that has left has acknowledged: it will never use an instance again.
 pub(crate) const LEFT: Revision = Revision(u64::MAX);
 
@@ -622,10 +626,12 @@ struct Table {
 
 impl Table {
     fn acknowledge(&mut self, name: &Name, revision: Revision, relayed: Option<&Relayed>) -> bool {
-        let mut is_connected = false;
-        for number in Vec::from_iter(self.numbers_of(&Identity::Named(name.clone()))) {
+        let (mut is_connected, mut apps) = (false, 0);
+        let numbers = Vec::from_iter(self.numbers_of(&Identity::Named(name.clone())));
+        for number in numbers.into_iter().rev() {
             let Some(entry) = self.entries.get_mut(&number) else { continue };
-            if let Some(relayed) = relayed {
+            if let Some(relayed) = relayed.filter(|_| apps < RELAYED_APPS_MAX) {
+                apps += entry.subscriber.follows.as_ref().map_or(0, BTreeSet::len);
                 let follows = entry.subscriber.follows.iter().flatten();
                 let time = |app: &AppName| Some((app.clone(), *relayed.get(app.as_str())?));
                 entry.relayed = follows.filter_map(time).collect();

@@ -110,9 +110,12 @@ pub const IDEMPOTENCY_BYTES_COUNTED_MIN: u64 = 1024;
 /// instance's `draining` state.
 pub const TIMERS_PER_ENTRY_MAX: usize = 1_000;
 
-/// Maximum number of records that a small write may change: about a millisecond of work. A large
-/// write is not applied on Raft's threads, and counts towards its token's quota `work_percent`.
+/// Maximum number of records whose change is applied on Raft's threads: about a millisecond of work.
 pub const SMALL_WORK_MAX: usize = 256;
+
+/// Number of records that a write may change from which it is large, and counts towards its token's
+/// quota `work_percent`. A token's other writes through one node change at most this many at a time.
+pub const LARGE_WORK: usize = 4_096;
 
 /// Number of log entries between two recorded checksums of the state. All nodes record theirs at
 /// the log indexes divisible by this number, so that the checksums can be compared.

@@ -536,9 +536,7 @@ impl GuardedRegistry {
         };
         let seat = self.budget.write_seat(&*self.registry, &command).await?;
         let outcome = self.registry.propose(command.clone(), Some(author)).await;
-        if let Some(seat) = seat {
-            seat.leave(&outcome);
-        }
+        seat.leave(&outcome);
         let outcome = outcome?;
         if !matches!(outcome.result, Err(Refusal::TokenRestricted(_))) {
             return Ok(outcome);

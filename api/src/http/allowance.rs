@@ -2,15 +2,15 @@
 //! waits for a seat in a queue of the token's own, so the queues that all tokens have in common get
 //! only a few tasks of each. The quota `work_percent` is the size of the share.
 //!
-//! Tasks with a seat yield after short steps, and so take turns. A large write cannot, and all other
-//! writes wait for it. So a token also has only its share of the time for applying them.
+//! Tasks with a seat yield after short steps, and so take turns. Writes cannot, so each takes
+//! as many seats as it may change records. All other writes wait for a large one, so a token also has only
+//! its share of the time for applying those.
 
 use std::time::Duration;
 
-use roster_probes::sometimes;
 use roster_registry::command::{Command, Outcome};
-use roster_registry::limits::SMALL_WORK_MAX;
-use roster_registry::names::Revision;
+use roster_registry::limits::LARGE_WORK;
+use roster_registry::names::{Revision, TokenName};
 use roster_registry::quota::Quota;
 use tokio::sync::{MappedMutexGuard, Mutex, MutexGuard, Semaphore, SemaphorePermit};
 use tokio::task::yield_now;
@@ -24,7 +24,7 @@ use crate::registry::{Consistency, IfBusy, Registry, Unavailable};
 /// seats, which may change at any time.
 const PERMITS: u32 = 1 << 20;
 
-/// Maximum time that a search or a large write waits for a seat.
+/// Maximum time that a search or a write waits for a seat.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// The time by which a token's large writes may be ahead of its share, and the most that they can be.
@@ -60,12 +60,13 @@ impl From<IfBusy> for Work {
 
 pub(super) struct Allowance {
     seats: [Semaphore; 5],
-    /// The one seat for large writes.
+    /// The seats for writes that are not large, and the one for those that are.
+    records: Semaphore,
     writes: Mutex<Option<Writes>>,
 }
 
 /// A token's large writes, through all nodes.
-struct Writes {
+pub(super) struct Writes {
     /// The revision of the last one through this node.
     last: Revision,
     /// The time in which its share covers what it has used.
@@ -86,7 +87,11 @@ impl Writes {
 
 impl Default for Allowance {
     fn default() -> Self {
-        Self { seats: [(); 5].map(|()| Semaphore::new(PERMITS as usize)), writes: Mutex::default() }
+        Self {
+            seats: [(); 5].map(|()| Semaphore::new(PERMITS as usize)),
+            records: Semaphore::new(LARGE_WORK),
+            writes: Mutex::default(),
+        }
     }
 }
 
@@ -117,35 +122,47 @@ impl Budget {
         u64::from(tasks) * 100 / self.limits().background_tasks
     }
 
-    /// Waits for the seat if `command` is a large write. Those that give something up need none.
+    /// Waits for the seats of a write. One that gives something up is never refused.
     pub(super) async fn write_seat(
         &self,
         registry: &dyn Registry,
         command: &Command,
-    ) -> Result<Option<WriteSeat<'_>>, ApiError> {
+    ) -> Result<WriteSeat<'_>, ApiError> {
         use Command::{CloseSession, Deregister, LeaveQueue, ReleaseLock};
-        let Some((token, percent)) = self.token_name().zip(self.percent()) else { return Ok(None) };
-        if matches!(command, Deregister(_) | CloseSession(_) | LeaveQueue(_) | ReleaseLock(_))
-            || registry.newest().catalog.work_of(command) <= SMALL_WORK_MAX
-        {
-            return Ok(None);
-        }
-        let seat = async {
-            let mut writes = MutexGuard::map(self.allowance().writes.lock().await, |writes| {
-                let (last, debt, spent) =
-                    (Revision(0), Duration::ZERO, registry.apply_time_of(token));
-                writes.get_or_insert(Writes { last, debt, at: Instant::now(), spent })
-            });
-            // The leader answers before this node has applied a write, and knows what it took.
-            drop(registry.read(Consistency::Stale, Some(writes.last)).await);
-            while writes.update_debt(registry.apply_time_of(token), percent) > CREDIT {
-                sometimes!("a large write waited for its token's share");
-                sleep(writes.debt - CREDIT).await;
-            }
-            writes.debt += ABANDONED;
-            Some(WriteSeat(writes))
+        let Some((token, percent)) = self.token_name().zip(self.percent()) else {
+            return Ok(WriteSeat::Records { _permit: None });
         };
-        self.in_time(Box::pin(seat)).await
+        let work = registry.newest().catalog.work_of(command);
+        let seat = async {
+            if work < LARGE_WORK {
+                let seats = self.allowance().records.acquire_many(work as u32);
+                return WriteSeat::Records { _permit: seats.await.ok() };
+            }
+            WriteSeat::Large(Box::pin(self.large_seat(registry, token, percent)).await)
+        };
+        match command {
+            Deregister(_) | CloseSession(_) | LeaveQueue(_) | ReleaseLock(_) => Ok(seat.await),
+            _ => self.in_time(seat).await,
+        }
+    }
+
+    async fn large_seat(
+        &self,
+        registry: &dyn Registry,
+        token: &TokenName,
+        percent: u32,
+    ) -> MappedMutexGuard<'_, Writes> {
+        let mut writes = MutexGuard::map(self.allowance().writes.lock().await, |writes| {
+            let (last, debt, spent) = (Revision(0), Duration::ZERO, registry.apply_time_of(token));
+            writes.get_or_insert(Writes { last, debt, at: Instant::now(), spent })
+        });
+        // The leader answers before this node has applied a write, and knows what it took.
+        drop(registry.read(Consistency::Stale, Some(writes.last)).await);
+        while writes.update_debt(registry.apply_time_of(token), percent) > CREDIT {
+            sleep(writes.debt - CREDIT).await;
+        }
+        writes.debt += ABANDONED;
+        writes
     }
 
     fn percent(&self) -> Option<u32> {
@@ -167,17 +184,20 @@ impl Budget {
     }
 }
 
-/// The seat for a large write.
-pub(super) struct WriteSeat<'a>(MappedMutexGuard<'a, Writes>);
+pub(super) enum WriteSeat<'a> {
+    Records { _permit: Option<SemaphorePermit<'a>> },
+    Large(MappedMutexGuard<'a, Writes>),
+}
 
 impl WriteSeat<'_> {
-    /// Gives the seat up. A write that may still be on its way costs [`ABANDONED`].
-    pub fn leave(mut self, result: &Result<Outcome, Unavailable>) {
+    /// Gives the seat up. A large write that may still be on its way costs [`ABANDONED`].
+    pub fn leave(self, result: &Result<Outcome, Unavailable>) {
+        let Self::Large(mut writes) = self else { return };
         match result {
-            Ok(outcome) => self.0.last = outcome.revision,
+            Ok(outcome) => writes.last = outcome.revision,
             Err(Unavailable::Unknown(_) | Unavailable::Timeout(_)) => return,
             Err(_) => {}
         }
-        self.0.debt -= ABANDONED;
+        writes.debt -= ABANDONED;
     }
 }

@@ -151,9 +151,9 @@ async fn record(api: &Api, Id(id): Id, revision: Revision, relayed: Relayed) -> 
     api.registry.readable()?;
     let view = SubscriberChanged { id: id.to_string() };
     let name = Name { token: api.registry.caller_name(), id };
+    api.registry.budget.take_turn().await;
     if !api.options.subscribers.acknowledge(&name, revision, &relayed) {
         sometimes!("an acknowledgement came to another node than its watch");
-        api.registry.budget.take_turn().await;
         let nodes = api.registry.ask_all(Question::Acknowledged(name, revision, relayed)).await;
         let has_missed_one = nodes.iter().any(|(_, asked)| matches!(asked, Asked::Silent));
         if has_missed_one && revision != LEFT && !api.options.subscribers.is_in_touch() {

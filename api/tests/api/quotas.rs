@@ -499,6 +499,32 @@ async fn large_writes_get_a_quarter_of_the_time_and_hold_up_no_other_write() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_token_has_only_so_many_records_on_their_way_and_a_deregistration_waits_for_its_turn() {
+    let server = secured();
+    let (a, b) = (server.team("a", json!({})).await, server.team("b", json!({})).await);
+    server.succeeds(&a, &format!("PUT {INSTANCE}"), "{}").await;
+    let item = |id: u32| json!({"op": "register", "app": "a-many", "id": id.to_string()});
+    let batch = json!({"items": Vec::from_iter((0..512).map(item))}).to_string();
+    let mut on_their_way = Vec::new();
+    for _ in 0..8 {
+        server.registry.delays_next_write.store(true, Ordering::Relaxed);
+        let mut write = server.succeeds(&a, "POST /v1/instances:batch", &batch).boxed_local();
+        assert!(is_waiting(&mut write).await);
+        on_their_way.push(write);
+    }
+    let line = format!("DELETE {INSTANCE}");
+    let mut own = server.succeeds(&a, &line, "").boxed_local();
+    assert!(is_waiting(&mut own).await);
+    assert!(
+        !is_waiting(
+            &mut server.succeeds(&b, "PUT /v1/apps/b-pay/instances/one", "{}").boxed_local()
+        )
+        .await
+    );
+    join_all(on_their_way.into_iter().chain([own])).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_large_write_whose_client_has_gone_delays_the_next_one() {
     let server = secured();
     let a = server.team("a", json!({})).await;

@@ -1,26 +1,36 @@
 //! Estimates the work of a command before it is applied. The unit is a record, such as an instance or
 //! a shard, whose change takes about 5 µs. `bench/largest.py` checks the estimates.
 
-use super::{Catalog, Timer};
-use crate::command::{BatchItem, Command, Register};
-use crate::limits::SMALL_WORK_MAX;
+use super::{Catalog, Instance, Session, Timer};
+use crate::command::{BatchItem, ClearOverride, Command, PutOverride, Register};
+use crate::limits::{LARGE_WORK, TTL_MS_PERSISTENT};
+use crate::lock::Mode;
 use crate::names::{InstanceKey, LockKey, SessionId, ShardSetName};
 
-/// The work of a command that may change any number of records.
-const LARGE: usize = SMALL_WORK_MAX + 1;
-
-/// The part of a ring that is copied in the time of one record, in bytes.
+/// What takes as long as the change of one record: bytes that are stored, bytes of a ring that are
+/// copied, and slots of a ring that change their worker.
+const BYTES_PER_RECORD: usize = 2 * 1024;
 const RING_BYTES_PER_RECORD: usize = 4 * 1024;
+const SLOTS_PER_RECORD: usize = 32;
 
 impl Catalog {
     /// Returns the most records that a command may change in this state. Counts only until that is
-    /// more than [`SMALL_WORK_MAX`].
+    /// [`LARGE_WORK`] or more.
     pub fn work_of(&self, command: &Command) -> usize {
         match command {
             Command::Register(c) => self.work_of_registration(c),
-            Command::Patch(c) => self.work_of_change(&c.key),
-            Command::PutOverride(c) => self.work_of_change(&c.key),
-            Command::ClearOverride(c) => self.work_of_change(&c.key),
+            Command::Patch(c) => {
+                let live = self.instance(&c.key).map(|live| &live.profile);
+                let bytes = live.map_or(0, |it| it.memory_bytes())
+                    + c.payload.as_ref().map_or(0, |it| it.len());
+                let may_move = c.weight.is_some() || c.health.is_some();
+                let of_ring = if may_move { self.work_on_ring(&c.key, c.weight) } else { 0 };
+                bytes / BYTES_PER_RECORD + of_ring + self.work_of_change(&c.key)
+            }
+            Command::PutOverride(PutOverride { key, .. })
+            | Command::ClearOverride(ClearOverride { key, .. }) => {
+                self.work_of_change(key) + self.work_on_ring(key, None)
+            }
             Command::Deregister(c) => self.work_of_end(&c.key),
             Command::Batch(c) => sum(c.items.iter().map(|item| match item {
                 BatchItem::Register(c) => self.work_of_registration(c),
@@ -37,10 +47,11 @@ impl Catalog {
             Command::LeaveQueue(c) => self.work_of_release(&c.lock),
             Command::ReleaseLock(c) => self.work_of_release(&c.lock),
             Command::Release(c) => c.shards.len() + self.work_in_set(&c.set),
-            Command::PutDocument(_) | Command::DeleteDocument(_) => 1,
+            Command::PutDocument(c) => 1 + c.value.len() / BYTES_PER_RECORD,
+            Command::DeleteDocument(_) => 1,
             Command::PutApp(c) if !c.policy.metrics => 1,
             // The others are rare.
-            _ => LARGE,
+            _ => LARGE_WORK,
         }
     }
 
@@ -51,27 +62,51 @@ impl Catalog {
             return 0;
         }
         let work =
-            |timer: &Timer| if matches!(timer, Timer::CachedResponse(..)) { 1 } else { LARGE };
+            |timer: &Timer| if matches!(timer, Timer::CachedResponse(..)) { 1 } else { LARGE_WORK };
         sum(self.due.iter().take_while(is_due).map(|(_, timer)| work(timer)))
     }
 
     fn work_of_registration(&self, c: &Register) -> usize {
-        // The lookup of the instance is left out where it cannot matter.
-        let live = (!self.suspects.is_empty()).then(|| self.instance(&c.key)).flatten();
-        self.work_of_end(&c.key) + self.work_of_renewal(c.session.or(live.map(|it| it.session)))
+        let live = self.instance(&c.key);
+        let is_kept = |live: &Instance| {
+            let is_persistent = self.session(live.session).is_some_and(Session::is_persistent);
+            !c.takeover
+                && !self.is_restored(live)
+                && c.session.is_none_or(|named| named == live.session)
+                && is_persistent == (c.ttl_ms == Some(TTL_MS_PERSISTENT))
+        };
+        let stays_on_ring = |live: &Instance| {
+            (live.profile.weight(), live.profile.health())
+                == (c.profile.weight(), c.profile.health())
+        };
+        let of_ring = || self.work_on_ring(&c.key, Some(c.profile.weight()));
+        let own = match live {
+            Some(live) if !is_kept(live) => self.work_of_end(&c.key) + of_ring(),
+            Some(live) if stays_on_ring(live) => self.work_of_change(&c.key),
+            Some(_) | None => self.work_of_change(&c.key) + of_ring(),
+        };
+        let of_session = self.work_of_renewal(c.session.or(live.map(|it| it.session)));
+        own + of_session + c.profile.memory_bytes() / BYTES_PER_RECORD
     }
 
     fn work_of_change(&self, key: &InstanceKey) -> usize {
-        let of_ring = self.ring(&key.app).map_or(0, |it| it.memory_bytes() / RING_BYTES_PER_RECORD);
         let sets = self.sets_that(|config| config.covers(&key.app) || config.workers == key.app);
-        1 + of_ring + sum(sets.iter().map(|set| self.work_in_set(set)))
+        1 + sum(sets.iter().map(|set| self.work_in_set(set)))
+    }
+
+    /// A ring is copied when an instance joins it, leaves it or gets another `weight`.
+    fn work_on_ring(&self, key: &InstanceKey, weight: Option<u16>) -> usize {
+        let Some(ring) = self.ring(&key.app) else { return 0 };
+        let slots = self.instance(key).map(|live| live.profile.weight()).max(weight).unwrap_or(0);
+        ring.memory_bytes() / RING_BYTES_PER_RECORD + usize::from(slots) / SLOTS_PER_RECORD
     }
 
     /// A worker that ends gives up all its shards.
     fn work_of_end(&self, key: &InstanceKey) -> usize {
         let sets = self.sets_that(|config| config.workers == key.app);
         let shares = sets.iter().filter_map(|set| Some(self.shard_set(set)?.table.share(&key.id)));
-        self.work_of_change(key) + sum(shares.map(|share| share.held + share.incoming))
+        let of_shards = sum(shares.map(|share| share.held + share.incoming));
+        self.work_of_change(key) + self.work_on_ring(key, None) + of_shards
     }
 
     /// Each change of a set counts the shards of its suspects.
@@ -90,12 +125,15 @@ impl Catalog {
         1 + sum(instances.chain(locks))
     }
 
-    /// All waiters may get a lock together.
+    /// Shared waiters may get a lock together.
     fn work_of_release(&self, lock: &LockKey) -> usize {
-        self.lock(lock).map_or(1, |queue| queue.len())
+        let waiters = self.lock(lock).into_iter().flat_map(|queue| queue.waiters());
+        1 + waiters.take(LARGE_WORK).filter(|waiter| waiter.mode == Mode::Shared).count()
     }
 }
 
 fn sum(mut works: impl Iterator<Item = usize>) -> usize {
-    works.try_fold(0, |sum, work| Some(sum + work).filter(|sum| *sum < LARGE)).unwrap_or(LARGE)
+    works
+        .try_fold(0, |sum, work| Some(sum + work).filter(|sum| *sum < LARGE_WORK))
+        .unwrap_or(LARGE_WORK)
 }

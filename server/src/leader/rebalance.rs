@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use roster_probes::sometimes;
 use roster_registry::command::Rebalance;
-use roster_registry::names::ShardSetName;
+use roster_registry::names::{ShardSetName, TokenName};
 use roster_registry::shards::RebalanceReason;
 use tokio::time::{Instant, sleep};
 
@@ -30,9 +30,12 @@ const AFTER_JOIN: Duration = Duration::from_secs(5);
 /// Delay between the first change of any other kind, such as a new shard, and the rebalance.
 const AFTER_CHANGE: Duration = Duration::from_secs(1);
 
-/// After a rebalance, its sets rest for this many times as long as it took, and at most [`AFTER_JOIN`].
-/// All writes wait for a rebalance, so workers that keep changing must not cause one after the other.
+/// After a rebalance, all sets of its sets' tokens rest for this many times as long as it took, and at most
+/// [`AFTER_JOIN`]. All writes wait for a rebalance, so no token may cause one after the other.
 const REST_FACTOR: u32 = 3;
+
+/// Maximum number of shards in the sets of one rebalance, unless it has only one set.
+const SHARDS_AT_ONCE: usize = 20_000;
 
 /// Delay between a change of the state and the next check for shard sets that need a rebalance.
 /// While a set waits for its rebalance, this is also the interval between checks.
@@ -58,18 +61,21 @@ async fn lead(leader: &Leader, term: u64) {
         if version.catalog.grace_left_ms().is_some() {
             continue;
         }
-        let rebalance_due = version
-            .catalog
-            .shard_sets()
-            .filter_map(|(name, set)| Some((name, set.table.rebalance_due()?)));
-        let sets = waiting.due(Instant::now(), rebalance_due);
+        let pending = version.catalog.shard_sets().filter_map(|(name, set)| {
+            let (token, shards) = (set.record.token.clone(), set.table.shard_count());
+            Some(Pending { name: name.clone(), token, shards, reason: set.table.rebalance_due()? })
+        });
+        let due = waiting.due(Instant::now(), pending);
         // Or this thread would free all that the rebalance replaces.
         drop(version);
-        if !sets.is_empty() {
+        if !due.is_empty() {
             sometimes!("shards were rebalanced");
-            let (began, rebalance) = (Instant::now(), Rebalance { sets: sets.clone() });
+            let (began, rebalance) = (
+                Instant::now(),
+                Rebalance { sets: due.iter().map(|it| it.name.clone()).collect() },
+            );
             leader.submit_and_wait(term, &rebalance.into()).await;
-            waiting.rest(sets, Instant::now(), began.elapsed());
+            waiting.rest(due, Instant::now(), began.elapsed());
             // Check again in any case. If the command failed, the state has not changed, so nothing
             // else would wake this loop to retry.
             changes.mark_changed();
@@ -77,42 +83,53 @@ async fn lead(leader: &Leader, term: u64) {
     }
 }
 
+/// A shard set that needs a rebalance.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Pending {
+    name: ShardSetName,
+    token: Option<TokenName>,
+    shards: usize,
+    reason: RebalanceReason,
+}
+
 /// Shard sets that wait for a rebalance.
 #[derive(Debug, Default)]
 struct Waiting {
     due_at: BTreeMap<ShardSetName, Instant>,
-    resting_until: BTreeMap<ShardSetName, Instant>,
+    resting_until: BTreeMap<Option<TokenName>, Instant>,
 }
 
 impl Waiting {
     /// Records a rebalance that has just ended. See [`REST_FACTOR`].
-    fn rest(&mut self, sets: Vec<ShardSetName>, now: Instant, took: Duration) {
+    fn rest(&mut self, sets: Vec<Pending>, now: Instant, took: Duration) {
         let until = now + AFTER_JOIN.min(took * REST_FACTOR);
         self.resting_until.retain(|_, until| now < *until);
-        self.resting_until.extend(sets.into_iter().map(|set| (set, until)));
+        self.resting_until.extend(sets.into_iter().map(|set| (set.token, until)));
     }
 
-    /// Returns the shard sets whose delay has passed, and forgets them. If such a set still needs a
-    /// rebalance at the next check, its delay starts again.
-    fn due<'a>(
-        &mut self,
-        now: Instant,
-        rebalance_due: impl Iterator<Item = (&'a ShardSetName, RebalanceReason)>,
-    ) -> Vec<ShardSetName> {
+    /// Returns the shard sets for the next rebalance, whose delay has passed, and forgets them. If such a
+    /// set still needs a rebalance at the next check, its delay starts again.
+    fn due(&mut self, now: Instant, pending: impl Iterator<Item = Pending>) -> Vec<Pending> {
         let before = std::mem::take(&mut self.due_at);
-        let mut due = Vec::new();
-        for (name, what) in rebalance_due {
+        let due_at = |set: &Pending| {
             let at = now
-                + match what {
+                + match set.reason {
                     RebalanceReason::WorkerJoined => AFTER_JOIN,
                     RebalanceReason::PlanInputChanged => AFTER_CHANGE,
                     RebalanceReason::WorkerLost => AFTER_LOSS,
                 };
-            let at = before.get(name).map_or(at, |known| at.min(*known));
-            if at <= now && self.resting_until.get(name).is_none_or(|until| *until <= now) {
-                due.push(name.clone());
+            before.get(&set.name).map_or(at, |known| at.min(*known))
+        };
+        let (mut pending, mut due, mut shards) = (Vec::from_iter(pending), Vec::new(), 0);
+        pending.sort_by_key(due_at);
+        for set in pending {
+            let rests = self.resting_until.get(&set.token).is_some_and(|until| now < *until);
+            let fits = due.is_empty() || shards + set.shards <= SHARDS_AT_ONCE;
+            if due_at(&set) <= now && !rests && fits {
+                shards += set.shards;
+                due.push(set);
             } else {
-                self.due_at.insert(name.clone(), at);
+                self.due_at.insert(set.name.clone(), due_at(&set));
             }
         }
         due
@@ -123,13 +140,17 @@ impl Waiting {
 mod tests {
     use super::*;
 
+    fn set(name: &str, token: &str, reason: RebalanceReason) -> Pending {
+        let name = name.parse().expect("a name");
+        Pending { name, token: token.parse().ok(), shards: SHARDS_AT_ONCE, reason }
+    }
+
     fn plan_times(at_ms: &[(u64, Option<RebalanceReason>)]) -> Vec<u64> {
-        let set: ShardSetName = "poll".parse().expect("a name");
         let (begin, mut waiting) = (Instant::now(), Waiting::default());
         let mut planned = Vec::new();
         for (ms, rebalance_due) in at_ms {
             let now = begin + Duration::from_millis(*ms);
-            let each = rebalance_due.iter().map(|rebalance_due| (&set, *rebalance_due));
+            let each = rebalance_due.iter().map(|reason| set("poll", "team", *reason));
             if !waiting.due(now, each).is_empty() {
                 planned.push(*ms);
             }
@@ -158,17 +179,19 @@ mod tests {
     }
 
     #[test]
-    fn a_set_rests_after_a_long_rebalance_and_others_do_not() {
-        let [large, small]: [ShardSetName; 2] =
-            ["large", "small"].map(|it| it.parse().expect("a name"));
-        let (begin, mut waiting) = (Instant::now(), Waiting::default());
-        waiting.rest(vec![large.clone()], begin, Duration::from_millis(500));
-        let lost = || [&large, &small].map(|set| (set, RebalanceReason::WorkerLost)).into_iter();
-        let mut due_at = |ms| waiting.due(begin + Duration::from_millis(ms), lost());
-        assert_eq!(
-            [0, 200, 1_500].map(&mut due_at),
-            [vec![], vec![small.clone()], vec![large.clone()]]
-        );
+    fn large_sets_are_rebalanced_one_by_one_and_their_token_rests_in_between() {
+        let sets = [("a1", "a"), ("a2", "a"), ("b", "b")];
+        let mut pending =
+            Vec::from(sets.map(|(name, token)| set(name, token, RebalanceReason::WorkerLost)));
+        let (begin, mut waiting, mut order) = (Instant::now(), Waiting::default(), Vec::new());
+        for ms in (0..2_000).step_by(100) {
+            let now = begin + Duration::from_millis(ms);
+            let due = waiting.due(now, pending.iter().cloned());
+            pending.retain(|set| !due.contains(set));
+            order.extend(due.iter().map(|set| format!("{} at {ms}", set.name)));
+            waiting.rest(due, now, Duration::from_millis(500));
+        }
+        assert_eq!(order, ["a1 at 200", "b at 300", "a2 at 1700"]);
     }
 
     #[test]

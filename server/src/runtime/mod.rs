@@ -12,7 +12,7 @@
 pub(crate) mod background;
 pub mod process;
 
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::cell::Cell;
 use std::time::Duration;
 
 use tokio::runtime::{Builder, Handle, Runtime};
@@ -73,12 +73,9 @@ impl Threads {
     pub fn start(counts: ThreadCounts) -> std::io::Result<Self> {
         let mut background = group("background", counts.background);
         background.on_thread_start(lower_priority);
-        // tokio starts the workers first, and would give their name to its threads for blocking work.
-        let (mut core, started) = (group("core", counts.core), AtomicUsize::new(0));
-        core.thread_name_fn(move || {
-            let is_worker = started.fetch_add(1, Ordering::Relaxed) < counts.core;
-            if is_worker { "core" } else { "blocking" }.into()
-        });
+        // Workers and the threads for blocking work come from one pool, and only workers park.
+        let mut core = group("blocking", counts.core);
+        core.on_thread_park(name_as_core);
         Ok(Self {
             core: core.build()?,
             clients: group("clients", counts.clients).build()?,
@@ -108,6 +105,14 @@ fn group(name: &str, threads: usize) -> Builder {
     let mut builder = Builder::new_multi_thread();
     builder.worker_threads(threads).thread_name(name).enable_all();
     builder
+}
+
+/// Gives the calling thread the name that `top` shows. Only Linux has that file.
+fn name_as_core() {
+    thread_local!(static IS_NAMED: Cell<bool> = const { Cell::new(false) });
+    if !IS_NAMED.replace(true) {
+        drop(std::fs::write("/proc/thread-self/comm", "core"));
+    }
 }
 
 /// Lowers the priority of the calling thread. On Linux `nice` affects only that thread.

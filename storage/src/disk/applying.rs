@@ -17,7 +17,7 @@ use roster_registry::access::Author;
 use roster_registry::catalog::At;
 use roster_registry::command::{Command, EncodedCommand, Outcome, Reply};
 use roster_registry::events::Change;
-use roster_registry::limits::SMALL_WORK_MAX;
+use roster_registry::limits::{LARGE_WORK, SMALL_WORK_MAX};
 use roster_registry::names::Revision;
 use roster_registry::version::Version;
 use roster_world as world;
@@ -30,9 +30,6 @@ use crate::version::{AppliedState, Observer, Published};
 /// The work at which a batch ends that is not applied on Raft's threads, in records. That also bounds
 /// the memory of its changes, each of which may have a copy of a ring.
 const BATCH_WORK_MAX: usize = 4 * SMALL_WORK_MAX;
-
-/// The part of a command that is stored in the time of one record, in bytes.
-const BYTES_PER_RECORD: usize = 2 * 1024;
 
 /// An entry that this node has just applied, for the checks of a simulation.
 #[derive(Debug)]
@@ -95,7 +92,7 @@ impl Applier {
             && let Some(next) = rest.next()
         {
             let (decoded, responder) = next?;
-            let large = (work > SMALL_WORK_MAX).then(Stopwatch::start);
+            let large = (work >= LARGE_WORK).then(Stopwatch::start);
             let (outcome, change) = decoded.apply(&mut state);
             if let Some(change) = change {
                 if let Some((since, token)) = large.zip(change.by.as_ref()) {
@@ -105,10 +102,6 @@ impl Applier {
             }
             answers.extend(responder.map(|responder| (responder, outcome)));
             (count, total) = (count + 1, total + work);
-            // Its client must not wait for the next large entry.
-            if large.is_some() {
-                break;
-            }
         }
         sometimes!(count > 1, "several entries were applied at once");
         let version = state.version.clone();
@@ -164,8 +157,7 @@ impl Decoded {
     fn work(&self, Version { catalog, .. }: &Version) -> usize {
         match (&self.entry.payload, &self.command) {
             (EntryPayload::Normal(proposal), Some((command, _))) => {
-                let of_timers = catalog.work_of_timers(proposal.stamp.cluster_ms);
-                catalog.work_of(command) + of_timers + proposal.command.len() / BYTES_PER_RECORD
+                catalog.work_of(command) + catalog.work_of_timers(proposal.stamp.cluster_ms)
             }
             _ => 1,
         }
