@@ -33,8 +33,7 @@ use smol_str::{SmolStr, ToSmolStr};
 use tokio::sync::mpsc;
 
 use crate::error::{ApiError, Invalid};
-use crate::http::allowance::Work;
-use crate::http::budget::{Accounts, Budget};
+use crate::http::budget::{Accounts, Budget, Work};
 use crate::http::class::Class;
 use crate::http::extract::{ClientConnection, ConnectionKind, DocumentKey};
 use crate::http::failure_log::AUDIT;

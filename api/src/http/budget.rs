@@ -1,9 +1,11 @@
 //! What the requests of each token hold on this node, and the limits for it. Their costly work counts
-//! against its [`Allowance`].
+//! against its allowance, see [`Work`].
 //!
 //! A request makes a `Claim` for whatever it holds for longer than a moment. A claim is refused if
 //! the token, or the node as a whole, has reached its limit. So the last claim may exceed a limit,
 //! and no request is too large to pass alone.
+
+mod allowance;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -20,8 +22,9 @@ use roster_registry::limits::{
 use roster_registry::names::TokenName;
 use roster_registry::quota::Quota;
 
+use self::allowance::Allowance;
+pub use self::allowance::Work;
 use crate::error::ApiError;
-use crate::http::allowance::Allowance;
 use crate::http::options::NodeLimits;
 use crate::http::weak_map::WeakMap;
 
@@ -212,7 +215,7 @@ impl Budget {
         Ok(())
     }
 
-    pub(super) fn reached(&self, quota: Quota) -> ApiError {
+    fn reached(&self, quota: Quota) -> ApiError {
         sometimes!("a token reached a quota of a node");
         match self.token.as_ref().zip(self.quota(quota)) {
             Some(((token, _), limit)) => {
@@ -242,15 +245,15 @@ impl Budget {
         self.account.shared.get_or_make(key, || self.claim_anyway(resource, bytes))
     }
 
-    pub(super) fn allowance(&self) -> &Allowance {
+    fn allowance(&self) -> &Allowance {
         &self.account.allowance
     }
 
-    pub(super) fn limits(&self) -> &NodeLimits {
+    fn limits(&self) -> &NodeLimits {
         &self.account.limits
     }
 
-    pub(super) fn token_name(&self) -> Option<&TokenName> {
+    fn token_name(&self) -> Option<&TokenName> {
         self.token.as_ref().map(|(name, _)| name)
     }
 }

@@ -1,7 +1,6 @@
 //! What all routes share: middleware, extractors and answers.
 
 pub mod access;
-pub mod allowance;
 pub mod answer;
 pub mod budget;
 pub mod class;

@@ -12,7 +12,7 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, sleep};
 
 use crate::error::ApiError;
-use crate::http::allowance::Work;
+use crate::http::budget::Work;
 use crate::registry::{Background, IfBusy, Unavailable};
 use crate::state::Api;
 

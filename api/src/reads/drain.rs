@@ -15,8 +15,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use crate::convert::scalar;
 use crate::error::ApiError;
 use crate::http::access::Subject;
-use crate::http::allowance::Work;
-use crate::http::budget::{Claim, Resource};
+use crate::http::budget::{Claim, Resource, Work};
 use crate::state::Api;
 use crate::subscribers::{Asked, Listed, Name, Protocol, Question, Subscriber, Subscription};
 

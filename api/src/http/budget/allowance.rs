@@ -16,8 +16,8 @@ use tokio::sync::{MappedMutexGuard, Mutex, MutexGuard, Semaphore, SemaphorePermi
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::Budget;
 use crate::error::ApiError;
-use crate::http::budget::Budget;
 use crate::registry::{Consistency, IfBusy, Registry, Unavailable};
 
 /// Permits of each semaphore. A task takes as many of them as leave room for the token's number of
@@ -66,7 +66,7 @@ pub(super) struct Allowance {
 }
 
 /// A token's large writes, through all nodes.
-pub(super) struct Writes {
+pub(crate) struct Writes {
     /// The revision of the last one through this node.
     last: Revision,
     /// The time in which its share covers what it has used.
@@ -123,7 +123,7 @@ impl Budget {
     }
 
     /// Waits for the seats of a write. One that gives something up is never refused.
-    pub(super) async fn write_seat(
+    pub(crate) async fn write_seat(
         &self,
         registry: &dyn Registry,
         command: &Command,
@@ -184,7 +184,7 @@ impl Budget {
     }
 }
 
-pub(super) enum WriteSeat<'a> {
+pub(crate) enum WriteSeat<'a> {
     Records { _permit: Option<SemaphorePermit<'a>> },
     Large(MappedMutexGuard<'a, Writes>),
 }
