@@ -231,7 +231,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 }
 
-/// Writes one snapshot of an immutable [`Version`] of the state, while the state machine goes on
+/// Writes one snapshot of an immutable version of the state, while the state machine goes on
 /// applying entries. Can be used only once.
 pub struct SnapshotBuilder {
     /// The state to write. The writing thread takes it and also drops it, since dropping the last
