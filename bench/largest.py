@@ -219,7 +219,7 @@ async def measure(roster: str, folder: str, stack: ExitStack) -> None:
 
     def start(node: int, *options: str) -> int:
         own = [f"--node-id={node + 1}", f"--data-dir={folder}/{node}", f"--listen=127.0.0.1:{API_PORT + node}"]
-        command = [roster, "serve", *own, f"--peer-listen={peers[node]}", *options]
+        command = [roster, "serve", *own, f"--peer-listen={peers[node]}", "--snapshot-every=1000", *options]
         process = stack.enter_context(subprocess.Popen(command, stderr=subprocess.DEVNULL))
         stack.callback(process.kill)
         return process.pid

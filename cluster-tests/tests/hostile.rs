@@ -63,6 +63,7 @@ struct Hostile {
     tasks: JoinSet<()>,
     /// The quotas that refusals have named.
     refusals: Arc<Mutex<BTreeSet<String>>>,
+    is_over: AtomicBool,
 }
 
 fn request(token: &str, line: &str, length: usize, body: &[u8]) -> Vec<u8> {
@@ -120,6 +121,23 @@ impl Hostile {
                 }
             });
         }
+    }
+
+    /// Ends the attack when it has met these quotas, and has been at that strength for one whole round.
+    async fn end_at(&self, quotas: &[&str]) {
+        until("the hostile team has met its quotas", MET_WITHIN, async || {
+            let met = self.refusals.lock().expect("not poisoned");
+            let all = quotas.iter().all(|quota| met.contains(*quota));
+            all.then_some(()).ok_or_else(|| format!("it has met only {met:?} of {quotas:?}"))
+        })
+        .await;
+        sleep(SLOWLY).await;
+        self.is_over.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns the nodes in turn, until the attack has ended.
+    fn while_it_lasts(&self, nodes: Vec<u64>) -> impl Iterator<Item = u64> {
+        nodes.into_iter().cycle().take_while(|_| !self.is_over.load(Ordering::Relaxed))
     }
 
     fn attack(&mut self, (plain, peer): (SocketAddr, SocketAddr)) {
@@ -236,20 +254,7 @@ async fn a_team_works_undisturbed_beside_one_that_tries_to_use_up_everything() {
     for (id, plain) in cluster.ids().into_iter().zip(plain) {
         hostile.attack((plain, cluster.peer(id)));
     }
-    // The attack ends when it has been at its strongest for one whole round.
-    let is_over = AtomicBool::new(false);
-    let attack = async {
-        until("the hostile team has met all quotas", MET_WITHIN, async || {
-            let met = hostile.refusals.lock().expect("not poisoned");
-            let all = QUOTAS.iter().all(|quota| met.contains(*quota));
-            all.then_some(()).ok_or_else(|| format!("it has met only {met:?}"))
-        })
-        .await;
-        sleep(SLOWLY).await;
-        is_over.store(true, Ordering::Relaxed);
-    };
-    let nodes =
-        || cluster.ids().into_iter().cycle().take_while(|_| !is_over.load(Ordering::Relaxed));
+    let nodes = || hostile.while_it_lasts(cluster.ids());
     let heartbeats = async {
         for at in nodes().map(|id| decent.at(id)) {
             at.heartbeat("b-pay", "a", own.incarnation).await.expect("the instance is renewed");
@@ -274,7 +279,7 @@ async fn a_team_works_undisturbed_beside_one_that_tries_to_use_up_everything() {
             sleep(Duration::from_secs(1)).await;
         }
     };
-    tokio::join!(attack, heartbeats, lists_and_events);
+    tokio::join!(hostile.end_at(&QUOTAS), heartbeats, lists_and_events);
     hostile.tasks.shutdown().await;
 
     let holds = locks::holds(&decent.at(1), "b-lock", fencing_token).await;
@@ -290,18 +295,7 @@ async fn a_team_writes_and_drains_beside_one_whose_small_requests_mean_much_work
 
     let mut hostile = Hostile::default();
     hostile.give_work(plain.try_into().expect("three nodes"));
-    let is_over = AtomicBool::new(false);
-    let attack = async {
-        until("the hostile team has used up its share", MET_WITHIN, async || {
-            let met = hostile.refusals.lock().expect("not poisoned");
-            met.contains("work_percent").then_some(()).ok_or_else(|| format!("it has met {met:?}"))
-        })
-        .await;
-        sleep(SLOWLY).await;
-        is_over.store(true, Ordering::Relaxed);
-    };
-    let nodes =
-        || cluster.ids().into_iter().cycle().take_while(|_| !is_over.load(Ordering::Relaxed));
+    let nodes = || hostile.while_it_lasts(cluster.ids());
     let heartbeats = async {
         for at in nodes().map(|id| decent.at(id)) {
             // Unoptimized, a large write takes longer than a heartbeat waits.
@@ -318,7 +312,7 @@ async fn a_team_writes_and_drains_beside_one_whose_small_requests_mean_much_work
             sleep(Duration::from_secs(1)).await;
         }
     };
-    tokio::join!(attack, heartbeats, rollouts);
+    tokio::join!(hostile.end_at(&["work_percent"]), heartbeats, rollouts);
     hostile.tasks.shutdown().await;
 
     assert_eq!(decent.at(1).list("b-pay").await.expect("listed").1.len(), 1);

@@ -515,12 +515,8 @@ async fn a_token_has_only_so_many_records_on_their_way_and_a_deregistration_wait
     let line = format!("DELETE {INSTANCE}");
     let mut own = server.succeeds(&a, &line, "").boxed_local();
     assert!(is_waiting(&mut own).await);
-    assert!(
-        !is_waiting(
-            &mut server.succeeds(&b, "PUT /v1/apps/b-pay/instances/one", "{}").boxed_local()
-        )
-        .await
-    );
+    let mut other = server.succeeds(&b, "PUT /v1/apps/b-pay/instances/one", "{}").boxed_local();
+    assert!(!is_waiting(&mut other).await);
     join_all(on_their_way.into_iter().chain([own])).await;
 }
 

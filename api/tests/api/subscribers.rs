@@ -70,6 +70,25 @@ async fn a_watch_with_a_name_is_asked_only_by_a_drain_and_must_acknowledge() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_acknowledgement_sets_the_settling_times_of_only_so_many_watches() {
+    let wide: String = (0..1_000).map(|it| format!("&app=a-{it}")).collect();
+    for (newer, seconds) in [(3, 9), (4, 0)] {
+        let server = with_instances("pay").await;
+        let mut watches = vec![server.lines("/v1/watch?subscriber=s&app=pay").await];
+        for _ in 0..newer {
+            watches.push(server.lines(&format!("/v1/watch?subscriber=s{wide}")).await);
+        }
+        let ack = json!({"revision": 3, "settling": {"pay": "9s"}}).to_string();
+        let acknowledge = async {
+            sleep(Duration::from_millis(10)).await;
+            server.call("PUT /v1/subscribers/s", &ack).await
+        };
+        let ((drained, tenths), _) = join(drain(&server, "pay"), acknowledge).await;
+        assert_eq!((drained, tenths / 10), (complete(), seconds));
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_poll_gets_the_settling_time_of_its_protocol_or_of_the_app_after_its_answer() {
     let polls = [
         ("/v1/apps/pay/instances?wait=1m&index=", 10),

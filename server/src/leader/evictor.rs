@@ -33,8 +33,9 @@ use crate::leases::clock::Ticks;
 use crate::leases::eviction_policy::{EvictionPolicy, Loss, SelfPreservationSettings, Transition};
 use crate::leases::{LateCount, LeaseState, LeaseTable, Leases, MarkOutcome, MarkedSession};
 
-/// Number of expired sessions checked for renewal per iteration of the leader's expiry loop.
-const RENEWAL_CHECKS_PER_TURN: usize = 4_096;
+/// Number of expired sessions checked for renewal per iteration of the leader's expiry loop. Each
+/// attachment of one that is still silent counts as one more.
+const RENEWAL_CHECKS_PER_TURN: usize = 1_024;
 
 /// Number of sessions checked for missed heartbeats per iteration of the leader's expiry loop.
 const COUNTED_PER_TURN: usize = 100_000;
@@ -262,16 +263,9 @@ impl Evictor {
     /// them. Each call checks up to [`RENEWAL_CHECKS_PER_TURN`] sessions, continuing where the last
     /// call stopped.
     fn check_renewals(&mut self, catalog: &Catalog, now: u64) {
-        let pending: Vec<_> = self
-            .self_preservation
-            .pending_after(self.renewals_checked_to)
-            .take(limit!(RENEWAL_CHECKS_PER_TURN))
-            .collect();
-        self.renewals_checked_to = if pending.len() == limit!(RENEWAL_CHECKS_PER_TURN) {
-            pending.last().copied()
-        } else {
-            None
-        };
+        let pending = self.self_preservation.pending_after(self.renewals_checked_to.take());
+        let pending = Vec::from_iter(pending.take(limit!(RENEWAL_CHECKS_PER_TURN)));
+        let mut checks = 0;
         for session in pending {
             let was_heard = if self.self_preservation.is_overdue(session) {
                 match self.table.recheck(session, now) {
@@ -289,8 +283,14 @@ impl Evictor {
                 Some(true) => self.self_preservation.on_renewed(session),
                 Some(false) => {
                     self.self_preservation.set_may_preserve(session, catalog.may_preserve(session));
+                    checks += attachments_of(catalog, session);
                 }
                 None => self.self_preservation.on_ended(session),
+            }
+            checks += 1;
+            if checks >= limit!(RENEWAL_CHECKS_PER_TURN) {
+                self.renewals_checked_to = Some(session);
+                return;
             }
         }
     }
@@ -406,10 +406,8 @@ impl Evictor {
             return;
         }
         let chosen = self.self_preservation.choose_evictions(&mut self.rng, now);
-        let attachments_of = |session| {
-            version.catalog.session(session).map_or(0, |known| known.attachments as usize)
-        };
-        let mut results = mark_for_eviction(&self.table, chosen, clock.tick(), attachments_of);
+        let attachments = |session| attachments_of(&version.catalog, session);
+        let mut results = mark_for_eviction(&self.table, chosen, clock.tick(), attachments);
         let mut entries = std::mem::take(&mut results.entries).into_iter();
         let mut not_proposed = Vec::new();
         while let Some(marked) = entries.next() {
@@ -470,7 +468,7 @@ impl Evictor {
         let mut sessions =
             self.self_preservation.suspect_changes(limit!(SUSPECT_CHANGES_MAX), suspect_state);
         let attachments = sessions.iter().scan(0, |attachments, change| {
-            *attachments += known(change.session).map_or(0, |known| known.attachments as usize);
+            *attachments += attachments_of(&version.catalog, change.session);
             Some(*attachments)
         });
         let fitting = attachments
@@ -494,6 +492,10 @@ impl Evictor {
     async fn submit(&mut self, command: &Command) -> Option<Submitted> {
         self.leader.submit(self.table.term(), command).await
     }
+}
+
+fn attachments_of(catalog: &Catalog, session: SessionId) -> usize {
+    catalog.session(session).map_or(0, |known| known.attachments as usize)
 }
 
 /// Records the delay of evictions once they are applied.

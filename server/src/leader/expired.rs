@@ -16,10 +16,10 @@ pub const LEASES_PER_BATCH: usize = 1_024;
 /// Maximum number of batches of [`LEASES_PER_BATCH`] leases examined per turn of the leader's
 /// expiry loop. If more sessions expire together, they reach the eviction policy over several
 /// turns.
-const BATCHES_PER_TURN: usize = 16;
+const BATCHES_PER_TURN: usize = 4;
 
 /// Maximum number of milliseconds that evictions are postponed while a backlog of expired sessions
-/// is passed to the eviction policy. This is enough for a million sessions, which take about 1.2 s.
+/// is passed to the eviction policy. This is enough for 400,000 sessions.
 const BEHIND_MS_MAX: u64 = 2_000;
 
 /// Passes expired sessions from the lease table to the eviction policy, a limited number per turn

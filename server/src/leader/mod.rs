@@ -406,11 +406,8 @@ impl Leader {
             sometimes!("heartbeats waited for the leader's state machine");
             let mut applied = self.leases.applied();
             let caught_up = applied.wait_for(|applied| *applied >= index);
-            drop(
-                timeout(APPLY_WAIT_MAX.max(self.lease), caught_up)
-                    .await
-                    .map_err(|_| NotLeader::Busy)?,
-            );
+            let limit = APPLY_WAIT_MAX.max(self.lease);
+            drop(timeout(limit, caught_up).await.map_err(|_| NotLeader::Busy)?);
         }
         Ok(())
     }

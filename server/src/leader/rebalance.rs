@@ -70,11 +70,9 @@ async fn lead(leader: &Leader, term: u64) {
         drop(version);
         if !due.is_empty() {
             sometimes!("shards were rebalanced");
-            let (began, rebalance) = (
-                Instant::now(),
-                Rebalance { sets: due.iter().map(|it| it.name.clone()).collect() },
-            );
-            leader.submit_and_wait(term, &rebalance.into()).await;
+            let sets = due.iter().map(|it| it.name.clone()).collect();
+            let began = Instant::now();
+            leader.submit_and_wait(term, &Rebalance { sets }.into()).await;
             waiting.rest(due, Instant::now(), began.elapsed());
             // Check again in any case. If the command failed, the state has not changed, so nothing
             // else would wake this loop to retry.

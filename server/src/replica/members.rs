@@ -514,8 +514,8 @@ impl MemberChanges {
             }
             let (term, applied) = (self.replica.term(), self.replica.applied());
             tracing::info!(to = target, term, revision = applied, "transferring leadership");
-            let (Replica { raft, leader, .. }, limit) =
-                (&*self.replica, TAKES_OVER_WITHIN + self.voter_limits.lease);
+            let Replica { raft, leader, .. } = &*self.replica;
+            let limit = TAKES_OVER_WITHIN + self.voter_limits.lease;
             leader.transfers.hand_over(raft, self.candidacy.clone(), target, limit).await;
             let another =
                 leader_becomes(&self.replica.raft, |leader| leader.is_some_and(|id| id != own));
