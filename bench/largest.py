@@ -174,6 +174,8 @@ async def sessions(table: Table) -> None:
         await table.row("AcquireLock, LeaveQueue: behind 5,000 waiters", quietly(last))
         await table.row("ReleaseLock: to them", call("POST /v1/locks/l/release", {"fencing_token": held["fencing_token"]}))
         await table.row("BreakLock: of them", call("DELETE /v1/locks/l"))
+    async with waiting([("POST /v1/locks/l/acquire", {**waiter, "mode": "exclusive", "owner": str(it)}) for it in range(WATCHES)]):
+        await table.row("CloseSession: 5,000 exclusive waiters", call(f"DELETE /v1/sessions/{other}"))
 
     async def expire() -> None:
         await register("dead", OBJECTS, ttl="3s")

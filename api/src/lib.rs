@@ -34,6 +34,7 @@ pub use http::failure_log::AUDIT;
 pub use http::in_use::InUse;
 pub use http::options::{ApiOptions, Authentication, NodeLimits};
 pub use http::traffic::AccessIssue;
+pub use http::turns::Turns;
 pub use http::{token_expiry, traffic};
 pub use routes::routes;
 

@@ -66,6 +66,13 @@ pub struct LockRequest {
     pub is_repeated: bool,
 }
 
+impl LockRequest {
+    /// Returns whether the request waits, and may get the lock together with others.
+    pub fn waits_to_share(&self) -> bool {
+        self.mode == Mode::Shared && self.fencing_token.is_none()
+    }
+}
+
 /// The requests for one lock or election in queue order. Holders come before all waiters.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct LockQueue {
@@ -74,6 +81,7 @@ pub struct LockQueue {
     last_holder: Option<Revision>,
     /// Number of holders.
     holding: usize,
+    waiting_to_share: usize,
     /// The revision of the last change: a request joined, acquired the lock, changed its value or
     /// left.
     pub revision: Revision,
@@ -97,6 +105,11 @@ impl LockQueue {
     /// Returns the number of waiters.
     pub fn waiting(&self) -> usize {
         self.lock_requests.len() - self.holding
+    }
+
+    /// Returns the number of shared waiters.
+    pub fn waiting_to_share(&self) -> usize {
+        self.waiting_to_share
     }
 
     /// Returns the number of holders.
@@ -157,7 +170,9 @@ impl LockQueue {
     /// all holders stay in front of all waiters.
     pub(crate) fn insert(&mut self, lock_request: Arc<LockRequest>) {
         let (since, holds) = (lock_request.since, lock_request.fencing_token.is_some());
+        self.waiting_to_share += usize::from(lock_request.waits_to_share());
         let old = self.lock_requests.insert(since, lock_request);
+        self.waiting_to_share -= usize::from(old.as_ref().is_some_and(|old| old.waits_to_share()));
         match (old.is_some_and(|old| old.fencing_token.is_some()), holds) {
             (false, true) => {
                 self.holding += 1;
@@ -170,6 +185,7 @@ impl LockQueue {
 
     pub(crate) fn remove(&mut self, since: Revision) -> Option<Arc<LockRequest>> {
         let lock_request = self.lock_requests.remove(&since)?;
+        self.waiting_to_share -= usize::from(lock_request.waits_to_share());
         if lock_request.fencing_token.is_some() {
             self.holding -= 1;
             if self.last_holder == Some(since) {
@@ -208,6 +224,9 @@ impl LockQueue {
         let known = (positions.len(), positions.last().copied());
         if known != (self.holding, self.last_holder) {
             return Err(format!("{known:?} hold, not {:?}", (self.holding, self.last_holder)));
+        }
+        if self.waiters().filter(|it| it.waits_to_share()).count() != self.waiting_to_share {
+            return Err(format!("not {} wait to share the lock", self.waiting_to_share));
         }
         if self.lock_requests.iter().any(|(position, lock_request)| *position != lock_request.since)
         {

@@ -586,8 +586,11 @@ impl GuardedRegistry {
     /// Removes a waiter that an earlier request of the caller put into the queue of a lock, even if
     /// the caller's token was revoked since.
     pub async fn clean_up(&self, leave: LeaveQueue) -> Result<Outcome<QueueExit>, ApiError> {
-        let outcome = self.registry.propose(leave.into(), None).await?;
-        outcome.of::<LeaveQueue>().map_err(ApiError::unexpected)
+        let command = leave.into();
+        let seat = self.budget.write_seat(&*self.registry, &command).await?;
+        let outcome = self.registry.propose(command, None).await;
+        seat.leave(&outcome);
+        outcome?.of::<LeaveQueue>().map_err(ApiError::unexpected)
     }
 
     /// See [`crate::registry::Monitoring::cluster`].

@@ -15,4 +15,5 @@ pub mod query;
 pub(crate) mod retry_after;
 pub mod token_expiry;
 pub mod traffic;
+pub(crate) mod turns;
 pub(crate) mod weak_map;

@@ -15,7 +15,7 @@ use roster_api::registry::IfBusy;
 use roster_api::{ApiOptions, Authentication, ClientConnection, ConnectionKind, InUse, NodeLimits};
 use serde_json::{Value, json};
 use tokio::task::yield_now;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 use tower::ServiceExt;
 
 use crate::access::{digest, secured, text_of};
@@ -32,6 +32,15 @@ impl Server {
         let body = json!({"grants": grants, "quotas": quotas, "sha256": digest(&text)});
         self.as_admin(&format!("PUT /v1/tokens/{name}"), body).await;
         text
+    }
+
+    /// Sends a request over the connection with this mark.
+    async fn status_on(&self, in_use: &InUse, token: &str, line: &str) -> http::StatusCode {
+        let from = ClientConnection { address: [127, 0, 0, 1].into(), kind: ConnectionKind::Tls };
+        let mut request = request(token, line, Body::empty());
+        request.extensions_mut().insert(from);
+        request.extensions_mut().insert(in_use.clone());
+        self.service.clone().oneshot(request).await.expect("infallible").status()
     }
 
     async fn succeeds(&self, token: &str, line: &str, body: &str) -> Value {
@@ -440,13 +449,7 @@ async fn a_connection_counts_for_its_token_and_is_in_use_only_while_that_is_vali
     let server = secured();
     let a = server.team("a", json!({"connections": 1})).await;
     server.succeeds(&a, &format!("PUT {INSTANCE}"), "{}").await;
-    let status = async |in_use: &InUse, line: &str| {
-        let from = ClientConnection { address: [127, 0, 0, 1].into(), kind: ConnectionKind::Tls };
-        let mut request = request(&a, line, Body::empty());
-        request.extensions_mut().insert(from);
-        request.extensions_mut().insert(in_use.clone());
-        server.service.clone().oneshot(request).await.expect("infallible").status()
-    };
+    let status = async |in_use: &InUse, line: &str| server.status_on(in_use, &a, line).await;
     let (first, second, read) = (InUse::default(), InUse::default(), format!("GET {INSTANCE}"));
     assert_eq!(status(&first, &read).await, 200);
     assert_eq!(status(&first, &read).await, 200);
@@ -455,6 +458,22 @@ async fn a_connection_counts_for_its_token_and_is_in_use_only_while_that_is_vali
     assert_eq!((first.is_set(), second.is_set()), (true, false));
     server.as_admin("DELETE /v1/tokens/a", Value::Null).await;
     assert!(!first.is_set());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_flood_ends_the_turn_of_its_own_token_only() {
+    let server = secured();
+    let (a, b) = (server.team("a", json!({})).await, server.team("b", json!({})).await);
+    let of_port = Arc::default();
+    let [flood, own, other, new] = [(); 4].map(|()| InUse::new(Arc::clone(&of_port)));
+    for (in_use, token) in [(&flood, &a), (&own, &a), (&other, &b)] {
+        server.status_on(in_use, token, "GET /v1/apps").await;
+    }
+    (0..100).for_each(|_| flood.count_request());
+    let is_served = |it: &InUse| it.in_turns(std::future::ready(())).now_or_never().is_some();
+    assert_eq!([&own, &other, &new].map(is_served), [false, true, true]);
+    own.in_turns(std::future::ready(())).await;
+    assert!(is_served(&flood));
 }
 
 #[tokio::test(start_paused = true)]
@@ -499,10 +518,18 @@ async fn large_writes_get_a_quarter_of_the_time_and_hold_up_no_other_write() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_token_has_only_so_many_records_on_their_way_and_a_deregistration_waits_for_its_turn() {
+async fn a_token_has_only_so_many_records_on_their_way_and_what_it_gives_up_waits_for_its_turn() {
     let server = secured();
     let (a, b) = (server.team("a", json!({})).await, server.team("b", json!({})).await);
     server.succeeds(&a, &format!("PUT {INSTANCE}"), "{}").await;
+    let session = server.succeeds(&a, "POST /v1/sessions", "{}").await["session"].take();
+    let acquire = async |owner: &str| {
+        let body = json!({"session": session, "owner": owner, "wait": "1m"}).to_string();
+        server.succeeds(&a, "POST /v1/locks/a-lock/acquire", &body).await
+    };
+    acquire("holder").await;
+    let mut waiter = acquire("waiter").boxed_local();
+    assert!(is_waiting(&mut waiter).await);
     let item = |id: u32| json!({"op": "register", "app": "a-many", "id": id.to_string()});
     let batch = json!({"items": Vec::from_iter((0..512).map(item))}).to_string();
     let mut on_their_way = Vec::new();
@@ -512,12 +539,18 @@ async fn a_token_has_only_so_many_records_on_their_way_and_a_deregistration_wait
         assert!(is_waiting(&mut write).await);
         on_their_way.push(write);
     }
+    drop(waiter);
+    sleep(Duration::from_secs(10)).await;
     let line = format!("DELETE {INSTANCE}");
     let mut own = server.succeeds(&a, &line, "").boxed_local();
     assert!(is_waiting(&mut own).await);
     let mut other = server.succeeds(&b, "PUT /v1/apps/b-pay/instances/one", "{}").boxed_local();
     assert!(!is_waiting(&mut other).await);
+    let waiting = async || server.succeeds(&a, "GET /v1/locks/a-lock", "").await["waiting"].take();
+    assert_eq!(waiting().await, 1);
     join_all(on_their_way.into_iter().chain([own])).await;
+    yield_now().await;
+    assert_eq!(waiting().await, 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -625,7 +658,10 @@ async fn the_history_names_who_made_a_shard_set_although_its_client_left() {
     server.succeeds(&a, &format!("PUT {INSTANCE}"), "{}").await;
     server.registry.answers_slowly.store(true, Ordering::Relaxed);
     let set = r#"{"apps":["a-pay"],"workers":"a-pay"}"#;
-    assert!(server.call_as(&a, "PUT /v1/shard-sets/a-set", set).now_or_never().is_none());
+    let mut write = server.call_as(&a, "PUT /v1/shard-sets/a-set", set).boxed_local();
+    // It yields once after its estimate, and once before its answer.
+    assert!((0..2).all(|_| (&mut write).now_or_never().is_none()));
+    drop(write);
     let events = server.as_admin("GET /v1/events?kind=audit", Value::Null).await.json();
     let [id, detail, by] = ["id", "detail", "by"].map(|field| &events["events"][0][field]);
     assert_eq!(json!([id, detail, by]), json!(["a-set", "set this shard set", "a"]));

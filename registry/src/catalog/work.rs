@@ -4,14 +4,15 @@
 use super::{Catalog, Instance, Session, Timer};
 use crate::command::{BatchItem, ClearOverride, Command, PutOverride, Register};
 use crate::limits::{LARGE_WORK, TTL_MS_PERSISTENT};
-use crate::lock::Mode;
+use crate::lock::{LockOwner, LockRequest};
 use crate::names::{InstanceKey, LockKey, SessionId, ShardSetName};
 
 /// What takes as long as the change of one record: bytes that are stored, bytes of a ring that are
-/// copied, and slots of a ring that change their worker.
+/// copied, slots of a ring that change their worker, and holders of a lock that are searched.
 const BYTES_PER_RECORD: usize = 2 * 1024;
 const RING_BYTES_PER_RECORD: usize = 4 * 1024;
 const SLOTS_PER_RECORD: usize = 32;
+const HOLDERS_PER_RECORD: usize = 64;
 
 impl Catalog {
     /// Returns the most records that a command may change in this state. Counts only until that is
@@ -40,12 +41,14 @@ impl Catalog {
             Command::OpenSession(c) => 1 + self.work_of_renewal(c.resumes),
             Command::CloseSession(c) => self.work_of_session(c.session),
             Command::AcquireLock(c) => {
-                let may_leave = !c.waits && self.lock_request_of(&c.by, &c.lock).is_some();
-                let own = if may_leave { self.work_of_release(&c.lock) } else { 1 };
+                let own = if c.waits { 1 } else { self.work_of_leaving(&c.by, &c.lock) };
                 own + self.work_of_renewal(Some(c.by.session))
             }
-            Command::LeaveQueue(c) => self.work_of_release(&c.lock),
-            Command::ReleaseLock(c) => self.work_of_release(&c.lock),
+            Command::LeaveQueue(c) => self.work_of_leaving(&c.by, &c.lock),
+            Command::ReleaseLock(c) => self.lock(&c.lock).map_or(1, |queue| {
+                let searched = if c.by.is_none() { queue.holding() } else { 0 };
+                1 + searched / HOLDERS_PER_RECORD + queue.waiting_to_share()
+            }),
             Command::Release(c) => c.shards.len() + self.work_in_set(&c.set),
             Command::PutDocument(c) => 1 + c.value.len() / BYTES_PER_RECORD,
             Command::DeleteDocument(_) => 1,
@@ -121,14 +124,18 @@ impl Catalog {
 
     fn work_of_session(&self, session: SessionId) -> usize {
         let instances = self.instances_of_session(session).map(|key| self.work_of_end(&key));
-        let locks = self.lock_requests_of(session).map(|(lock, _)| self.work_of_release(lock));
+        let locks = self.lock_requests_of(session).map(|(lock, it)| self.work_of_exit(lock, it));
         1 + sum(instances.chain(locks))
     }
 
-    /// Shared waiters may get a lock together.
-    fn work_of_release(&self, lock: &LockKey) -> usize {
-        let waiters = self.lock(lock).into_iter().flat_map(|queue| queue.waiters());
-        1 + waiters.take(LARGE_WORK).filter(|waiter| waiter.mode == Mode::Shared).count()
+    fn work_of_leaving(&self, by: &LockOwner, lock: &LockKey) -> usize {
+        self.lock_request_of(by, lock).map_or(1, |it| self.work_of_exit(lock, it))
+    }
+
+    /// Shared waiters may get a lock together, unless it is one of them that leaves.
+    fn work_of_exit(&self, lock: &LockKey, leaving: &LockRequest) -> usize {
+        let queue = self.lock(lock).filter(|_| !leaving.waits_to_share());
+        1 + queue.map_or(0, |queue| queue.waiting_to_share())
     }
 }
 

@@ -41,7 +41,7 @@ pub struct BatchLimits {
     /// The longest time from one batch to the next in which requests gather. The first one after a
     /// pause does not wait.
     pub gather: Duration,
-    /// Maximum number of requests that wait or are being processed; more are refused.
+    /// Maximum number of callers that wait for an answer; more are refused.
     pub waiting_max: usize,
 }
 
@@ -65,13 +65,9 @@ struct QueuedRequest<Q, A> {
     bytes: usize,
     deadline: Instant,
     caller: oneshot::Sender<Result<A, BatchError>>,
-    /// Counts the request towards the limits of waiting requests until it is answered.
-    room: Permits,
+    /// Counts the request's size for as long as it is in memory.
+    room: OwnedSemaphorePermit,
 }
-
-/// Permits that a request holds until it is answered: one towards the limit on the number of
-/// requests, and one towards the limit on their total size.
-type Permits = (OwnedSemaphorePermit, OwnedSemaphorePermit);
 
 /// Reason that a request got no answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -147,9 +143,9 @@ impl<Q: Send + 'static, A: Send + 'static> Batcher<Q, A> {
         let weight = u32::try_from(bytes).map_err(|_| BatchError::Full)?;
         let full = |_| BatchError::Full;
         sometimes!(self.slots.available_permits() == 0, "the queue for the leader was full");
-        let slot = self.slots.clone().try_acquire_owned().map_err(full)?;
+        // A caller that gives up frees its slot at once, as it frees its share of its token's limits.
+        let _slot = self.slots.clone().try_acquire_owned().map_err(full)?;
         let room = self.room.clone().try_acquire_many_owned(weight).map_err(full)?;
-        let room = (slot, room);
         let (caller, answer) = oneshot::channel();
         self.queue
             .send(QueuedRequest { request, bytes, deadline, caller, room })
@@ -183,8 +179,10 @@ fn fill<Q, A>(
     while bytes < bytes_max
         && let Ok(next) = waiting.try_recv()
     {
-        bytes += next.bytes;
-        batch.push(next);
+        if !next.caller.is_closed() {
+            bytes += next.bytes;
+            batch.push(next);
+        }
     }
 }
 
@@ -341,6 +339,19 @@ mod tests {
         assert_eq!(first.await.expect("ran"), Ok(2));
         assert_eq!(second.await.expect("ran"), Ok(4));
         assert_eq!(doubling.batcher.ask(3, 0, soon()).await, Ok(6), "there is room again");
+    }
+
+    #[tokio::test]
+    async fn callers_that_have_given_up_keep_nobody_out_of_the_queue() {
+        let mut doubling = Doubling::start(BatchLimits { waiting_max: 2, ..ONE_IN_FLIGHT });
+        let _first = doubling.ask(1, soon());
+        assert_eq!(doubling.begins.recv().await, Some(1));
+        for _ in 0..10 {
+            assert_eq!(doubling.batcher.ask(2, 0, soon()).now_or_never(), None);
+        }
+        let last = doubling.ask(3, soon());
+        doubling.go.add_permits(2);
+        assert_eq!(last.await.expect("ran"), Ok(6));
     }
 
     #[tokio::test(start_paused = true)]

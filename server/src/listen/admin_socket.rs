@@ -10,7 +10,7 @@ use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::os::unix::net::{UnixListener as StdListener, UnixStream as StdStream};
 use std::path::{Path, PathBuf};
 
-use roster_api::{ClientConnection, ConnectionKind};
+use roster_api::{ClientConnection, ConnectionKind, InUse};
 use rustix::process::geteuid;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::runtime::Handle;
@@ -69,7 +69,16 @@ impl AdminSocket {
                         let connection =
                             ClientConnection { address, kind: ConnectionKind::AdminSocket };
                         let caller = Caller { connection, is_peer: false };
-                        serve_http(stream, false, caller, &handler, &stop, stop.clone()).await;
+                        serve_http(
+                            stream,
+                            false,
+                            caller,
+                            InUse::default(),
+                            &handler,
+                            &stop,
+                            stop.clone(),
+                        )
+                        .await;
                     });
                 }
                 Ok(_) => tracing::warn!(

@@ -22,7 +22,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use parking_lot::Mutex;
 use roster_api::log_limiter::LogLimiter;
-use roster_api::{ClientConnection, ConnectionKind, InUse};
+use roster_api::{ClientConnection, ConnectionKind, InUse, Turns};
 use roster_compat::ApiService;
 use roster_probes::sometimes;
 use roster_world::{Listener, Socket, wall_ms};
@@ -192,7 +192,8 @@ pub async fn serve(
         }
     };
     let (connections, opening) = (limit.open.clone(), limit.opening.clone());
-    let port = Arc::new(Port { handler, callers, encryption, opening, stop: stop.clone() });
+    let turns = Default::default();
+    let port = Arc::new(Port { handler, callers, encryption, opening, turns, stop: stop.clone() });
     let refused = TaskTracker::new();
     let warnings = LogLimiter::default();
     loop {
@@ -246,6 +247,9 @@ struct Port<H> {
     callers: Callers,
     encryption: Encryption,
     opening: Arc<Opening>,
+    /// The turns of the clients that have shown no token, for HTTP/1 and for HTTP/2. One connection of
+    /// the latter can take a whole turn, so it would be long until a new one of the former had its own.
+    turns: [Arc<Turns>; 2],
     stop: CancellationToken,
 }
 
@@ -416,7 +420,9 @@ async fn serve_protocol(
         }
     } else {
         let http2 = protocol == Protocol::Http2;
-        serve_http(stream, http2, caller, &port.handler, &port.stop, closed).await;
+        let turns = (!caller.is_peer).then(|| port.turns[usize::from(http2)].clone());
+        let in_use = InUse::new(turns.unwrap_or_default());
+        serve_http(stream, http2, caller, in_use, &port.handler, &port.stop, closed).await;
     }
 }
 
@@ -471,6 +477,7 @@ pub async fn serve_http(
     stream: impl AsyncRead + AsyncWrite + Send + 'static,
     http2: bool,
     caller: Caller,
+    in_use: InUse,
     handler: &impl HttpService,
     stop: &CancellationToken,
     closed: CancellationToken,
@@ -479,12 +486,12 @@ pub async fn serve_http(
     stream.set_write_timeout(Some(STALLED));
     let stream = Box::pin(stream);
     let Caller { connection, is_peer } = caller;
-    let in_use = InUse::default();
     let (handler, mark) = (RefCell::new(handler.clone()), in_use.clone());
     let call = move |mut request: Request| {
         if is_peer && request.headers().contains_key(FROM) {
             mark.set();
         }
+        mark.count_request();
         request.extensions_mut().insert(connection);
         request.extensions_mut().insert(mark.clone());
         handler.borrow_mut().call(request)
@@ -513,10 +520,24 @@ pub async fn serve_http(
         // connection.
         let service = service_fn(move |request: Request<Incoming>| call(request.map(Body::new)));
         let mut served = Box::pin(builder.serve_connection(TokioIo::new(stream), service));
-        run_connection(served.as_mut(), http2::Connection::graceful_shutdown, unused, stop).await;
+        run_connection(
+            served.as_mut(),
+            http2::Connection::graceful_shutdown,
+            &in_use,
+            unused,
+            stop,
+        )
+        .await;
     } else {
         let served = pin!(Http1::new(stream, (!is_peer).then_some(HEAD_TIMEOUT), call));
-        run_connection(served, |served| served.get_mut().graceful_shutdown(), unused, stop).await;
+        run_connection(
+            served,
+            |served| served.get_mut().graceful_shutdown(),
+            &in_use,
+            unused,
+            stop,
+        )
+        .await;
     }
 }
 
@@ -551,6 +572,7 @@ enum Closing {
 async fn run_connection<C: Future<Output = hyper::Result<()>>>(
     mut served: Pin<&mut C>,
     graceful_shutdown: fn(Pin<&mut C>),
+    in_use: &InUse,
     unused: Pin<&mut impl Future<Output = Closing>>,
     stop: &CancellationToken,
 ) {
@@ -559,7 +581,7 @@ async fn run_connection<C: Future<Output = hyper::Result<()>>>(
     // cancellation tokens.
     let mut interrupted = FuturesUnordered::from_iter([stop.run_until_cancelled(unused)]);
     let ended = tokio::select! {
-        ended = &mut served => ended,
+        ended = in_use.in_turns(&mut served) => ended,
         Some(closing) = interrupted.next() => {
             graceful_shutdown(served.as_mut());
             match closing {
@@ -601,6 +623,36 @@ mod tests {
         String::from_utf8_lossy(&begin[..length]).into_owned()
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn other_tasks_do_not_wait_for_all_requests_of_a_flood() {
+        let (begun, turns) = (Arc::new(AtomicU64::new(0)), Arc::<Turns>::default());
+        let count = begun.clone();
+        let routes =
+            Router::new().fallback(async move || _ = count.fetch_add(1, Ordering::Relaxed));
+        let (address, kind) = ([127, 0, 0, 1].into(), ConnectionKind::Plaintext);
+        let caller = Caller { connection: ClientConnection { address, kind }, is_peer: false };
+        let (mut clients, mut servers) = (Vec::new(), Vec::new());
+        for _ in 0..1_000 {
+            let (mut client, server) = tokio::io::duplex(1_024);
+            client.write_all(ASK).await.expect("it is sent");
+            clients.push(client);
+            servers.push(server);
+        }
+        for server in servers {
+            let (routes, in_use) = (routes.clone(), InUse::new(turns.clone()));
+            tokio::spawn(async move {
+                let stop = CancellationToken::new();
+                serve_http(server, false, caller, in_use, &routes, &stop, stop.clone()).await;
+            });
+        }
+        let other = begun.clone();
+        let other = tokio::spawn(async move { other.load(Ordering::Relaxed) });
+        assert!((1..100).contains(&other.await.expect("it ran")));
+        for mut client in clients {
+            assert_eq!(client.read_u8().await.expect("an answer"), b'H');
+        }
+    }
+
     #[apply(simulated)]
     async fn a_connection_beyond_the_limit_is_refused_until_another_one_ends() {
         let any_port = ([127, 0, 0, 1], 0).into();
@@ -630,7 +682,8 @@ mod tests {
             ClientConnection { address: [127, 0, 0, 1].into(), kind: ConnectionKind::Tls };
         let (caller, stop) = (Caller { connection, is_peer: true }, CancellationToken::new());
         let routes = Router::new();
-        let served = serve_http(server, false, caller, &routes, &stop, stop.clone());
+        let served =
+            serve_http(server, false, caller, InUse::default(), &routes, &stop, stop.clone());
         let stranger = async {
             while client.write_all(ASK).await.is_ok() {
                 sleep(Duration::from_secs(1)).await;

@@ -6,10 +6,11 @@
 //! as many seats as it may change records. All other writes wait for a large one, so a token also has only
 //! its share of the time for applying those.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use roster_registry::command::{Command, Outcome};
-use roster_registry::limits::LARGE_WORK;
+use roster_registry::limits::{LARGE_WORK, SMALL_WORK_MAX};
 use roster_registry::names::{Revision, TokenName};
 use roster_registry::quota::Quota;
 use tokio::sync::{MappedMutexGuard, Mutex, MutexGuard, Semaphore, SemaphorePermit};
@@ -18,6 +19,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::Budget;
 use crate::error::ApiError;
+use crate::http::turns::Turns;
 use crate::registry::{Consistency, IfBusy, Registry, Unavailable};
 
 /// Permits of each semaphore. A task takes as many of them as leave room for the token's number of
@@ -63,6 +65,7 @@ pub(super) struct Allowance {
     /// The seats for writes that are not large, and the one for those that are.
     records: Semaphore,
     writes: Mutex<Option<Writes>>,
+    turns: Arc<Turns>,
 }
 
 /// A token's large writes, through all nodes.
@@ -91,6 +94,7 @@ impl Default for Allowance {
             seats: [(); 5].map(|()| Semaphore::new(PERMITS as usize)),
             records: Semaphore::new(LARGE_WORK),
             writes: Mutex::default(),
+            turns: Arc::default(),
         }
     }
 }
@@ -114,6 +118,11 @@ impl Budget {
         }
     }
 
+    /// Returns the turns of the token's connections; `None` if the caller has no token.
+    pub(crate) fn turns(&self) -> Option<&Arc<Turns>> {
+        self.token_name().map(|_| &self.allowance().turns)
+    }
+
     /// Returns the percentage of the node's seats for searches that the token has now.
     pub fn used_work_percent(&self) -> u64 {
         let free = self.allowance().seats[Work::Search as usize].available_permits() as u32;
@@ -132,7 +141,7 @@ impl Budget {
         let Some((token, percent)) = self.token_name().zip(self.percent()) else {
             return Ok(WriteSeat::Records { _permit: None });
         };
-        let work = registry.newest().catalog.work_of(command);
+        let work = self.estimate(registry, command).await;
         let seat = async {
             if work < LARGE_WORK {
                 let seats = self.allowance().records.acquire_many(work as u32);
@@ -144,6 +153,16 @@ impl Budget {
             Deregister(_) | CloseSession(_) | LeaveQueue(_) | ReleaseLock(_) => Ok(seat.await),
             _ => self.in_time(seat).await,
         }
+    }
+
+    /// Much work also takes long to estimate, so that counts as a [`Work::Step`].
+    async fn estimate(&self, registry: &dyn Registry, command: &Command) -> usize {
+        let _seat = self.seat(Work::Step).await;
+        let work = registry.newest().catalog.work_of(command);
+        if work > SMALL_WORK_MAX {
+            yield_now().await;
+        }
+        work
     }
 
     async fn large_seat(
