@@ -50,6 +50,8 @@ type Config struct {
 	Token string
 	// App is the app that this process belongs to. The apps that it follows show it as a subscriber.
 	App string
+	// Zone is that of this process, to which [Instances.Choose] keeps if an app's policy says so.
+	Zone string
 	// RetryTimeout is the time for which a call is retried before it fails; 5 s by default.
 	RetryTimeout time.Duration
 	// Logger gets the failures of work in the background; [slog.Default] by default.
@@ -57,13 +59,15 @@ type Config struct {
 }
 
 // ConfigFromEnv returns the settings in ROSTER_ENDPOINT, ROSTER_CA_FILE, ROSTER_TOKEN_FILE and
-// ROSTER_TOKEN, as the command line reads them. The default endpoints are those of `roster dev`.
+// ROSTER_TOKEN, as the command line reads them, and in ROSTER_ZONE. The default endpoints are those of
+// `roster dev`.
 func ConfigFromEnv() Config {
 	return Config{
 		Endpoints: cmp.Or(os.Getenv("ROSTER_ENDPOINT"), "127.0.0.1:7401,127.0.0.1:7402,127.0.0.1:7403"),
 		CAFile:    os.Getenv("ROSTER_CA_FILE"),
 		TokenFile: os.Getenv("ROSTER_TOKEN_FILE"),
 		Token:     os.Getenv("ROSTER_TOKEN"),
+		Zone:      os.Getenv("ROSTER_ZONE"),
 	}
 }
 

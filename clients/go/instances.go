@@ -50,8 +50,28 @@ type Instances struct {
 // A list never changes. Its channel is closed when there is a newer one.
 type list struct {
 	members []member // By id.
-	warmUp  time.Duration
+	policy
 	changed chan struct{}
+}
+
+// policy is the part of an app's policy that is about its callers.
+type policy struct {
+	WarmUp       span `json:"warm_up"`
+	OwnZoneFirst int  `json:"own_zone_first"`
+}
+
+// staysIn reports whether enough of the accepted members are up in a zone for its callers to use no other.
+func (l *list) staysIn(zone string, accept func(Instance) bool) bool {
+	if zone == "" || l.OwnZoneFirst == 0 {
+		return false
+	}
+	up := 0
+	for at := range l.members {
+		if m := &l.members[at]; m.Zone == zone && m.State == "up" && accept(m.Instance) {
+			up++
+		}
+	}
+	return up >= l.OwnZoneFirst
 }
 
 type member struct {
@@ -119,9 +139,10 @@ func (i *Instances) Borrow() (instances []Instance, changed <-chan struct{}, don
 	})
 }
 
-// Choose picks an instance at random by its weight, which rises during the app's warm-up. It makes no
-// request and takes no lock. Call done when the call to the instance has ended: a drain of the instance
-// waits for that, for up to 5 s. ok is false if there is no instance.
+// Choose picks an instance at random by its weight, which rises during the app's warm-up, and in
+// [Config.Zone] if the app's policy says so. It makes no request and takes no lock. Call done when the call
+// to the instance has ended: a drain of the instance waits for that, for up to 5 s. ok is false if there is
+// no instance.
 func (i *Instances) Choose() (instance Instance, done func(), ok bool) {
 	return i.ChooseFunc(func(Instance) bool { return true })
 }
@@ -131,14 +152,16 @@ func (i *Instances) ChooseFunc(accept func(Instance) bool) (instance Instance, d
 	for {
 		var chosen *member
 		list, now, sum := i.list.Load(), time.Now(), 0.0
+		zone, warmUp := i.client.config.Zone, time.Duration(list.WarmUp)
+		stays := list.staysIn(zone, accept)
 		for at := range list.members {
 			member := &list.members[at]
-			if !accept(member.Instance) {
+			if stays && member.Zone != zone || !accept(member.Instance) {
 				continue
 			}
 			weight := float64(member.Weight)
-			if age := now.Sub(member.since); age < list.warmUp && list.warmUp > 0 {
-				weight *= max(cold, float64(age)/float64(list.warmUp))
+			if age := now.Sub(member.since); age < warmUp && warmUp > 0 {
+				weight *= max(cold, float64(age)/float64(warmUp))
 			}
 			if sum += weight; rand.Float64()*sum < weight {
 				chosen = member
@@ -251,7 +274,7 @@ type event struct {
 	More            bool
 	Value           struct {
 		record
-		WarmUp span `json:"warm_up"`
+		policy
 	}
 }
 
@@ -303,11 +326,11 @@ func (i *Instances) publish(events []event, isInitial bool) {
 	}
 	next, members := &list{changed: make(chan struct{})}, map[string]member{}
 	if !isInitial {
-		next.warmUp, members = before.warmUp, maps.Clone(known)
+		next.policy, members = before.policy, maps.Clone(known)
 	}
 	for _, e := range events {
 		if e.Kind == "app" {
-			next.warmUp = time.Duration(e.Value.WarmUp)
+			next.policy = e.Value.policy
 			continue
 		}
 		if e.Event != "put" || e.Value.State != "up" && e.Value.State != "suspect" {

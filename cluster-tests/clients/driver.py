@@ -1,7 +1,8 @@
 """Lets the conformance suite drive the Python client. Each language has such a program.
 
-A driver takes its settings from ROSTER_ENDPOINT, ROSTER_CA_FILE and ROSTER_TOKEN_FILE, and belongs to the app `driver`.
-It reads commands, one per line, and answers each with one line: as below, `ok`, or `error CODE TEXT`. Each TTL is 5 s.
+A driver takes its settings from ROSTER_ENDPOINT, ROSTER_CA_FILE, ROSTER_TOKEN_FILE and ROSTER_ZONE, and belongs to the
+app `driver`. It reads commands, one per line, and answers each with one line: as below, `ok`, or `error CODE TEXT`.
+Each TTL is 5 s.
 
     register APP ID PORT        begins a registration with heartbeats
     register-if-absent APP ID PORT
@@ -42,7 +43,7 @@ TTL = 5
 class Driver:
     def __init__(self):
         settings = {"ca_file": os.environ.get("ROSTER_CA_FILE"), "token_file": os.environ.get("ROSTER_TOKEN_FILE")}
-        self.client = Client(os.environ["ROSTER_ENDPOINT"], app="driver", **settings)
+        self.client = Client(os.environ["ROSTER_ENDPOINT"], app="driver", zone=os.environ.get("ROSTER_ZONE", ""), **settings)
         self.call = contextlib.ExitStack()
 
     def register(self, app, instance, port, if_absent=False):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import json
 import secrets
 import socket
 import time
@@ -105,6 +106,22 @@ def test_instances_are_chosen_by_weight_and_warm_up(language: str, cluster: Clus
     share, warmth = shares()["new"], max((time.monotonic() - began) / WARM_UP, 0.1)
     assert share < warmth / (1 + warmth) + 0.08
     wait_until("it has its whole weight", lambda: shares()["new"] == pytest.approx(0.5, abs=0.03))
+
+
+def test_a_caller_keeps_to_its_zone_as_the_vectors_say(language: str, cluster: Cluster, programs: Programs) -> None:
+    cases = json.loads((Path(__file__).parents[2] / "registry/tests/vectors/zones.json").read_text())
+    callers = {zone: programs.driver(language, endpoints(cluster), ROSTER_ZONE=zone) for zone in {case["zone"] for case in cases}}
+    cluster.call("PUT", "/v1/cluster/evictions", {"scope": "all", "mode": "suspend", "expires": "1h"})
+    for number, case in enumerate(cases):
+        cluster.call("PUT", f"/v1/apps/{number}", {"own_zone_first": case["own_zone_first"]})
+        for name, zone, state in case["instances"]:
+            more = {"up": {}, "suspect": {"ttl": "1s"}}.get(state, {"health": {"status": state}})
+            cluster.register(str(number), name, zone=zone, **more)
+    for number, case in enumerate(cases):
+        states = [state for _, _, state in case["instances"]]
+        wait_until("the states are reached", lambda: [it["state"] for it in cluster.get(f"/v1/apps/{number}/instances")["instances"]] == states)
+        caller = callers[case["zone"]].do(f"follow {number}")
+        assert {caller.ask("choose") for _ in range(100)} == set(case["used"] or [""]), case["name"]
 
 
 def test_the_leader_is_killed(language: str, cluster: Cluster, programs: Programs) -> None:

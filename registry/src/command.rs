@@ -271,6 +271,12 @@ pub struct AppPolicy {
     /// Milliseconds that a drain gives subscribers which cannot acknowledge to act on it.
     #[serde(default)]
     pub settle_ms: Option<u64>,
+    /// Callers use only their own zone while at least this many instances are up there.
+    #[serde(default)]
+    pub own_zone_first: Option<u16>,
+    /// Agents turn to other datacentres while none of the app's instances is up.
+    #[serde(default)]
+    pub failover: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

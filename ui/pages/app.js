@@ -200,6 +200,8 @@ function figures(app) {
     app.self_preservation === null ? null : figure('Self-preservation', app.self_preservation ? 'on' : 'off'),
     app.warm_up ? figure('Warm-up', app.warm_up) : null,
     app.settle ? figure('Settling time', app.settle) : null,
+    app.own_zone_first ? figure('Own zone first', `from ${number(app.own_zone_first)} up`) : null,
+    app.failover ? figure('Failover', 'to other datacentres') : null,
     figure('More', [
       link(`#/events?app=${encodeURIComponent(app.app)}`, 'Events'), ' ',
       link(route('subscribers', app.app), 'Subscribers'), ' ',

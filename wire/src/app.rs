@@ -49,9 +49,17 @@ pub struct PolicyBody {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub warm_up: Option<Millis>,
     /// Time that a drain gives subscribers which cannot acknowledge to act on it; at most 10m. If left
-    /// out, 4s for clients of Consul, 1s for long polls, and none for others.
+    /// out, 4s for clients of Consul, 1s for long polls, 250ms for xDS, and none for others.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub settle: Option<Millis>,
+    /// Callers use only their own zone while at least this many instances are up there, and otherwise
+    /// all zones. If left out or 0, zones do not count.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<u16>, maximum = 65535))]
+    pub own_zone_first: Option<Integer<u16>>,
+    /// Whether agents turn to their other datacentres, in DNS and xDS, while no instance is up here.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub failover: Option<bool>,
 }
 
 /// An app with its policy and the number of its instances.
@@ -80,6 +88,12 @@ pub struct AppView {
     /// Absent if each protocol's own settling time applies.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub settle: Option<Millis>,
+    /// Absent if zones do not count.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub own_zone_first: Option<u16>,
+    /// Absent if false.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub failover: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub counts: Option<CountsView>,
     #[cfg_attr(feature = "openapi", schema(value_type = u64))]
@@ -105,6 +119,8 @@ impl AppView {
             self_preservation: policy.self_preservation,
             warm_up: policy.warm_up_ms.map(Millis),
             settle: policy.settle_ms.map(Millis),
+            own_zone_first: policy.own_zone_first,
+            failover: policy.failover,
             counts: counts.map(CountsView::from),
             revision,
         }

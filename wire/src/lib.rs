@@ -37,3 +37,4 @@ pub mod shard;
 pub mod shard_set;
 pub mod subscriber;
 pub mod token;
+pub mod zones;

@@ -18,6 +18,8 @@ pub(crate) fn policy(body: PolicyBody) -> Result<AppPolicy, Invalid> {
         self_preservation: body.self_preservation,
         warm_up_ms: body.warm_up.map(|ms| ms.0),
         settle_ms: body.settle.map(|ms| ms.0),
+        own_zone_first: body.own_zone_first.map(|count| count.0).filter(|count| *count > 0),
+        failover: body.failover.unwrap_or_default(),
     };
     if policy.settle_ms > Some(SETTLE_MS_MAX) {
         return Err(Invalid::new("settle", "must not be over 10m"));

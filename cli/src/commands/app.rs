@@ -115,9 +115,16 @@ struct Put {
     #[arg(long, value_name = "DURATION")]
     warm_up: Option<Span>,
     /// Time that a drain gives subscribers which cannot acknowledge to act on it [default: 4s for
-    /// clients of Consul, 1s for long polls]
+    /// clients of Consul, 1s for long polls, 250ms for xDS]
     #[arg(long, value_name = "DURATION")]
     settle: Option<Span>,
+    /// Callers use only their own zone while at least this many instances are up there [default: zones
+    /// do not count]
+    #[arg(long, value_name = "COUNT")]
+    own_zone_first: Option<u16>,
+    /// While no instance is up, let DNS and xDS turn to the other datacentres that an agent has
+    #[arg(long)]
+    failover: bool,
     /// Fail if the app exists already
     #[arg(long, conflicts_with = "if_revision")]
     create_only: bool,
@@ -228,7 +235,7 @@ impl App {
     }
 }
 
-const COLUMNS: [&str; 19] = [
+const COLUMNS: [&str; 21] = [
     "APP",
     ">INSTANCES",
     ">UP",
@@ -247,6 +254,8 @@ const COLUMNS: [&str; 19] = [
     "+SELF-PRESERVATION",
     "+WARM-UP",
     "+SETTLE",
+    "+>OWN ZONE FIRST",
+    "+FAILOVER",
     "+>REVISION",
 ];
 
@@ -309,6 +318,8 @@ fn row(table: &mut Table, app: &AppView) {
         &or_dash(app.self_preservation),
         &or_dash(app.warm_up),
         &or_dash(app.settle),
+        &or_dash(app.own_zone_first),
+        &app.failover,
         &app.revision,
     ]);
 }
@@ -365,6 +376,8 @@ impl Put {
             self_preservation: self.self_preservation,
             warm_up: millis(self.warm_up),
             settle: millis(self.settle),
+            own_zone_first: self.own_zone_first.map(Integer),
+            failover: Some(self.failover),
         };
         let call = Call::put(app_path(&self.app, &[])?).json(&policy)?;
         let call = conditional(call, self.create_only, self.if_revision);

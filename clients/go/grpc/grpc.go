@@ -2,8 +2,8 @@
 //
 //	conn, err := rostergrpc.NewClient(client, "roster:///pay", credentials)
 //
-// Calls are balanced by [roster.Instances.Choose]. So weights and warm-up apply, and the drain of an
-// instance waits for the calls that are on their way to it.
+// Calls are balanced by [roster.Instances.Choose]. So weights, warm-up and zones apply, and the drain of
+// an instance waits for the calls that are on their way to it.
 //
 // A service config of the caller applies as it does with dns:///, and so does its balancer, by default
 // pick_first. It gets the one of this package with "loadBalancingPolicy": "roster". With any other, a

@@ -9,6 +9,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use roster_wire::app::AppView;
 use roster_wire::subscriber::LEASE;
+use roster_wire::zones::stays_in;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -62,6 +63,9 @@ struct Member {
 struct List {
     members: BTreeMap<String, Arc<Member>>,
     warm_up: Duration,
+    own_zone_first: Option<u16>,
+    /// Whether only the members in the zone of this process are chosen.
+    stays_in_zone: bool,
 }
 
 impl Client {
@@ -95,8 +99,9 @@ impl InstanceCache {
         self.list.load().members.values().map(|member| member.instance.clone()).collect()
     }
 
-    /// Chooses an instance at random by its weight, which rises during the app's `warm_up`. Makes no
-    /// request and takes no lock. Returns `None` if there is no instance.
+    /// Chooses an instance at random by its weight, which rises during the app's `warm_up`, and in
+    /// the own zone by its `own_zone_first`. Makes no request and takes no lock. Returns `None` if there is
+    /// no instance.
     pub fn choose(&self) -> Option<Chosen> {
         let (list, now) = (self.list.load(), Instant::now());
         let weight = |member: &Member| {
@@ -104,12 +109,15 @@ impl InstanceCache {
             let warmth = if age < list.warm_up { age.div_duration_f64(list.warm_up) } else { 1.0 };
             f64::from(member.instance.weight) * warmth.max(COLD)
         };
-        let mut left = fastrand::f64() * list.members.values().map(|it| weight(it)).sum::<f64>();
-        let chosen = list.members.values().find(|member| {
+        let zone = self.client.options.zone.as_str();
+        let near =
+            || list.members.values().filter(|it| !list.stays_in_zone || it.instance.zone == zone);
+        let mut left = fastrand::f64() * near().map(|it| weight(it)).sum::<f64>();
+        let chosen = near().find(|member| {
             left -= weight(member);
             left < 0.0
         });
-        chosen.or(list.members.values().next_back()).cloned().map(Chosen)
+        chosen.or_else(|| near().next_back()).cloned().map(Chosen)
     }
 
     /// Returns whether no node has confirmed the list for 5 s, so that drains may have passed this cache
@@ -198,7 +206,9 @@ impl Follower {
         let mut list = if is_initial { List::default() } else { List::clone(&before) };
         for event in events {
             if event.kind == "app" {
-                let warm_up = event.value_as::<AppView>().and_then(|app| app.warm_up);
+                let policy = event.value_as::<AppView>();
+                let warm_up = policy.as_ref().and_then(|app| app.warm_up);
+                list.own_zone_first = policy.and_then(|app| app.own_zone_first);
                 list.warm_up = warm_up.map(|it| it.duration()).unwrap_or_default();
                 continue;
             }
@@ -221,6 +231,9 @@ impl Follower {
             };
             list.members.insert(event.id.clone(), Arc::new(Member { instance, seen }));
         }
+        let up = list.members.values().map(|it| &it.instance).filter(|it| it.state == "up");
+        let zones = up.map(|it| it.zone.as_str());
+        list.stays_in_zone = stays_in(&self.client.options.zone, list.own_zone_first, zones);
         self.former.retain(is_called);
         for (id, member) in &before.members {
             if list.members.get(id).is_none_or(|now| !Arc::ptr_eq(now, member)) {

@@ -129,6 +129,9 @@ pub struct Options {
     pub token: Option<Token>,
     /// The app that this process belongs to. The apps that it watches show it as a subscriber.
     pub app: Option<String>,
+    /// The zone of this process, to which [`InstanceCache::choose`] keeps if an app's policy says so; may be
+    /// empty.
+    pub zone: String,
     /// Maximum time for one node to answer a call. The default is longer than the node's own
     /// timeout.
     ///
@@ -160,6 +163,7 @@ impl Default for Options {
             ca_file: None,
             token: None,
             app: None,
+            zone: String::new(),
             call_timeout: Duration::from_secs(10),
             retry_timeout: Duration::from_secs(5),
             heartbeat_timeout_min: Duration::from_millis(250),

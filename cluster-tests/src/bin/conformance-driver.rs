@@ -162,6 +162,7 @@ async fn main() -> Result<(), Failure> {
         ca_file: file("ROSTER_CA_FILE"),
         token: file("ROSTER_TOKEN_FILE").map(Token::File),
         app: Some("driver".into()),
+        zone: std::env::var("ROSTER_ZONE").unwrap_or_default(),
         ..Options::default()
     };
     let client = Client::with(&std::env::var("ROSTER_ENDPOINT")?, options)?;

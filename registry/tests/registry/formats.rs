@@ -176,10 +176,10 @@ fn the_bytes_of_a_document_with_its_app_and_their_hash() {
     catalog.apply(at, Command::PutDocument(put_document()));
     insta::assert_snapshot!(lines_of(catalog.records()), @r#"
     \x81\xa5Clock\x87\xaacluster_ms\xcd\x03\xe8\xa7wall_ms\xcf\x00\x00\x01\x8b\xcf\xe5h\x00\xaclast_session\x00\xabbegan_after\x00\xa5level\x01\xa6voters\x00\xaegrace_until_ms\xc0
-    \x81\xa3App\x82\xa3app\xa3pay\xa5value\x85\xa6policy\x89\xa4kind\x00\xa6ttl_ms\xc0\xaattl_min_ms\xc0\xaattl_max_ms\xc0\xbaremove_when_empty_after_ms\xc0\xa7metrics\xc2\xb1self_preservation\xc0\xaawarm_up_ms\xc0\xa9settle_ms\xc0\xa8revision\x07\xafmembers_changed\x07\xaeempty_since_ms\xcd\x03\xe8\xb1documents_changed\x07
+    \x81\xa3App\x82\xa3app\xa3pay\xa5value\x85\xa6policy\x8b\xa4kind\x00\xa6ttl_ms\xc0\xaattl_min_ms\xc0\xaattl_max_ms\xc0\xbaremove_when_empty_after_ms\xc0\xa7metrics\xc2\xb1self_preservation\xc0\xaawarm_up_ms\xc0\xa9settle_ms\xc0\xaeown_zone_first\xc0\xa8failover\xc2\xa8revision\x07\xafmembers_changed\x07\xaeempty_since_ms\xcd\x03\xe8\xb1documents_changed\x07
     \x81\xa8Document\x83\xa3app\xa3pay\xa4name\xa4flow\xa5value\x84\xa5value\xab{\"qps\":1.0}\xa2by\xa3ops\xa8revision\x07\xadchanged_at_ms\xcf\x00\x00\x01\x8b\xcf\xe5h\x00
     "#);
-    insta::assert_snapshot!(catalog.state_hash(), @"5112811032801349226");
+    insta::assert_snapshot!(catalog.state_hash(), @"117136479302179201");
 }
 
 #[test]
@@ -192,10 +192,10 @@ fn the_bytes_of_records_and_their_hash() {
     insta::assert_snapshot!(lines_of(catalog.records()), @r"
     \x81\xa5Clock\x87\xaacluster_ms\xcd\x03\xe8\xa7wall_ms\xcf\x00\x00\x01\x8b\xcf\xe5h\x00\xaclast_session\x01\xabbegan_after\x00\xa5level\x01\xa6voters\x00\xaegrace_until_ms\xc0
     \x81\xa7Session\x82\xa2id\x01\xa5value\x85\xa6ttl_ms\xcd\'\x10\xa4name\xa0\xa7private\xc3\xa7touched\x07\xabattachments\x01
-    \x81\xa3App\x82\xa3app\xa3pay\xa5value\x85\xa6policy\x89\xa4kind\x01\xa6ttl_ms\xc0\xaattl_min_ms\xc0\xaattl_max_ms\xc0\xbaremove_when_empty_after_ms\xc0\xa7metrics\xc2\xb1self_preservation\xc0\xaawarm_up_ms\xc0\xa9settle_ms\xc0\xa8revision\x07\xafmembers_changed\x07\xaeempty_since_ms\xc0\xb1documents_changed\x00
+    \x81\xa3App\x82\xa3app\xa3pay\xa5value\x85\xa6policy\x8b\xa4kind\x01\xa6ttl_ms\xc0\xaattl_min_ms\xc0\xaattl_max_ms\xc0\xbaremove_when_empty_after_ms\xc0\xa7metrics\xc2\xb1self_preservation\xc0\xaawarm_up_ms\xc0\xa9settle_ms\xc0\xaeown_zone_first\xc0\xa8failover\xc2\xa8revision\x07\xafmembers_changed\x07\xaeempty_since_ms\xc0\xb1documents_changed\x00
     \x81\xa8Instance\x82\xa3key\x82\xa3app\xa3pay\xa2id\xa3a:1\xa5value\x85\xa7profile\x93\xa9\x031.8\x02eu\x01k\xb4OH\x02\x02\x0810.0.0.1\x04host\x01v\xc4\x02\x00\xff\xa7session\x01\xabincarnation\x07\xa8revision\x07\xb0registered_at_ms\xcf\x00\x00\x01\x8b\xcf\xe5h\x00
     ");
-    insta::assert_snapshot!(catalog.state_hash(), @"12717459233567771091");
+    insta::assert_snapshot!(catalog.state_hash(), @"12953122861800766901");
 }
 
 fn app() -> AppName {
@@ -305,7 +305,7 @@ fn the_bytes_of_rings_and_shard_sets_and_their_hash() {
     \x81\xa8ShardSet\x82\xa3set\xa7metrics\xa5value\x84\xa6config\x84\xa7workers\xa3pay\xa4apps\x81\xa4Apps\x91\xa3pay\xa6copies\x02\xa7scaling\x84\xb1shards_per_worker\xcd\x01,\xa3min\x01\xa3max\t\xabcooldown_ms\xcd\xea`\xa8revision\x0b\xa5epoch\x0c\xa7scaling\x84\xa7desired\x01\xaelower_since_ms\xc0\xaalower_need\x01\xadchanged_at_ms\xcd\x03\xe8
     \x81\xa5Shard\x83\xa3set\xa7metrics\xa5shard\xa7pay/a:1\xa5value\x84\xa6holder\xa3a:1\xadfencing_token\x0c\xa4next\xc0\xa7deleted\xc2
     ");
-    insta::assert_snapshot!(catalog.state_hash(), @"18283559871061598616");
+    insta::assert_snapshot!(catalog.state_hash(), @"72479425585042810");
 }
 
 /// Encodes an event as the event history does: its fields by position, without their names.

@@ -61,6 +61,7 @@ class Client:
       so a token can be replaced while the client runs.
     - ``token``: the token itself, instead of a file
     - ``app``: the app that this process belongs to. The apps that it watches show it as a subscriber
+    - ``zone``: that of this process, to which an :class:`InstanceCache` keeps if an app's policy says so
 
     The constructor raises :class:`InvalidRequest` for an invalid setting, such as a missing file.
     Every method that sends a call raises a :class:`RosterError`, whose ``outcome`` says whether the
@@ -78,8 +79,10 @@ class Client:
         token_file: Optional[str] = None,
         token: Optional[str] = None,
         app: Optional[str] = None,
+        zone: str = "",
     ) -> None:
         self._app = app
+        self.zone = zone
         self._transport = Transport(
             endpoints, timeout, node_timeout_min, ca_file, Token(token, token_file)
         )

@@ -88,9 +88,9 @@ class InstanceCache:
 
     @contextlib.contextmanager
     def choose(self) -> Iterator[Mapping[str, Any]]:
-        """Chooses an instance at random by its weight, which rises during the app's ``warm_up``.
-        Makes no request and takes no lock. A drain of the instance waits until the block has ended,
-        for up to 5 s::
+        """Chooses an instance at random by its weight, which rises during the app's ``warm_up``,
+        and in the client's zone by its ``own_zone_first``. Makes no request and takes no lock. A drain
+        of the instance waits until the block has ended, for up to 5 s::
 
             with cache.choose() as instance:
                 ...
@@ -134,7 +134,7 @@ class _Subscription:
         self.confirmed_at = 0.0
         self._client, self._app, self._process = client, app, Process()
         self._id = f"{socket.gethostname():.100}-{uuid.uuid4().hex[:12]}"
-        self._warm_up = 0.0
+        self._warm_up, self._own_zone_first = 0.0, 0
         self._former: List[_Calls] = []
         self._events: List[Event] = []
         self._closed = threading.Event()
@@ -149,6 +149,10 @@ class _Subscription:
         members, now, warm_up = list(self.members.values()), time.monotonic(), self._warm_up
         if not members:
             raise NotFound(f"the app {self._app!r} has no instance in service")
+        if self._own_zone_first and self._client.zone:
+            near = [member for member in members if member[0]["zone"] == self._client.zone]
+            if sum(instance["state"] == "up" for instance, _ in near) >= self._own_zone_first:
+                members = near
         weights = [
             instance["weight"] * (min(max((now - calls.since) / warm_up, _COLD), 1) if warm_up else 1)
             for instance, calls in members
@@ -201,6 +205,7 @@ class _Subscription:
             value = event.value or {}
             if event.kind == "app":
                 self._warm_up = parse_duration(value.get("warm_up", "0s"))
+                self._own_zone_first = value.get("own_zone_first", 0)
             elif value.get("state") not in ("up", "suspect"):
                 members.pop(event.id, None)
             elif event.id in before and before[event.id][1].incarnation == value["incarnation"]:

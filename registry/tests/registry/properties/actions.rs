@@ -900,7 +900,8 @@ fn item() -> impl Strategy<Value = Item> {
 
 fn policy() -> impl Strategy<Value = AppPolicy> {
     let ms = || prop::option::of(select(vec![1_000, 8_000, 20_000]));
-    let all = (ms(), ms(), ms(), ms(), any::<bool>(), any::<Option<bool>>(), (ms(), ms()));
+    let for_callers = (ms(), ms(), prop::option::of(1..3_u16), any::<bool>());
+    let all = (ms(), ms(), ms(), ms(), any::<bool>(), any::<Option<bool>>(), for_callers);
     all.prop_map(
         |(
             ttl_ms,
@@ -909,7 +910,7 @@ fn policy() -> impl Strategy<Value = AppPolicy> {
             empty,
             metrics,
             self_preservation,
-            (warm_up_ms, settle_ms),
+            (warm_up_ms, settle_ms, own_zone_first, failover),
         )| {
             AppPolicy {
                 kind: 0,
@@ -921,6 +922,8 @@ fn policy() -> impl Strategy<Value = AppPolicy> {
                 self_preservation,
                 warm_up_ms,
                 settle_ms,
+                own_zone_first,
+                failover,
             }
         },
     )

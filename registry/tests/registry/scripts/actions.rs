@@ -295,6 +295,8 @@ impl<'a> Words<'a> {
             self_preservation: self.value("self_preservation").map(parsed).transpose()?,
             warm_up_ms: None,
             settle_ms: None,
+            own_zone_first: None,
+            failover: false,
         })
     }
 

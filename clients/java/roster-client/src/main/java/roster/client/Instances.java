@@ -7,6 +7,7 @@ import java.nio.file.Files;
 import java.nio.file.Paths;
 import java.time.Instant;
 import java.util.ArrayList;
+import java.util.Collection;
 import java.util.Collections;
 import java.util.List;
 import java.util.Map;
@@ -35,10 +36,13 @@ public final class Instances implements AutoCloseable {
     private final Nodes nodes;
     private final String app;
     private final String id;
+    private final String ownZone;
     private final Watch watch;
     private final List<Notifier> listeners = new CopyOnWriteArrayList<>();
     private volatile Map<String, Member> members = Collections.emptyMap();
     private volatile long warmUpMs;
+    /** 0 if zones do not count. */
+    private volatile int ownZoneFirst;
 
     // Only the thread of the watch uses these.
     private final List<Calls> former = new ArrayList<>();
@@ -69,11 +73,15 @@ public final class Instances implements AutoCloseable {
         final Instance instance;
         final int weight;
         final Calls calls;
+        final boolean isNear;
+        final boolean isUp;
 
-        Member(Instance instance, Calls calls) {
+        Member(Instance instance, Calls calls, String ownZone, boolean isUp) {
             this.instance = instance;
             this.weight = instance.weight();
             this.calls = calls;
+            this.isNear = !ownZone.isEmpty() && ownZone.equals(instance.zone());
+            this.isUp = isUp;
         }
     }
 
@@ -99,9 +107,10 @@ public final class Instances implements AutoCloseable {
         }
     }
 
-    Instances(Nodes nodes, String app, String ownApp) throws RosterException {
+    Instances(Nodes nodes, String app, String ownApp, String ownZone) throws RosterException {
         this.nodes = nodes;
         this.app = app;
+        this.ownZone = ownZone;
         id = String.format("%.100s-%012x", hostName(), Call.random(1L << 47));
         String query = "kind=app,instance&app=" + Nodes.encode(app)
             + "&subscriber=" + Nodes.encode(id) + (ownApp == null ? "" : "&subscriber_app=" + Nodes.encode(ownApp));
@@ -123,9 +132,23 @@ public final class Instances implements AutoCloseable {
         return members.values().stream().map(member -> member.instance).collect(Collectors.toList());
     }
 
+    /** Like {@link #list}, but only those in the own zone while the app's policy says so: for a balancer that chooses. */
+    public List<Instance> near() {
+        return near(any -> true).stream().map(member -> member.instance).collect(Collectors.toList());
+    }
+
+    private Collection<Member> near(Predicate<Instance> isWanted) {
+        Collection<Member> all = members.values();
+        int needed = ownZoneFirst;
+        if (needed == 0 || all.stream().filter(it -> it.isNear && it.isUp && isWanted.test(it.instance)).count() < needed) {
+            return all;
+        }
+        return all.stream().filter(it -> it.isNear).collect(Collectors.toList());
+    }
+
     /**
-     * Picks an instance at random by its weight, which rises during the app's warm-up. Makes no request and takes no
-     * lock. The result is empty if there is no instance.
+     * Picks one of the {@link #near} instances at random by its weight, which rises during the app's warm-up. Makes no
+     * request and takes no lock. The result is empty if there is no instance.
      */
     public Optional<Choice> choose() {
         return choose(any -> true);
@@ -138,7 +161,7 @@ public final class Instances implements AutoCloseable {
             double sum = 0;
             long now = Call.nowMs();
             long warmUpMs = this.warmUpMs;
-            for (Member member : members.values()) {
+            for (Member member : near(isWanted)) {
                 double warmth = warmUpMs == 0 ? 1 : (double) (now - member.calls.sinceMs) / warmUpMs;
                 double weight = isWanted.test(member.instance) ? member.weight * Math.min(Math.max(warmth, COLD), 1) : 0;
                 sum += weight;
@@ -207,6 +230,7 @@ public final class Instances implements AutoCloseable {
             JsonObject value = event.has("value") ? event.getAsJsonObject("value") : new JsonObject();
             if (event.get("kind").getAsString().equals("app")) {
                 warmUpMs = value.has("warm_up") ? Lease.millis(value.get("warm_up").getAsString()) : 0;
+                ownZoneFirst = value.has("own_zone_first") ? value.get("own_zone_first").getAsInt() : 0;
                 continue;
             }
             String id = event.get("id").getAsString();
@@ -220,7 +244,8 @@ public final class Instances implements AutoCloseable {
                 long registered = Instant.parse(value.get("registered_at").getAsString()).toEpochMilli();
                 calls = new Calls(incarnation, Call.nowMs() - (isInitial ? System.currentTimeMillis() - registered : 0));
             }
-            next.put(id, new Member(Instance.of(app, id, "", 0).updated(value), calls));
+            boolean isUp = value.get("state").getAsString().equals("up");
+            next.put(id, new Member(Instance.of(app, id, "", 0).updated(value), calls, ownZone, isUp));
         }
         members = next;
         before.forEach((id, member) -> {

@@ -23,20 +23,28 @@ import java.util.function.Supplier;
 public final class Roster {
     private final Nodes nodes;
     private final String app;
+    private final String zone;
 
     /** @param app the app that this process belongs to, which the apps that it follows show; may be null */
     public Roster(Nodes nodes, String app) {
+        this(nodes, app, "");
+    }
+
+    /** @param zone that of this process, to which {@link Instances#choose} keeps if an app's policy says so; may be empty */
+    public Roster(Nodes nodes, String app, String zone) {
         this.nodes = nodes;
         this.app = app;
+        this.zone = zone;
     }
 
     /**
-     * Returns a client with the settings in {@code ROSTER_ENDPOINT}, {@code ROSTER_TOKEN_FILE} and
-     * {@code ROSTER_CA_FILE}. The default nodes are those of {@code roster dev}.
+     * Returns a client with the settings in {@code ROSTER_ENDPOINT}, {@code ROSTER_TOKEN_FILE},
+     * {@code ROSTER_CA_FILE} and {@code ROSTER_ZONE}. The default nodes are those of {@code roster dev}.
      */
     public static Roster fromEnvironment(String app) {
         String endpoints = System.getenv().getOrDefault("ROSTER_ENDPOINT", "127.0.0.1:7401,127.0.0.1:7402,127.0.0.1:7403");
-        return new Roster(new Nodes(endpoints, System.getenv("ROSTER_TOKEN_FILE"), System.getenv("ROSTER_CA_FILE")), app);
+        Nodes nodes = new Nodes(endpoints, System.getenv("ROSTER_TOKEN_FILE"), System.getenv("ROSTER_CA_FILE"));
+        return new Roster(nodes, app, System.getenv().getOrDefault("ROSTER_ZONE", ""));
     }
 
     /** Registers an instance, in place of any process that has its id, and sends its heartbeats. */
@@ -79,7 +87,7 @@ public final class Roster {
      * @throws RosterException if no node answers. A refusal, such as {@code forbidden}, comes after one request to each
      */
     public Instances follow(String app) throws RosterException {
-        return new Instances(nodes, app, this.app);
+        return new Instances(nodes, app, this.app, zone);
     }
 
     /** Returns the names of the apps that the token may read. */

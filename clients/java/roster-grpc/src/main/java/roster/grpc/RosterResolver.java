@@ -78,7 +78,7 @@ final class RosterResolver extends NameResolver {
     /** Returns when the channel has the instances, so that a drain is acknowledged only then. */
     private synchronized void update(Instances instances) {
         isUpdateDue.set(false);
-        List<EquivalentAddressGroup> addresses = instances.list().stream().filter(it -> it.port() > 0 && it.port() < 65_536)
+        List<EquivalentAddressGroup> addresses = instances.near().stream().filter(it -> it.port() > 0 && it.port() < 65_536)
             .map(it -> new EquivalentAddressGroup(new InetSocketAddress(it.ip(), it.port()))).collect(Collectors.toList());
         Set<EquivalentAddressGroup> before = passed;
         passed = new HashSet<>(addresses);

@@ -29,7 +29,8 @@ public class RosterAutoConfiguration {
     @Bean
     @ConditionalOnMissingBean
     Roster roster(RosterProperties settings, Environment environment) {
-        return new Roster(new Nodes(settings.endpoint(), settings.tokenFile(), settings.caFile()), environment.getProperty(APP));
+        Nodes nodes = new Nodes(settings.endpoint(), settings.tokenFile(), settings.caFile());
+        return new Roster(nodes, environment.getProperty(APP), settings.instance().zone());
     }
 
     @Bean
