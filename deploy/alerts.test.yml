@@ -514,3 +514,27 @@ tests:
               description: >-
                 It is asked about apps that it does not have and cannot fetch: no node answers, its token may not read them, or
                 a client asks about too many names. See GET /readyz on the agent, and its log.
+
+  # One remote cluster is down, another refuses the token, and a third works.
+  - interval: 15s
+    input_series:
+      - { series: 'roster_agent_remote_up{job="roster-agents", cluster="c", instance="h", datacenter="dc2"}', values: "0x80" }
+      - { series: 'roster_agent_remote_refused{job="roster-agents", cluster="c", instance="h", datacenter="dc3"}', values: "1x80" }
+      - { series: 'roster_agent_remote_up{job="roster-agents", cluster="c", instance="h", datacenter="dc4"}', values: "1x80" }
+    alert_rule_test:
+      - { eval_time: 5m, alertname: RosterAgentRemoteUnusable, exp_alerts: [] }
+      - eval_time: 15m
+        alertname: RosterAgentRemoteUnusable
+        exp_alerts:
+          - exp_labels: { severity: warning, job: roster-agents, cluster: c, instance: h, datacenter: dc2 }
+            exp_annotations:
+              summary: Roster agent h cannot use the datacentre dc2
+              description: >-
+                Its callers could not fail over to it. The agent's log says whether the cluster there does not answer or refuses
+                the token. Check --remote, --remote-ca-file and --remote-token-file.
+          - exp_labels: { severity: warning, job: roster-agents, cluster: c, instance: h, datacenter: dc3 }
+            exp_annotations:
+              summary: Roster agent h cannot use the datacentre dc3
+              description: >-
+                Its callers could not fail over to it. The agent's log says whether the cluster there does not answer or refuses
+                the token. Check --remote, --remote-ca-file and --remote-token-file.

@@ -349,3 +349,14 @@ groups:
           description: >-
             It is asked about apps that it does not have and cannot fetch: no node answers, its token may not read them, or a
             client asks about too many names. See GET /readyz on the agent, and its log.
+
+      - alert: RosterAgentRemoteUnusable
+        expr: roster_agent_remote_up == 0 or roster_agent_remote_refused == 1
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Roster agent {{ $labels.instance }} cannot use the datacentre {{ $labels.datacenter }}"
+          description: >-
+            Its callers could not fail over to it. The agent's log says whether the cluster there does not answer or refuses the
+            token. Check --remote, --remote-ca-file and --remote-token-file.

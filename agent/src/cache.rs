@@ -1,4 +1,4 @@
-//! The instances of the apps that this host asks about, from which DNS and Consul's reads are
+//! The instances of the apps that this host asks about, from which DNS, xDS and Consul's reads are
 //! answered. The first question about a name has it looked up, and its apps fetched and followed. A
 //! name that nobody asks about any more is dropped.
 //!
@@ -14,8 +14,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub(crate) use follower::Follower;
-pub(crate) use listing::Listing;
-use listing::{Instances, Own};
+use listing::{Instances, Own, Policy};
+pub(crate) use listing::{Listed, Listing};
 use parking_lot::Mutex;
 use roster_client::Revision;
 use roster_registry::limits::SPELLED_BYTES_MAX;
@@ -25,6 +25,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout, timeout_at};
 
+use crate::callers::Stamp;
 use crate::host::Wanted;
 use crate::publish::Progress;
 
@@ -46,6 +47,8 @@ const APPS_MAX: usize = 10_000;
 const ABSENT_MAX: usize = 1_000;
 
 pub(crate) struct Cache {
+    /// The name of the datacentre, unless it is home.
+    pub remote: Option<String>,
     state: Mutex<State>,
     /// Notified when a name is to be looked up, and when the set of apps has changed.
     wants: Notify,
@@ -66,6 +69,10 @@ struct State {
     entries: BTreeMap<String, Entry>,
     /// The number of the last round that has begun.
     round: u64,
+    /// When it began, while it is under way; when the last one ended, and why it failed.
+    round_began_at: Option<Instant>,
+    round_ended_at: Option<Instant>,
+    failure: Option<Unknown>,
     /// The first round that knows all that this host has learned by other ways, see [`Cache::doubt`].
     floor: u64,
     /// While apps are loaded: a revision that they will have.
@@ -92,8 +99,9 @@ struct Entry {
     /// The last round that has succeeded for it; 0 for none.
     verified: u64,
     last_round: Option<Round>,
-    /// The revision of its last change.
+    /// The revision of its last change, and a number that each change raises.
     changed: Revision,
+    changes: u64,
     listing: Option<Arc<Listing>>,
     /// What `listing` was made with; `None` if the apps have changed since.
     made_with: Option<Own>,
@@ -109,6 +117,7 @@ struct Round {
 #[derive(Default)]
 struct App {
     instances: Instances,
+    policy: Policy,
     stage: Stage,
     /// It has all changes up to this revision, and a look-up has shown one at `expected`.
     as_of: Revision,
@@ -143,6 +152,7 @@ pub(crate) struct View {
     pub listing: Arc<Listing>,
     /// Set if no node has confirmed it for a lease: how long that is, as far as it is known.
     pub old_for: Option<Duration>,
+    pub stamp: Stamp,
 }
 
 /// The reason why nothing can be said about a name.
@@ -152,6 +162,12 @@ pub(crate) enum Unknown {
     Refused(String),
     #[error("no node of Roster answers: {0}")]
     Unreachable(String),
+}
+
+impl Unknown {
+    fn late() -> Self {
+        Self::Unreachable(format!("not within {FIRST_WAIT:?}"))
+    }
 }
 
 /// A reader's question: its time, and the round that it needs.
@@ -164,6 +180,8 @@ pub(crate) struct KeptCache {
     began_after: Revision,
     datacenter: Option<String>,
     names: BTreeMap<String, (Revision, BTreeMap<AppName, Instances>)>,
+    #[serde(default)]
+    policies: BTreeMap<AppName, Policy>,
 }
 
 #[derive(Default)]
@@ -172,21 +190,29 @@ pub(crate) struct Figures {
     pub old_apps: usize,
     pub instances: usize,
     pub rounds: u64,
+    /// The names that the token may not read.
+    pub refused_names: usize,
+    /// Why the last round has failed.
+    pub failure: Option<Unknown>,
 }
 
 /// Returns what all spellings of a name have in common.
-fn key_of(name: &str) -> String {
+pub(crate) fn key_of(name: &str) -> String {
     if name.len() <= SPELLED_BYTES_MAX { name.to_ascii_lowercase() } else { name.into() }
 }
 
 impl Cache {
     pub fn new(
+        remote: Option<String>,
         kept: KeptCache,
         wanted: watch::Receiver<Arc<Wanted>>,
         progress: watch::Receiver<Progress>,
     ) -> Self {
         let entry = |(key, (changed, apps)): (String, (_, BTreeMap<_, _>))| {
-            let app = |(name, instances)| (name, App { instances, ..App::default() });
+            let app = |(name, instances)| {
+                let policy = kept.policies.get(&name).copied().unwrap_or_default();
+                (name, App { instances, policy, ..App::default() })
+            };
             let apps = apps.into_iter().map(app).collect();
             (key, Entry { apps, wanted_at: Some(Instant::now()), changed, ..Entry::new() })
         };
@@ -194,9 +220,8 @@ impl Cache {
         let (entries, began_after) = (valid.map(entry).collect(), kept.began_after);
         let state = Mutex::new(State { entries, began_after, floor: 1, ..State::default() });
         let (wants, regrouped, changed, moved) = Default::default();
-        let late = Unknown::Unreachable(format!("not within {FIRST_WAIT:?}"));
-        let datacenter = watch::Sender::new(kept.datacenter.ok_or(late));
-        Self { state, wants, regrouped, changed, moved, datacenter, wanted, progress }
+        let datacenter = watch::Sender::new(kept.datacenter.ok_or_else(Unknown::late));
+        Self { remote, state, wants, regrouped, changed, moved, datacenter, wanted, progress }
     }
 
     pub fn to_keep(&self) -> KeptCache {
@@ -204,7 +229,8 @@ impl Cache {
         let known = state.entries.iter().filter(|(_, entry)| !entry.apps.is_empty());
         let names = known.map(|(key, entry)| (key.clone(), (entry.changed, entry.instances())));
         let datacenter = self.datacenter.borrow().clone().ok();
-        KeptCache { began_after: state.began_after, datacenter, names: names.collect() }
+        let policies = state.entries.values().flat_map(Entry::policies).collect();
+        KeptCache { began_after: state.began_after, datacenter, names: names.collect(), policies }
     }
 
     /// Returns the name of the cluster's datacentre, if that takes no wait.
@@ -233,6 +259,29 @@ impl Cache {
         let entry = state.entries.entry(key_of(name)).or_insert_with(Entry::new);
         entry.is_pinned = true;
         self.want(entry);
+    }
+
+    /// Has a [`key_of`] looked up, without waiting for that.
+    pub fn look_up(&self, key: &str) {
+        self.want(self.state.lock().entries.entry(key.into()).or_insert_with(Entry::new));
+    }
+
+    /// Returns why a look-up would not succeed soon: the last one has found no node, or the present one
+    /// takes too long.
+    pub fn outage(&self) -> Option<Unknown> {
+        let state = self.state.lock();
+        let is_late = state.round_began_at.is_some_and(|at| at.elapsed() >= FIRST_WAIT);
+        let failure = state.failure.clone().filter(|it| matches!(it, Unknown::Unreachable(_)));
+        failure.or_else(|| is_late.then(Unknown::late))
+    }
+
+    /// Waits until the apps of a [`key_of`] may differ from those with this stamp.
+    pub async fn news(&self, key: &str, since: Stamp) {
+        let is_same = |entry: &&Entry| entry.changes == since.changes;
+        let news = self.state.lock().entries.get(key).filter(is_same).map(|it| it.news.subscribe());
+        if let Some(mut news) = news {
+            drop(news.changed().await);
+        }
     }
 
     /// Has a name looked up.
@@ -369,14 +418,14 @@ impl Cache {
                 return Err(until);
             }
             if !may_be_old {
-                return Ok(Err(Unknown::Unreachable(format!("not within {FIRST_WAIT:?}"))));
+                return Ok(Err(Unknown::late()));
             }
         }
         let old_for = entry.apps.values().filter_map(|app| app.old_for(now)).max();
         let (wanted, progress) = (self.wanted.borrow(), self.progress.borrow());
         let own = Own {
             number: wanted.number,
-            session: progress.session_number(),
+            session: progress.session_number().filter(|_| self.remote.is_none()),
             is_old: old_for.is_some(),
         };
         let listing = match entry.listing.take() {
@@ -384,11 +433,18 @@ impl Cache {
             before => {
                 let mut apps = entry.instances();
                 own.apply(&mut apps, &wanted, &progress);
-                Listing::after(before, apps, entry.changed, state.began_after)
+                Listing::after(
+                    before,
+                    apps,
+                    entry.policies().collect(),
+                    entry.changed,
+                    state.began_after,
+                )
             }
         };
         (entry.listing, entry.made_with) = (Some(listing.clone()), Some(own));
-        Ok(Ok(View { listing, old_for }))
+        let as_of = entry.apps.values().map(|app| app.as_of).min().unwrap_or_default();
+        Ok(Ok(View { listing, old_for, stamp: Stamp { changes: entry.changes, as_of } }))
     }
 
     /// Drops the names that are idle, and the least recently asked of those that exceed a limit.
@@ -425,7 +481,11 @@ impl Cache {
     pub fn figures(&self) -> Figures {
         let (state, now) = (self.state.lock(), Instant::now());
         let apps = || state.entries.values().flat_map(|entry| entry.apps.values());
+        let failures =
+            state.entries.values().filter_map(|it| it.last_round.as_ref()?.failure.as_ref());
         Figures {
+            refused_names: failures.filter(|it| matches!(it, Unknown::Refused(_))).count(),
+            failure: state.failure.clone(),
             apps: apps().count(),
             old_apps: apps().filter(|app| app.old_for(now).is_some()).count(),
             instances: apps().map(|app| app.instances.len()).sum(),
@@ -446,6 +506,7 @@ impl Entry {
             verified: 0,
             last_round: None,
             changed: Revision(0),
+            changes: 1,
             listing: None,
             made_with: None,
             news: watch::Sender::new(()),
@@ -464,8 +525,13 @@ impl Entry {
         self.apps.iter().map(|(name, app)| (name.clone(), app.instances.clone())).collect()
     }
 
+    fn policies(&self) -> impl Iterator<Item = (AppName, Policy)> {
+        self.apps.iter().map(|(name, app)| (name.clone(), app.policy))
+    }
+
     /// Notes that its apps have changed at a revision.
     fn touch(&mut self, revision: Revision) {
+        self.changes += 1;
         (self.changed, self.made_with) = (self.changed.max(revision), None);
         self.news.send_replace(());
     }

@@ -2,8 +2,11 @@
 //! heartbeats and the checks, which run on the same thread.
 
 use std::collections::BTreeMap;
+use std::future::poll_fn;
 use std::net::IpAddr;
+use std::pin::pin;
 use std::sync::{Arc, Weak};
+use std::task::Poll;
 use std::time::Duration;
 
 use axum::Router;
@@ -33,6 +36,9 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
 /// Time for which a client may leave an answer unread.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The time from which a step of a task counts as costly.
+const COSTLY: Duration = Duration::from_micros(200);
 
 /// Maximum size of a request's head.
 const HEAD_BYTES_MAX: usize = 32 * 1024;
@@ -88,6 +94,24 @@ impl Turns {
     pub async fn take(&self) {
         let _turn = self.0.acquire().await;
         yield_now().await;
+    }
+
+    /// Runs work whose cost is not known beforehand. After each step that was costly, it waits for a turn.
+    pub async fn pace<T>(&self, work: impl Future<Output = T>) -> T {
+        let mut work = pin!(work);
+        loop {
+            let step = poll_fn(|context| {
+                let began = Instant::now();
+                match work.as_mut().poll(context) {
+                    Poll::Pending if began.elapsed() > COSTLY => Poll::Ready(None),
+                    step => step.map(Some),
+                }
+            });
+            match step.await {
+                Some(result) => return result,
+                None => self.take().await,
+            }
+        }
     }
 }
 

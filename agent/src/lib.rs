@@ -1,23 +1,27 @@
 //! The agent, which runs beside services that know nothing of Roster. It checks their health and
-//! keeps them registered, takes registrations from clients of Consul, and answers DNS.
+//! keeps them registered, takes registrations from clients of Consul, and answers DNS and xDS.
 //!
 //! It is a client of the public API, so no holder of a token decides what the nodes call. Each part
 //! is a task of its own, so that none waits for the cluster but those that talk to it:
 //!
 //! ```text
-//! file, consul -> host <- checks        the services of this host, and their health
+//! file, consul -> host <- checks          the services of this host, and their health
 //!                  |  \
 //!             publish  cache <- a watch   what the cluster should know; what this host asks about
-//!                      /   \
-//!                    dns   consul
+//!                        |
+//!                   datacenters           a cache for each cluster, and failover
+//!                   /    |    \
+//!                 dns  consul  xds -> callers   what they have acknowledged, which drains wait for
 //! ```
 //!
 //! docs/agent.md is the manual.
 
 mod cache;
+mod callers;
 mod checks;
 mod connections;
 pub mod consul;
+mod datacenters;
 pub mod dns;
 mod error;
 pub mod file;
@@ -26,6 +30,7 @@ mod publish;
 mod service;
 pub mod status;
 mod store;
+pub mod xds;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -35,10 +40,11 @@ use std::time::Duration;
 
 pub use checks::Check;
 pub use checks::tls::tls_without_verification;
+pub use datacenters::Remote;
 pub use error::AgentError;
 use futures::FutureExt;
 use parking_lot::Mutex;
-use roster_client::{Client, Code, DrainView, Error, Health, HealthStatus, new_subscriber_id_on};
+use roster_client::{Client, Code, DrainView, Error, Health, HealthStatus};
 use roster_registry::names::TokenName;
 use roster_wire::instance::id_on_host;
 use serde::{Deserialize, Serialize};
@@ -49,13 +55,15 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::cache::{Cache, Follower};
+use crate::callers::Callers;
 use crate::checks::LastResult;
 use crate::connections::TurnsBy;
 use crate::consul::Guest;
+use crate::datacenters::{Datacenter, Datacenters, HOME};
 use crate::host::{Host, Limits, Origin, Wanted};
 use crate::publish::{Progress, Publisher};
 use crate::status::Counters;
-use crate::store::{CACHE, Kept, STATE, Store};
+use crate::store::{CACHE, CALLERS, Kept, STATE, Store};
 
 /// Longest time for which a caller waits until the cluster has a change.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
@@ -83,13 +91,15 @@ pub struct Settings {
     /// The folder in which registrations, the results of checks, the session and the cache outlast a
     /// restart.
     pub data_dir: Option<PathBuf>,
+    /// The clusters of other datacentres, in the order of failover. Their names must differ.
+    pub remotes: Vec<Remote>,
 }
 
 impl Settings {
     /// Returns the defaults for a host with this name and address.
     pub fn new(name: impl Into<String>, ip: impl Into<String>) -> Self {
         let (name, ip, role) = (name.into(), ip.into(), "agent".into());
-        Self { name, ip, zone: String::new(), role, ttl: None, data_dir: None }
+        Self { name, ip, zone: String::new(), role, ttl: None, data_dir: None, remotes: Vec::new() }
     }
 }
 
@@ -102,7 +112,10 @@ struct Shared {
     client: Client,
     settings: Settings,
     host: Mutex<Host>,
+    /// That of home.
     cache: Arc<Cache>,
+    datacenters: Datacenters,
+    callers: Arc<Callers>,
     store: Store,
     /// By the id of a service, so that undoing a refused registration undoes nothing else.
     changes: TurnsBy<String>,
@@ -164,7 +177,7 @@ impl Agent {
         service::validate_host(&settings).map_err(AgentError::Invalid)?;
         let store = Store::open(settings.data_dir.as_deref())?;
         let (stored, State { session, mut results, boot, refused }) =
-            (store.services()?, store.recall(STATE));
+            (store.services()?, store.recall(&STATE));
         results.retain(|_, _| boot == boot_id());
         let (changed, remember) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
         let mut host = Host::new(settings.clone(), changed.clone(), limits);
@@ -173,12 +186,23 @@ impl Agent {
         let wanted = watch::Sender::new(Arc::new(wanted));
         let (report, progress) =
             watch::channel(Progress { session, refused, ..Progress::default() });
-        let cache = Arc::new(Cache::new(store.recall(CACHE), wanted.subscribe(), progress.clone()));
+        let datacenter = |(remote, client): (Option<&str>, &Client)| {
+            let kept = store.recall(&CACHE.of(remote));
+            let cache =
+                Cache::new(remote.map(Into::into), kept, wanted.subscribe(), progress.clone());
+            Datacenter { client: client.clone(), cache: Arc::new(cache) }
+        };
+        let remotes = settings.remotes.iter().map(|it| (Some(it.name.as_str()), &it.client));
+        let datacenters =
+            Datacenters([(None, &client)].into_iter().chain(remotes).map(datacenter).collect());
+        let callers = Arc::new(Callers::new(&settings.name, store.recall(&CALLERS)));
         let agent = Self(Arc::new(Shared {
             client,
             settings,
             host: Mutex::new(host),
-            cache,
+            cache: datacenters[HOME].cache.clone(),
+            datacenters,
+            callers,
             store,
             changes: TurnsBy::new(),
             counters: Counters::default(),
@@ -191,13 +215,18 @@ impl Agent {
             leave: CancellationToken::new(),
             tasks: TaskTracker::new(),
         }));
-        let Shared { client, settings, cache, stop, tasks, .. } = &*agent.0;
+        let Shared { datacenters, callers, stop, tasks, .. } = &*agent.0;
         tasks.spawn(Publisher::new(agent.clone(), report).run());
-        let subscriber = new_subscriber_id_on(&settings.name);
-        tasks.spawn(Follower::new(cache.clone(), client.clone(), subscriber).run(stop.clone()));
+        for Datacenter { client, cache } in datacenters.iter() {
+            tasks.spawn(
+                Follower::new(cache.clone(), client.clone(), callers.clone()).run(stop.clone()),
+            );
+            let (file, kept) = (CACHE.of(cache.remote.as_deref()), cache.clone());
+            agent.keep(file, cache.changed.clone(), move |_| kept.to_keep());
+        }
         agent.spawn(agent.clone().follow_checks());
         agent.keep(STATE, agent.0.remember.clone(), Self::state);
-        agent.keep(CACHE, cache.changed.clone(), |agent| agent.0.cache.to_keep());
+        agent.keep(CALLERS, callers.changed.clone(), |agent| agent.0.callers.to_keep());
         Ok(agent)
     }
 
@@ -286,7 +315,7 @@ impl Agent {
         let agent = self.clone();
         self.0.tasks.spawn(async move {
             let Shared { store, stop, .. } = &*agent.0;
-            store.keep(file, &changed, stop, || content(&agent)).await;
+            store.keep(&file, &changed, stop, || content(&agent)).await;
         });
     }
 

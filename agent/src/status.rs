@@ -2,6 +2,7 @@
 //! served to other hosts.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use axum::Router;
 use axum::extract::State;
@@ -17,6 +18,7 @@ use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
 use roster_client::{Code, HealthStatus};
 
+use crate::cache::{Figures, Unknown};
 use crate::connections::{accept, serve_http};
 use crate::publish::UNACKNOWLEDGED;
 use crate::{Agent, AgentError};
@@ -32,6 +34,11 @@ pub(crate) struct Counters {
     /// By the code of the answer.
     pub dns_answers: Family<Label, Counter>,
     pub closed_connections: Counter,
+    /// Each open stream has a clone.
+    pub xds_streams: Arc<()>,
+    pub xds_streams_refused: Counter,
+    pub xds_refusals: Counter,
+    pub xds_left_out: Gauge,
 }
 
 /// Answers at `address` until the agent stops, and returns that address with its port, which is a
@@ -89,7 +96,8 @@ async fn metrics(State(agent): State<Agent>) -> impl IntoResponse {
     let mut registry = Registry::with_prefix("roster_agent");
     let guests = Vec::from_iter(agent.0.guests.lock().values().map(|guest| guest.agent.clone()));
     let all = || guests.iter().chain([&agent]).map(|agent| &agent.0);
-    let caches = Vec::from_iter(all().map(|it| it.cache.figures()));
+    let caches =
+        Vec::from_iter(all().flat_map(|it| it.datacenters.iter()).map(|it| it.cache.figures()));
     let gauge = |count: usize| ConstGauge::new(count as i64);
     let host = agent.0.settings.name.replace('\\', "\\\\").replace('"', "\\\"");
     let info = Info::new([("host", host), ("version", env!("CARGO_PKG_VERSION").into())]);
@@ -114,12 +122,38 @@ async fn metrics(State(agent): State<Agent>) -> impl IntoResponse {
     registry.register("cache_instances", "Instances of these apps", instances);
     let look_ups = ConstCounter::new(caches.iter().map(|it| it.rounds).sum::<u64>());
     registry.register("cache_look_ups", "Requests to the nodes for the apps of names", look_ups);
-    let Counters { dns_answers, closed_connections } = &agent.0.counters;
-    registry.register("dns_answers", "Answers of DNS", dns_answers.clone());
+    register_remotes(&mut registry, &agent);
+    let counters = &agent.0.counters;
+    registry.register("dns_answers", "Answers of DNS", counters.dns_answers.clone());
     let help = "Connections that were closed to make room for others";
-    registry.register("connections_closed", help, closed_connections.clone());
+    registry.register("connections_closed", help, counters.closed_connections.clone());
+    let streams = gauge(Arc::strong_count(&counters.xds_streams) - 1);
+    registry.register("xds_streams", "Open streams of xDS", streams);
+    let help = "Streams of xDS that were ended for a mistake or a limit";
+    registry.register("xds_streams_refused", help, counters.xds_streams_refused.clone());
+    registry.register(
+        "xds_nacks",
+        "Answers that clients of xDS have refused",
+        counters.xds_refusals.clone(),
+    );
+    let help = "Instances in service that xDS cannot carry";
+    registry.register("xds_instances_left_out", help, counters.xds_left_out.clone());
     let mut text = String::new();
     // Writing to a string cannot fail.
     let _ = encode(&mut text, &registry);
     ([(CONTENT_TYPE, OPEN_METRICS)], text)
+}
+
+fn register_remotes(registry: &mut Registry, agent: &Agent) {
+    let [up, refused] = [(); 2].map(|()| Family::<[(&str, String); 1], Gauge>::default());
+    for (name, remote) in agent.0.datacenters.remotes() {
+        let Figures { failure, refused_names, old_apps, .. } = remote.cache.figures();
+        let label = [("datacenter", name.to_owned())];
+        up.get_or_create(&label).set((remote.cache.outage().is_none() && old_apps == 0).into());
+        let is_refused = matches!(failure, Some(Unknown::Refused(_))) || refused_names > 0;
+        refused.get_or_create(&label).set(is_refused.into());
+    }
+    registry.register("remote_up", "1 while the cluster of another datacentre answers", up);
+    let help = "1 while it refuses the token, or an app that a caller has asked for";
+    registry.register("remote_refused", help, refused);
 }

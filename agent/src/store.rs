@@ -1,6 +1,7 @@
 //! The data folder. Many clients of Consul register only once, so their registrations must outlast a
 //! power failure. The other files only spare callers a restart of the agent, and may be lost.
 
+use std::borrow::Cow;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
@@ -23,12 +24,24 @@ const SERVICES: &str = "services.json";
 const SECRETS: &str = "secrets";
 
 /// A file that may be lost, and the shortest pause between two writes of it.
-#[derive(Clone, Copy)]
-pub(crate) struct Kept(&'static str, Duration);
+pub(crate) struct Kept(Cow<'static, str>, Duration);
 
-pub(crate) const STATE: Kept = Kept("state.msgpack", Duration::from_millis(50));
-pub(crate) const CACHE: Kept = Kept("cache.msgpack", Duration::from_secs(2));
-pub(crate) const ANSWERS: Kept = Kept("answers.msgpack", Duration::from_secs(10));
+pub(crate) const STATE: Kept = Kept::new("state.msgpack", Duration::from_millis(50));
+pub(crate) const CALLERS: Kept = Kept::new("callers.msgpack", Duration::from_millis(50));
+pub(crate) const CACHE: Kept = Kept::new("cache.msgpack", Duration::from_secs(2));
+pub(crate) const ANSWERS: Kept = Kept::new("answers.msgpack", Duration::from_secs(10));
+
+impl Kept {
+    const fn new(name: &'static str, pause: Duration) -> Self {
+        Self(Cow::Borrowed(name), pause)
+    }
+
+    /// Returns the same file for a remote datacentre, or this one for none.
+    pub fn of(self, remote: Option<&str>) -> Self {
+        let Self(name, pause) = self;
+        Self(remote.map(|remote| format!("{remote}.{name}").into()).unwrap_or(name), pause)
+    }
+}
 
 /// Large files get longer pauses, so that each takes at most this many bytes per second.
 const BYTES_PER_SECOND: f64 = 100_000.0;
@@ -110,7 +123,7 @@ impl Store {
     }
 
     /// Returns what was kept in a file; the default if that is missing or damaged.
-    pub fn recall<T: DeserializeOwned + Default>(&self, Kept(name, _): Kept) -> T {
+    pub fn recall<T: DeserializeOwned + Default>(&self, Kept(name, _): &Kept) -> T {
         let parse = |(path, bytes): (PathBuf, Vec<u8>)| {
             rmp_serde::from_slice(&bytes).map_err(|e| format!("{} is damaged: {e}", path.display()))
         };
@@ -126,7 +139,7 @@ impl Store {
     /// Writes a file now, and returns its size.
     pub async fn note<T: Serialize + Send + 'static>(
         &self,
-        Kept(name, _): Kept,
+        Kept(name, _): &Kept,
         content: impl FnOnce() -> T,
     ) -> Result<usize, AgentError> {
         self.write(name, false, content, |it| rmp_serde::to_vec_named(it).map_err(io::Error::other))
@@ -136,7 +149,7 @@ impl Store {
     /// Writes a file whenever its content has `changed`, and a last time after `stop`.
     pub async fn keep<T: Serialize + Send + 'static>(
         &self,
-        file: Kept,
+        file: &Kept,
         changed: &Notify,
         stop: &CancellationToken,
         content: impl Fn() -> T,

@@ -6,6 +6,8 @@
 //!
 //! ARCHITECTURE.md has the rules of the [`LEASE`].
 
+mod callers;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::replace;
 use std::net::IpAddr;
@@ -14,19 +16,19 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use callers::{Callers, known_to_all};
 use parking_lot::{Mutex, MutexGuard};
 use roster_probes::limit;
 use roster_registry::access::Readable;
 use roster_registry::names::{AppName, InstanceId, NodeId, Revision, TokenName};
 use roster_wire::query::LIMIT_MAX;
-use roster_wire::subscriber::{LEASE, SubscriberView};
+use roster_wire::subscriber::{
+    CALLERS_RETURN_WITHIN, CallerBody, LEASE, STALLED_AFTER, SubscriberView,
+};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 use tokio::task::yield_now;
 use tokio::time::Instant;
-
-/// Time after which no drain waits any longer for a subscriber that does not answer.
-const STALLED_AFTER: Duration = LEASE.saturating_mul(3);
 
 /// Maximum memory of one token's subscribers without a connection, in bytes: enough for 30,000 usual
 /// ones. Further ones are forgotten at once. Those with a connection count as watches.
@@ -150,9 +152,13 @@ pub enum Question {
     Acknowledged(Name, Revision, Relayed),
 }
 
-/// The apps whose changes a subscriber passes on to clients that cannot acknowledge, with their
-/// settling times.
-pub type Relayed = BTreeMap<String, Duration>;
+/// What a subscriber says about those to whom it passes changes on.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Relayed {
+    /// The time that they need to act on a change, by its app.
+    pub(crate) settling: BTreeMap<String, Duration>,
+    pub(crate) callers: Vec<CallerBody>,
+}
 
 /// What became of a [`Question`] to one node.
 #[derive(Debug)]
@@ -193,6 +199,10 @@ pub(crate) struct Listed {
 /// The subscribers for a [`Report`]: the first `limit` that are stalled, and that are not.
 struct Listing {
     limit: usize,
+    node: NodeId,
+    /// The revision with which they are compared.
+    changed: Revision,
+    now: Instant,
     waited_for: Vec<Listed>,
     stalled: Vec<Listed>,
     count: usize,
@@ -200,16 +210,21 @@ struct Listing {
 }
 
 impl Listing {
-    fn new(limit: usize) -> Self {
-        let (waited_for, stalled) = Default::default();
-        Self { limit, waited_for, stalled, count: 0, has_more_to_wait_for: false }
+    fn new(limit: usize, node: NodeId, changed: Revision, now: Instant) -> Self {
+        let (waited_for, stalled, count, has_more_to_wait_for) = Default::default();
+        Self { limit, node, changed, now, waited_for, stalled, count, has_more_to_wait_for }
     }
 
-    fn add(&mut self, entry: &Entry, node: NodeId, changed: Revision, now: Instant) {
-        let is_stalled = entry.is_stalled(now);
+    /// Adds a subscriber, or one of its callers.
+    fn add(&mut self, entry: &Entry, caller: Option<&CallerBody>) {
+        let is_stalled = entry.is_stalled(self.now) || caller.is_some_and(|it| it.stalled);
         let list = if is_stalled { &mut self.stalled } else { &mut self.waited_for };
         if list.len() < self.limit {
-            list.push(entry.listed(node, changed, now));
+            let own = entry.listed(self.node, self.changed, self.now);
+            list.push(match caller {
+                Some(caller) => entry.listed_caller(own, caller, self.changed),
+                None => own,
+            });
         } else {
             self.has_more_to_wait_for |= !is_stalled;
         }
@@ -341,13 +356,18 @@ impl Subscribers {
         let mut report = Report { is_new: now < *self.new_until.lock(), ..Report::default() };
         match question {
             Question::Subscribers(app, changed) => {
-                let mut all = Listing::new(LIMIT_MAX);
-                scan.following(app, |_, entry| all.add(entry, node, *changed, now)).await;
+                let mut all = Listing::new(LIMIT_MAX, node, *changed, now);
+                let visit = |_, entry: &mut Entry| {
+                    all.add(entry, None);
+                    entry.callers_of(app).iter().for_each(|caller| all.add(entry, Some(caller)));
+                };
+                scan.following(app, visit).await;
                 all.finish(&mut report);
             }
             Question::Lacking { apps, revision, elsewhere, moved } => {
                 moved.iter().for_each(|name| _ = self.table().acknowledge(name, *revision, None));
-                let (mut lacking, mut seen) = (Listing::new(limit!(LACKING_MAX)), BTreeSet::new());
+                let mut lacking = Listing::new(limit!(LACKING_MAX), node, *revision, now);
+                let mut seen = BTreeSet::new();
                 for (app, settle) in apps {
                     let or_own = |usual: Option<Duration>| usual.map(|it| settle.unwrap_or(it));
                     let visit = |number, entry: &mut Entry| {
@@ -355,10 +375,18 @@ impl Subscribers {
                             entry.subscriber.id.is_none().then_some(entry.protocol.settles_in);
                         report.settles_in = report.settles_in.max(or_own(usual));
                         report.relays_in =
-                            report.relays_in.max(or_own(entry.relayed.get(app).copied()));
-                        if entry.known() < *revision && seen.insert(number) {
+                            report.relays_in.max(or_own(entry.settling.get(app).copied()));
+                        let lacks_it = entry.known_of(app) < *revision;
+                        if lacks_it && seen.insert(number) {
                             entry.ask(*revision, now);
-                            lacking.add(entry, node, *revision, now);
+                            lacking.add(entry, None);
+                        }
+                        for caller in entry.callers_of(app) {
+                            if (lacks_it || caller.stalled)
+                                && caller.known(entry.answered()) < *revision
+                            {
+                                lacking.add(entry, Some(caller));
+                            }
                         }
                     };
                     scan.following(app, visit).await;
@@ -377,6 +405,12 @@ impl Subscribers {
                     if to.as_ref().map_or(readable.is_all(), |app| readable.covers(app.as_str())) {
                         let Subscriber { token, app, .. } = &*entry.subscriber;
                         all.add(token.clone(), (to.clone(), app.clone()), 1);
+                        // A watch that has ended has the same callers as the one that follows it.
+                        let to_app = to.as_ref().filter(|_| entry.absence.is_none());
+                        for caller in to_app.into_iter().flat_map(|to| entry.callers_of(to)) {
+                            let from = caller.app.as_ref().and_then(|it| it.parse().ok());
+                            all.add(token.clone(), (to.clone(), from), 1);
+                        }
                     }
                 };
                 scan.range(Bound::Unbounded, Bound::Unbounded, visit).await;
@@ -416,7 +450,8 @@ impl Scan<'_> {
         for key in [Some(app.clone()), None] {
             let (from, to) = (Included((key.clone(), 0)), Included((key, u64::MAX)));
             let visit = |(_, number): &Key, entry: &mut Entry| {
-                if entry.readable.covers(app.as_str()) && (entry.protocol.shows)(app) {
+                let is_shown = entry.readable.covers(app.as_str()) && (entry.protocol.shows)(app);
+                if is_shown && entry.is_expected_for(app) {
                     visit(*number, entry);
                 }
             };
@@ -451,6 +486,7 @@ impl Scan<'_> {
         for key in by_app.range::<Key, _>(range) {
             if let Some(entry) = entries.get_mut(&key.1).filter(|it| it.known() != LEFT) {
                 visit(key, entry);
+                self.visited += entry.callers.as_ref().map_or(0, |callers| callers.count);
             }
             self.visited += 1;
             if self.visited >= limit!(VISITED_AT_ONCE) {
@@ -520,12 +556,14 @@ struct Entry {
     /// The oldest revision that a drain has found it to lack, and when. It may have got it since.
     lacked: Option<(Revision, Instant)>,
     absence: Option<Absence>,
-    /// The part of its last [`Relayed`] that is about the apps that it names.
-    relayed: BTreeMap<AppName, Duration>,
+    /// The part of its last [`Relayed::settling`] that is about the apps that it names.
+    settling: BTreeMap<AppName, Duration>,
+    callers: Option<Arc<Callers>>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Absence {
+    since: Instant,
     until: Instant,
     /// The revision of the answer that ended its last request; 0 for none.
     answered: Revision,
@@ -546,11 +584,12 @@ impl Entry {
             progress,
             lacked: None,
             absence: None,
-            relayed: BTreeMap::new(),
+            settling: BTreeMap::new(),
+            callers: None,
         }
     }
 
-    /// Returns the revision up to which the subscriber is known to have all changes.
+    /// Returns the revision up to which the subscriber and its callers are known to have all changes.
     fn known(&self) -> Revision {
         if self.subscriber.id.is_some() {
             return Revision(self.progress.acknowledged.load(Ordering::Relaxed));
@@ -558,8 +597,30 @@ impl Entry {
         self.progress.reached().max(self.absence.map(|it| it.answered).unwrap_or_default())
     }
 
+    /// Returns the same for the subscriber alone.
+    fn answered(&self) -> Revision {
+        self.known().max(self.callers.as_ref().map(|it| it.revision).unwrap_or_default())
+    }
+
+    /// Returns the same for one app, so that a caller which lags holds no drain of another.
+    fn known_of(&self, app: &AppName) -> Revision {
+        let of_callers = self.callers.as_ref().map(|it| known_to_all(it.revision, it.of(app)));
+        self.known().max(of_callers.unwrap_or_default())
+    }
+
+    fn callers_of(&self, app: &AppName) -> &[CallerBody] {
+        self.callers.as_ref().map_or(&[], |callers| callers.of(app))
+    }
+
+    /// Only the apps of its callers wait longer for it than its protocol says.
+    fn is_expected_for(&self, app: &AppName) -> bool {
+        let within = self.protocol.expected_back_within;
+        self.absence
+            .is_none_or(|it| it.since.elapsed() < within || !self.callers_of(app).is_empty())
+    }
+
     fn lacks_since(&self) -> Option<Instant> {
-        self.lacked.filter(|(revision, _)| self.known() < *revision).map(|(_, since)| since)
+        self.lacked.filter(|(revision, _)| self.answered() < *revision).map(|(_, since)| since)
     }
 
     /// One that is away is not stalled: it is expected back, or forgotten.
@@ -582,8 +643,8 @@ impl Entry {
 
     /// Returns the revision up to which it has all changes, as far as anything shows.
     fn presumed(&self) -> Revision {
-        let sent = self.known().max(self.progress.reached());
-        match self.lacked.filter(|(revision, _)| self.known() < *revision) {
+        let sent = self.answered().max(self.progress.reached());
+        match self.lacked.filter(|(revision, _)| self.answered() < *revision) {
             Some((lacked, _)) => sent.min(Revision(lacked.0.saturating_sub(1))),
             None => sent,
         }
@@ -600,13 +661,36 @@ impl Entry {
             node: node.to_string(),
             connected: self.absence.is_none(),
             stalled: self.is_stalled(now),
-            revision: Some(self.known()).filter(|known| known.0 > 0),
+            revision: Some(self.answered()).filter(|known| known.0 > 0),
             behind: Some(self.presumed().0)
                 .filter(|has| *has > 0)
                 .map(|has| changed.0.saturating_sub(has)),
+            detail: None,
         };
         let name = id.clone().map(|id| Name { token: token.clone(), id });
         Listed { name, view, follows_all: follows.is_none() }
+    }
+
+    /// Describes a caller, which is never better off than its subscriber, the entry's `own`.
+    fn listed_caller(&self, own: Listed, caller: &CallerBody, changed: Revision) -> Listed {
+        let known = Some(caller.known(self.answered())).filter(|known| known.0 > 0);
+        let view = SubscriberView {
+            app: caller.app.clone(),
+            id: Some(caller.id.clone()),
+            address: caller.address.clone().or(own.view.address),
+            protocol: caller.protocol.clone(),
+            connected: caller.connected && own.view.connected,
+            stalled: caller.stalled || own.view.stalled,
+            revision: known,
+            behind: match caller.revision {
+                Some(_) => known.map(|known| changed.0.saturating_sub(known.0)),
+                None => own.view.behind,
+            },
+            detail: caller.detail.clone(),
+            ..own.view
+        };
+        let name = own.name.and_then(|name| Some(Name { id: caller.id.parse().ok()?, ..name }));
+        Listed { name, view, ..own }
     }
 }
 
@@ -622,21 +706,32 @@ struct Table {
     /// The absent ones.
     by_deadline: BTreeSet<(Instant, u64)>,
     absent_bytes: BTreeMap<Option<TokenName>, usize>,
+    caller_bytes: BTreeMap<Option<TokenName>, callers::Used>,
 }
 
 impl Table {
     fn acknowledge(&mut self, name: &Name, revision: Revision, relayed: Option<&Relayed>) -> bool {
         let (mut is_connected, mut apps) = (false, 0);
         let numbers = Vec::from_iter(self.numbers_of(&Identity::Named(name.clone())));
+        let listed = relayed.map(|it| &it.callers[..]).unwrap_or_default();
+        let callers = (!listed.is_empty() && !numbers.is_empty()).then(|| {
+            self.caller_bytes.retain(|_, used| Arc::strong_count(used) > 1);
+            Callers::new(revision, listed, self.caller_bytes.entry(name.token.clone()).or_default())
+        });
+        let (callers, known) = (callers.flatten().map(Arc::new), known_to_all(revision, listed));
         for number in numbers.into_iter().rev() {
             let Some(entry) = self.entries.get_mut(&number) else { continue };
+            if relayed.is_some() {
+                entry.callers.clone_from(&callers);
+            }
             if let Some(relayed) = relayed.filter(|_| apps < RELAYED_APPS_MAX) {
                 apps += entry.subscriber.follows.as_ref().map_or(0, BTreeSet::len);
                 let follows = entry.subscriber.follows.iter().flatten();
-                let time = |app: &AppName| Some((app.clone(), *relayed.get(app.as_str())?));
-                entry.relayed = follows.filter_map(time).collect();
+                let time =
+                    |app: &AppName| Some((app.clone(), *relayed.settling.get(app.as_str())?));
+                entry.settling = follows.filter_map(time).collect();
             }
-            entry.progress.acknowledged.fetch_max(revision.0, Ordering::Relaxed);
+            entry.progress.acknowledged.fetch_max(known.0, Ordering::Relaxed);
             is_connected |= entry.absence.is_none();
         }
         is_connected
@@ -661,10 +756,11 @@ impl Table {
             return self.remove(number);
         }
         *used += subscriber.bytes();
-        let until = Instant::now() + entry.protocol.expected_back_within;
+        let (since, usual) = (Instant::now(), entry.protocol.expected_back_within);
+        let until = since + if entry.callers.is_some() { CALLERS_RETURN_WITHIN } else { usual };
         self.by_identity.insert((subscriber.identity(), number));
         self.by_deadline.insert((until, number));
-        entry.absence = Some(Absence { until, answered });
+        entry.absence = Some(Absence { since, until, answered });
     }
 
     fn remove(&mut self, number: u64) {

@@ -103,3 +103,23 @@ async fn an_agent_reads_its_file_again_and_keeps_the_old_one_if_the_new_one_is_w
     watch.line_with("b@h").await;
     cluster.stop().await;
 }
+
+#[tokio::test]
+async fn the_options_of_xds_and_of_other_datacenters_are_checked() {
+    for (options, expected) in [
+        ("--xds=0.0.0.0:0", "only the apps that --xds-app names"),
+        ("--remote=127.0.0.1:1", "begin with the name of the datacentre"),
+        ("--remote=service=127.0.0.1:1", "has another meaning in the names of DNS"),
+        ("--remote=dc2=127.0.0.1:1 --remote=DC2=127.0.0.1:2", "--remote names dc2 twice"),
+        (
+            "--remote=dc2=127.0.0.1:1 --remote-token-file=dc3=token",
+            "names dc3, but no --remote does",
+        ),
+        ("--remote=dc2=127.0.0.1:1 --remote-token-file=dc2=/missing", "--remote dc2: "),
+    ] {
+        let arguments =
+            Vec::from_iter(["agent", "--no-listen"].into_iter().chain(options.split(' ')));
+        let refused = ended(&arguments, "127.0.0.1:1").await;
+        assert!(refused.code == Some(2) && refused.error.contains(expected), "{refused:?}");
+    }
+}

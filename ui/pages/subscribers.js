@@ -30,7 +30,7 @@ const COLUMNS = [
   { head: 'Protocol', sort: (it) => it.protocol, cell: (it) => [it.protocol, it.stalled ? ', stalled' : null, it.connected ? null : el('span', { class: 'quiet' }, ', expected back')] },
   { head: 'Token', kind: 'minor wide-only', cell: (it) => orDash(it.token) },
   { head: 'Node', kind: 'number minor', sort: (it) => it.node, cell: (it) => it.node },
-  { head: 'Data', quiet: true, sort: (it) => it.behind ?? Infinity, cell: progress },
+  { head: 'Data', quiet: true, sort: (it) => it.behind ?? Infinity, cell: (it) => [progress(it), it.detail ? el('div', { class: 'app-problem' }, escaped(it.detail)) : null] },
 ];
 
 /** Shows how far a subscriber is behind the last change of the app's instances. */

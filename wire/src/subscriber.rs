@@ -19,6 +19,13 @@ pub const BOOKMARK_EVERY: Duration = Duration::from_secs(1);
 /// long enough for that to happen twice.
 pub const SILENCE_MAX: Duration = Duration::from_secs(2);
 
+/// The time for which callers that have lost their subscriber are expected back. gRPC's clients pause for
+/// up to 23 s after an absence of a minute.
+pub const CALLERS_RETURN_WITHIN: Duration = Duration::from_secs(30);
+
+/// Time after which no drain waits any longer for a subscriber or a caller that does not answer.
+pub const STALLED_AFTER: Duration = LEASE.saturating_mul(3);
+
 /// A client that follows the instances of an app.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -35,7 +42,7 @@ pub struct SubscriberView {
     /// The IP address from which it connects, which may be that of a proxy.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub address: Option<String>,
-    /// `watch`, `long-poll`, or the name of another system, such as `consul`.
+    /// `watch`, `long-poll`, or the name of another system, such as `consul` or `xds`.
     pub protocol: String,
     /// The node that serves it.
     pub node: String,
@@ -52,6 +59,9 @@ pub struct SubscriberView {
     /// nothing yet.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub behind: Option<u64>,
+    /// What is wrong with its list, such as why it has refused it. Absent if nothing is.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub detail: Option<String>,
 }
 
 /// The subscribers of an app on all nodes.
@@ -95,7 +105,9 @@ impl DrainView {
             let of_app = it.app.as_ref().map(|app| format!(" of app {app}")).unwrap_or_default();
             let name = it.id.as_ref().unwrap_or(&it.protocol);
             let address = it.address.as_deref().unwrap_or("the admin socket");
-            format!("{name}{of_app} at {address}{}", if it.stalled { " (stalled)" } else { "" })
+            let remark = if it.stalled { Some("stalled") } else { it.detail.as_deref() };
+            let remark = remark.map(|text| format!(" ({text})")).unwrap_or_default();
+            format!("{name}{of_app} at {address}{remark}")
         });
         let more = (self.left_off > 0).then(|| format!("{} more", self.left_off));
         let nodes = self.unanswered_nodes.iter();
@@ -141,6 +153,42 @@ pub struct AckBody {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<BTreeMap<String, Option<String>>>))]
     pub settling: Option<BTreeMap<String, Option<Millis>>>,
+    /// Up to 1,000 callers to which it passes changes on, and which acknowledge them. They are shown as
+    /// subscribers until its next acknowledgement, and drains wait for them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub callers: Option<Vec<CallerBody>>,
+}
+
+/// A caller of one app behind a subscriber. Its texts, but for `follows`, are cut after 256 bytes.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct CallerBody {
+    /// The app whose instances it gets.
+    pub follows: String,
+    /// A name that no other caller or subscriber has.
+    pub id: String,
+    /// The app that it says it belongs to.
+    pub app: Option<String>,
+    /// Its IP address, unless that is the subscriber's.
+    pub address: Option<String>,
+    pub protocol: String,
+    /// False while it is expected back.
+    pub connected: bool,
+    /// True if no drain is to wait for it.
+    pub stalled: bool,
+    /// Set if it lacks a change: it has all of them up to this revision.
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>))]
+    pub revision: Option<Integer<u64>>,
+    /// What is wrong with its list.
+    pub detail: Option<String>,
+}
+
+impl CallerBody {
+    /// Returns the revision up to which it has all changes, if its subscriber has them up to `own`.
+    pub fn known(&self, own: Revision) -> Revision {
+        self.revision.map_or(own, |it| own.min(Revision(it.0)))
+    }
 }
 
 /// The answer to a subscriber that acknowledges a revision, or leaves.

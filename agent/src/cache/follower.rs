@@ -3,12 +3,13 @@
 //! A new app is *loaded* by the initial state of a short watch, and then the lasting ones begin again
 //! with all apps. All are the same subscriber, so drains wait for this agent from the first moment. It
 //! acknowledges a revision only when every app has it, also those that are being loaded (invariant S20).
+//! Each acknowledgement lists the agent's [`Callers`], and is repeated when they have caught up.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::future::pending;
-use std::mem::take;
+use std::mem::{discriminant, take};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,18 +21,20 @@ use roster_client::{
     Action, Call, Client, Error, Event, Instance, Item, Revision, Watch, WatchRequest,
 };
 use roster_registry::names::{AppName, InstanceId};
-use roster_wire::app::SpellingList;
+use roster_wire::app::{AppView, SpellingList};
 use roster_wire::consul::SETTLES_IN;
 use roster_wire::query::VALUES_MAX;
 use roster_wire::scalar::Millis;
-use roster_wire::subscriber::LEASE;
+use roster_wire::subscriber::{CallerBody, LEASE};
+use roster_world::wall_ms;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::listing::Instances;
-use super::{App, Cache, Entry, Round, Stage, State, Unknown, key_of};
+use super::listing::{Listed, Policy};
+use super::{App, Cache, DATACENTER_FOR, Entry, Round, Stage, State, Unknown, key_of};
 use crate::FLUSH_TIMEOUT;
+use crate::callers::{Callers, Mark};
 
 /// Maximum number of names in a round.
 const NAMES_AT_ONCE: usize = 400;
@@ -61,11 +64,31 @@ const REGROUP_AFTER: Duration = Duration::from_millis(50);
 
 const SHRINK_EVERY: Duration = Duration::from_secs(1);
 
+/// Pause between two rounds that find out whether a remote cluster works again.
+const PROBE_AFTER: Duration = Duration::from_secs(5);
+
+/// Time for which the answers of further callers are awaited before the nodes are told.
+const GATHER_FOR: Duration = Duration::from_millis(10);
+
+/// The time after its acknowledgement in which a caller may still begin a call by its old list. gRPC for
+/// Java has taken 60 ms on a busy machine.
+const CALLERS_SETTLE_IN: Millis = Millis(250);
+
 pub(crate) struct Follower {
     cache: Arc<Cache>,
     client: Client,
-    subscriber: String,
+    callers: Arc<Callers>,
     acks: Mutex<JoinSet<Result<(), Error>>>,
+    told: Mutex<Told>,
+}
+
+/// What the nodes were last told about the callers.
+#[derive(Default)]
+struct Told {
+    callers: Vec<CallerBody>,
+    /// The last revision that a drain has asked for, and the number of callers that lacked it.
+    asked: Revision,
+    lacking: usize,
 }
 
 /// What a watch says, in whole revisions.
@@ -78,31 +101,76 @@ enum Update {
 }
 
 impl Follower {
-    pub fn new(cache: Arc<Cache>, client: Client, subscriber: String) -> Self {
-        Self { cache, client, subscriber, acks: Mutex::default() }
+    pub fn new(cache: Arc<Cache>, client: Client, callers: Arc<Callers>) -> Self {
+        Self { cache, client, callers, acks: Mutex::default(), told: Mutex::default() }
     }
 
     pub async fn run(self, stop: CancellationToken) {
-        let all = async { tokio::join!(self.look_up(), self.watch(), self.tidy()) };
-        stop.run_until_cancelled(all).await;
-        if self.cache.figures().apps > 0 {
+        let all = async { tokio::join!(self.look_up(), self.watch(), self.tidy(), self.release()) };
+        let stopped = async {
+            stop.cancelled().await;
+            // The watch must still be there, so that the nodes wait for the return of these callers.
+            self.tell_if(|told, callers| told.callers != callers);
+            let acks = take(&mut *self.acks.lock());
+            if !self.callers.is_empty() {
+                drop(timeout(FLUSH_TIMEOUT, acks.join_all()).await);
+            }
+        };
+        tokio::select! {
+            _ = all => {}
+            () = stopped => {}
+        }
+        if self.cache.figures().apps > 0 && self.callers.is_empty() {
             // Otherwise drains wait a lease for its return.
-            drop(timeout(FLUSH_TIMEOUT, self.client.unsubscribe(&self.subscriber)).await);
+            drop(timeout(FLUSH_TIMEOUT, self.client.unsubscribe(&self.callers.subscriber)).await);
         }
     }
 
     async fn tidy(&self) {
-        let mut own_app = self.own_app();
+        let (mut own_app, mut was_refused) = (self.own_app(), false);
         loop {
             let until = Instant::now() + Duration::from_millis(fastrand::u64(LOOK_UP_EVERY_MS));
             while Instant::now() < until {
+                if let Some(datacenter) = &self.cache.remote {
+                    self.probe(datacenter, &mut was_refused);
+                }
                 sleep(SHRINK_EVERY).await;
                 self.cache.shrink();
                 if std::mem::replace(&mut own_app, self.own_app()) != own_app {
                     self.cache.regrouped.notify_one();
                 }
+                self.tell_if(|told, callers| told.callers != callers);
             }
             self.want_all();
+            self.tell_if(|_, callers| !callers.is_empty());
+        }
+    }
+
+    /// Finds out what is wrong with a remote cluster or its token, before a failover needs them.
+    fn probe(&self, datacenter: &str, was_refused: &mut bool) {
+        let names = self.cache.figures().refused_names;
+        if !std::mem::replace(was_refused, names > 0) && names > 0 {
+            tracing::warn!(datacenter, names, "the token may not read all that callers ask for");
+        }
+        let mut state = self.cache.state.lock();
+        let pause = if state.failure.is_some() { PROBE_AFTER } else { DATACENTER_FOR };
+        if state.round_began_at.is_none()
+            && state.round_ended_at.is_none_or(|at| at.elapsed() >= pause)
+        {
+            state.wants_datacenter = true;
+            self.cache.wants.notify_one();
+        }
+    }
+
+    /// Tells the nodes when callers have got what a drain waits for.
+    async fn release(&self) {
+        let mut progress = self.callers.progress.subscribe();
+        while progress.changed().await.is_ok() {
+            sleep(GATHER_FOR).await;
+            progress.mark_unchanged();
+            if self.told.lock().lacking > 0 {
+                self.tell_if(|told, callers| lacking(callers, told.asked) < told.lacking);
+            }
         }
     }
 
@@ -118,7 +186,7 @@ impl Follower {
     /// Does one round after the other, while any name wants one.
     async fn look_up(&self) {
         let client = self.client.retrying_for(RETRY_TIMEOUT);
-        let (mut rested_at, mut was_failing) = (Instant::now(), false);
+        let (mut rested_at, datacenter) = (Instant::now(), self.cache.remote.as_deref());
         loop {
             let Some((number, keys)) = self.cache.state.lock().begin_round() else {
                 self.cache.wants.notified().await;
@@ -131,14 +199,19 @@ impl Follower {
                 // Without a leader, what a node has in its memory is better than nothing.
                 drop(self.round(&client.stale(), &unknown, false).await);
             }
-            let has_missed = self.end_round(number, &keys, failure.as_ref());
+            let failure = failure.map(|why| {
+                let unknown = if is_outage { Unknown::Unreachable } else { Unknown::Refused };
+                unknown(why.to_string())
+            });
+            let before = self.cache.state.lock().failure.as_ref().map(discriminant);
+            let has_missed = self.end_round(number, &keys, failure.clone());
             self.acknowledge(&mut self.cache.state.lock());
-            match (&failure, std::mem::replace(&mut was_failing, failure.is_some())) {
-                (Some(why), false) => {
-                    tracing::warn!("the cache gets no news, and keeps trying: {why}");
+            match &failure {
+                same if same.as_ref().map(discriminant) == before => {}
+                Some(Unknown::Refused(why) | Unknown::Unreachable(why)) => {
+                    tracing::warn!(datacenter, "the cache gets no news, and keeps trying: {why}");
                 }
-                (None, true) => tracing::info!("the cache gets news again"),
-                (Some(_), true) | (None, false) => {}
+                None => tracing::info!(datacenter, "the cache gets news again"),
             }
             if failure.is_some() {
                 sleep(RETRY_AFTER).await;
@@ -158,7 +231,14 @@ impl Follower {
             keys.iter().fold(Call::get("/v1/spellings".into()), |it, key| it.query("app", key));
         let answer = client.send(call).await?;
         let SpellingList { mut names, began_after, datacenter } = answer.json()?;
-        if self.cache.datacenter.send_replace(Ok(datacenter.clone())).ok() != Some(datacenter) {
+        if self.cache.datacenter.send_replace(Ok(datacenter.clone())).ok().as_ref()
+            != Some(&datacenter)
+        {
+            if let Some(name) = self.cache.remote.as_ref().filter(|name| **name != datacenter) {
+                tracing::warn!(
+                    "the nodes of {name} call their datacentre {datacenter}; check their addresses"
+                );
+            }
             self.cache.changed.notify_one();
         }
         let mut new = Vec::new();
@@ -190,11 +270,9 @@ impl Follower {
             let mut has_changed = entry.apps.len() != count;
             for (name, expected) in &found {
                 let Ok(name) = AppName::new(name) else { continue };
-                if let Some((as_of, instances)) = loaded.remove(name.as_str()) {
+                if let Some(app) = loaded.remove(name.as_str()) {
                     let confirmed = is_current.then(Instant::now);
-                    let app =
-                        App { instances, stage: Stage::Loaded, as_of, confirmed, ..App::default() };
-                    entry.apps.insert(name.clone(), app);
+                    entry.apps.insert(name.clone(), App { stage: Stage::Loaded, confirmed, ..app });
                     has_changed = true;
                 }
                 entry.apps.entry(name).and_modify(|app| app.expected = *expected);
@@ -208,16 +286,13 @@ impl Follower {
     }
 
     /// Tells the readers how a round has ended. Returns whether a name has no app.
-    fn end_round(&self, number: u64, keys: &[String], failure: Option<&Error>) -> bool {
-        let failure = failure.map(|why| {
-            let unknown =
-                if why.is_about_access() { Unknown::Refused } else { Unknown::Unreachable };
-            unknown(why.to_string())
-        });
+    fn end_round(&self, number: u64, keys: &[String], failure: Option<Unknown>) -> bool {
         if let Some(why) = failure.clone().filter(|_| self.cache.datacenter.borrow().is_err()) {
             self.cache.datacenter.send_modify(|it| *it = Err(why));
         }
         let (mut state, mut has_missed) = (self.cache.state.lock(), false);
+        (state.round_began_at, state.round_ended_at) = (None, Some(Instant::now()));
+        state.failure.clone_from(&failure);
         for key in keys {
             let Some(entry) = state.entries.get_mut(key) else { continue };
             let unreadable = || Unknown::Refused(format!("it needs the grant \"read {key}\""));
@@ -242,8 +317,8 @@ impl Follower {
     }
 
     fn request(&self, apps: &[String], from: Option<Revision>) -> WatchRequest {
-        let (kinds, subscriber) = (vec!["instance".into()], Some(self.subscriber.clone()));
-        let subscriber_app = self.own_app();
+        let kinds = vec!["app".into(), "instance".into()];
+        let (subscriber, subscriber_app) = (Some(self.callers.subscriber.clone()), self.own_app());
         WatchRequest {
             apps: apps.into(),
             kinds,
@@ -263,12 +338,8 @@ impl Follower {
         (first == last).then(|| first.clone())
     }
 
-    /// Returns the instances of some apps, with their revisions.
-    async fn load(
-        &self,
-        client: &Client,
-        apps: &[String],
-    ) -> Result<BTreeMap<String, (Revision, Instances)>, Error> {
+    /// Returns some apps as they are now.
+    async fn load(&self, client: &Client, apps: &[String]) -> Result<BTreeMap<String, App>, Error> {
         let load = async {
             let mut loaded = BTreeMap::new();
             for apps in in_queries(apps) {
@@ -278,9 +349,7 @@ impl Follower {
                         break (at, events);
                     }
                 };
-                loaded.extend(
-                    by_app(apps, &events).into_iter().map(|(app, it)| (app, (revision, it))),
-                );
+                loaded.extend(by_app(apps, revision, &events));
             }
             Ok(loaded)
         };
@@ -319,14 +388,16 @@ impl Follower {
 
     async fn follow(&self, apps: &[String]) -> Result<Infallible, Error> {
         let from = self.cache.state.lock().oldest_of(apps);
-        let mut watch = self.client.watch(self.request(apps, from));
+        let (mut watch, mut is_new) = (self.client.watch(self.request(apps, from)), true);
         loop {
             let update = next_update(&mut watch).await?;
             let mut state = self.cache.state.lock();
             match update {
                 Update::InitialState(revision, events) => {
-                    for (app, instances) in by_app(apps, &events) {
-                        state.change(&app, revision, |known| *known = instances);
+                    for (name, App { instances, policy, .. }) in by_app(apps, revision, &events) {
+                        state.change(&name, revision, |it| {
+                            (it.instances, it.policy) = (instances, policy);
+                        });
                     }
                     state.confirm(apps, revision);
                     drop(state);
@@ -339,14 +410,24 @@ impl Follower {
                 Update::Changes(revision, events) => {
                     for app in BTreeSet::from_iter(events.iter().filter_map(|it| it.app.as_ref())) {
                         let own = events.iter().filter(|event| event.app.as_ref() == Some(app));
-                        state.change(app, revision, |known| own.for_each(|it| apply(known, it)));
+                        state.change(app, revision, |known| {
+                            own.for_each(|it| known.apply(it, true));
+                        });
                     }
                     self.cache.changed.notify_one();
                 }
-                Update::Interrupted => self.cache.moved.notify_waiters(),
+                Update::Interrupted => {
+                    is_new = true;
+                    self.cache.moved.notify_waiters();
+                }
                 Update::Bookmark(revision) => {
                     state.confirm(apps, revision);
                     self.acknowledge(&mut state);
+                    drop(state);
+                    // The node of a new watch knows nothing of the callers.
+                    if take(&mut is_new) {
+                        self.tell_if(|_, callers| !callers.is_empty());
+                    }
                 }
                 Update::AckRequested(revision) => {
                     state.confirm(apps, revision);
@@ -361,12 +442,48 @@ impl Follower {
     /// Sends what is owed and due. The node asks again if that fails, and changes must not wait for it.
     fn acknowledge(&self, state: &mut State) {
         let Some(revision) = state.take_due() else { return };
-        let (client, id, settling) =
-            (self.client.clone(), self.subscriber.clone(), state.settling());
+        self.told.lock().asked = revision;
+        self.tell(state, revision, self.callers_here(state));
+    }
+
+    fn callers_here(&self, state: &State) -> Vec<CallerBody> {
+        let is_current = |mark: &Mark| {
+            state.entries.get(&key_of(&mark.app)).is_some_and(|it| it.changes == mark.stamp.changes)
+        };
+        self.callers.report(self.cache.remote.as_deref(), is_current)
+    }
+
+    /// Acknowledges what the cache has without being asked, if there is news about the callers.
+    fn tell_if(&self, is_news: impl FnOnce(&Told, &[CallerBody]) -> bool) {
+        let state = self.cache.state.lock();
+        let callers = self.callers_here(&state);
+        let is_news = is_news(&self.told.lock(), &callers);
+        if let Some(revision) = is_news.then(|| state.known()).flatten() {
+            self.tell(&state, revision, callers);
+        }
+    }
+
+    fn tell(&self, state: &State, revision: Revision, mut callers: Vec<CallerBody>) {
+        let mut told = self.told.lock();
+        (told.lacking, told.callers) = (lacking(&callers, told.asked), callers.clone());
+        let settling = state.settling(&callers);
+        callers.sort_by_key(|it| (it.stalled, it.known(revision)));
+        // What a caller lacks for which there is no room, the agent itself lacks.
+        let first_beyond = callers.get(VALUES_MAX).filter(|it| !it.stalled);
+        let revision = first_beyond.map_or(revision, |it| it.known(revision));
+        callers.truncate(VALUES_MAX);
+        let (client, id) = (self.client.clone(), self.callers.subscriber.clone());
         let mut acks = self.acks.lock();
         while acks.try_join_next().is_some() {}
-        acks.spawn(async move { client.acknowledge_for_others(&id, revision, settling).await });
+        acks.spawn(
+            async move { client.acknowledge_for_others(&id, revision, settling, callers).await },
+        );
     }
+}
+
+/// Returns the number of callers for which a drain of this revision waits.
+fn lacking(callers: &[CallerBody], revision: Revision) -> usize {
+    callers.iter().filter(|it| !it.stalled && it.known(revision) < revision).count()
 }
 
 impl State {
@@ -397,7 +514,7 @@ impl State {
         });
         let keys = Vec::from_iter(due.into_iter().take(NAMES_AT_ONCE).map(|(key, _)| key.clone()));
         let keys = in_queries(&keys).next().unwrap_or_default().into();
-        self.round += 1;
+        (self.round, self.round_began_at) = (self.round + 1, Some(Instant::now()));
         Some((self.round, keys))
     }
 
@@ -423,11 +540,11 @@ impl State {
     }
 
     /// Applies a revision to an app of the watch, unless it has that already.
-    fn change(&mut self, name: &str, revision: Revision, change: impl FnOnce(&mut Instances)) {
+    fn change(&mut self, name: &str, revision: Revision, change: impl FnOnce(&mut App)) {
         let Some(entry) = self.entries.get_mut(&key_of(name)) else { return };
         let lacks_it = |app: &&mut App| app.stage == Stage::Watched && app.as_of < revision;
         let Some(app) = entry.apps.get_mut(name).filter(lacks_it) else { return };
-        change(&mut app.instances);
+        change(app);
         app.as_of = revision;
         entry.touch(revision);
     }
@@ -446,11 +563,16 @@ impl State {
         }
     }
 
+    /// Returns the revision that all apps have; `None` if there are none.
+    fn known(&self) -> Option<Revision> {
+        let apps = self.entries.values().flat_map(|entry| entry.apps.values());
+        apps.map(|app| app.as_of).chain(self.loading).min()
+    }
+
     /// Returns a revision that is owed and that all apps have.
     fn take_due(&mut self) -> Option<Revision> {
         let (oldest, newest) = self.owed?;
-        let apps = self.entries.values().flat_map(|entry| entry.apps.values());
-        let due = apps.map(|app| app.as_of).chain(self.loading).fold(newest, Revision::min);
+        let due = self.known().map_or(newest, |known| known.min(newest));
         if due < oldest {
             return None;
         }
@@ -458,13 +580,21 @@ impl State {
         Some(due)
     }
 
-    /// Returns the apps for whose changes clients of Consul wait; of too many, those that changed last.
-    fn settling(&self) -> BTreeMap<String, Millis> {
-        let is_polled = |it: &&Entry| it.awaited_at.is_some_and(|at| at.elapsed() < LEASE);
-        let mut polled = Vec::from_iter(self.entries.values().filter(is_polled));
-        polled.sort_by_key(|entry| Reverse(entry.changed));
-        let apps = polled.into_iter().flat_map(|entry| entry.apps.keys()).take(VALUES_MAX);
-        apps.map(|app| (app.to_string(), SETTLES_IN.into())).collect()
+    /// Returns the apps that have callers, or for whose changes clients of Consul wait; of too many, those
+    /// that changed last.
+    fn settling(&self, callers: &[CallerBody]) -> BTreeMap<String, Millis> {
+        let (called, mut all) =
+            (BTreeSet::from_iter(callers.iter().map(|it| it.follows.as_str())), Vec::new());
+        for entry in self.entries.values() {
+            let polled =
+                entry.awaited_at.filter(|at| at.elapsed() < LEASE).map(|_| SETTLES_IN.into());
+            for app in entry.apps.keys() {
+                let time = polled.or(called.contains(app.as_str()).then_some(CALLERS_SETTLE_IN));
+                all.extend(time.map(|time| (entry.changed, app, time)));
+            }
+        }
+        all.sort_by_key(|(changed, ..)| Reverse(*changed));
+        all.into_iter().take(VALUES_MAX).map(|(_, app, time)| (app.to_string(), time)).collect()
     }
 }
 
@@ -509,21 +639,35 @@ async fn next_update(watch: &mut Watch) -> Result<Update, Error> {
     }
 }
 
-/// Returns the instances of some apps by their initial state.
-fn by_app(apps: &[String], events: &[Event]) -> BTreeMap<String, Instances> {
-    let mut apps = BTreeMap::from_iter(apps.iter().map(|app| (app.clone(), Instances::new())));
+/// Returns some apps by their initial state.
+fn by_app(apps: &[String], as_of: Revision, events: &[Event]) -> BTreeMap<String, App> {
+    let mut apps =
+        BTreeMap::from_iter(apps.iter().map(|app| (app.clone(), App { as_of, ..App::default() })));
     for event in events {
-        if let Some(instances) = event.app.as_ref().and_then(|app| apps.get_mut(app)) {
-            apply(instances, event);
+        if let Some(app) = event.app.as_ref().and_then(|app| apps.get_mut(app)) {
+            app.apply(event, false);
         }
     }
     apps
 }
 
-fn apply(instances: &mut Instances, event: &Event) {
-    let put = event.value_as::<Instance>().filter(|_| event.action == Action::Put);
-    match put.zip(InstanceId::new(&event.id).ok()) {
-        Some((instance, id)) => instances.insert(id, instance.into()),
-        None => instances.remove(event.id.as_str()),
-    };
+impl App {
+    /// Applies an event, which is a change or else a part of an initial state.
+    fn apply(&mut self, event: &Event, is_change: bool) {
+        if event.kind == "app" {
+            self.policy = event.value_as::<AppView>().map(Policy::from).unwrap_or_default();
+            return;
+        }
+        let before = self.instances.remove(event.id.as_str());
+        let put = event.value_as::<Instance>().filter(|_| event.action == Action::Put);
+        let Some((instance, id)) = put.zip(InstanceId::new(&event.id).ok()) else { return };
+        let mut listed = Listed::from(instance);
+        if is_change {
+            let incarnation = listed.instance.incarnation;
+            let served = before
+                .filter(|it| it.state.is_in_service() && it.instance.incarnation == incarnation);
+            listed.serving_since_ms = served.map_or_else(wall_ms, |it| it.serving_since_ms);
+        }
+        self.instances.insert(id, listed);
+    }
 }

@@ -10,6 +10,7 @@ use roster_client::{Health, HealthStatus, Registration, Revision};
 use roster_registry::catalog::{Instance, State};
 use roster_registry::instance_profile::Profile;
 use roster_registry::names::{AppName, InstanceId, SessionId};
+use roster_wire::app::AppView;
 use roster_wire::consul::Extras;
 use roster_wire::instance::{InstanceView, service_id};
 use serde::{Deserialize, Serialize};
@@ -26,6 +27,24 @@ pub(crate) type Instances = BTreeMap<InstanceId, Listed>;
 pub(crate) struct Listed {
     pub instance: Arc<Instance>,
     pub state: State,
+    /// The wall clock when it came into service, or else at its registration, in milliseconds since 1970.
+    #[serde(default)]
+    pub serving_since_ms: u64,
+}
+
+/// The part of an app's policy that is about its callers.
+#[derive(Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Policy {
+    /// 0 for none.
+    pub warm_up_ms: u64,
+    pub own_zone_first: Option<u16>,
+    pub failover: bool,
+}
+
+impl From<AppView> for Policy {
+    fn from(AppView { warm_up, own_zone_first, failover, .. }: AppView) -> Self {
+        Self { warm_up_ms: warm_up.map_or(0, |it| it.0), own_zone_first, failover }
+    }
 }
 
 impl From<InstanceView> for Listed {
@@ -36,6 +55,7 @@ impl From<InstanceView> for Listed {
             ip: view.ip,
             port: view.port,
             hostname: view.hostname,
+            zone: view.zone,
             weight: view.weight,
             metadata: Arc::new(view.metadata.iter().map(|(k, v)| (k.into(), v.into())).collect()),
             tags: view.tags,
@@ -50,7 +70,8 @@ impl From<InstanceView> for Listed {
             revision: view.revision,
             registered_at_ms: view.registered_at.0,
         };
-        Self { instance: Arc::new(instance), state: state.unwrap_or(State::Unhealthy) }
+        let state = state.unwrap_or(State::Unhealthy);
+        Self { serving_since_ms: instance.registered_at_ms, instance: Arc::new(instance), state }
     }
 }
 
@@ -61,7 +82,7 @@ impl Listed {
         let is_overridden = !self.state.is_in_service() && self.state != status.state(false);
         let state = if is_overridden { self.state } else { profile.health.status.state(false) };
         let instance = Instance { profile: profile.into(), ..Instance::clone(&self.instance) };
-        Self { instance: Arc::new(instance), state }
+        Self { instance: Arc::new(instance), state, ..*self }
     }
 }
 
@@ -70,6 +91,7 @@ fn profile_of(record: &Registration) -> Profile {
         ip: record.ip.as_str().into(),
         port: record.port.into(),
         hostname: record.hostname.as_str().into(),
+        zone: record.zone.as_str().into(),
         weight: record.weight.unwrap_or(1),
         metadata: Arc::new(record.metadata.iter().map(|(k, v)| (k.into(), v.into())).collect()),
         tags: record.tags.iter().map(Into::into).collect(),
@@ -131,6 +153,7 @@ impl Own {
 /// The apps of one name at one time.
 pub(crate) struct Listing {
     pub apps: BTreeMap<AppName, Instances>,
+    policies: BTreeMap<AppName, Policy>,
     /// The revision of its last change, or a later one: it grows with each change.
     pub revision: Revision,
     /// The revision after which the cluster began.
@@ -143,16 +166,26 @@ impl Listing {
     pub(super) fn after(
         before: Option<Arc<Self>>,
         apps: BTreeMap<AppName, Instances>,
+        policies: BTreeMap<AppName, Policy>,
         changed: Revision,
         began_after: Revision,
     ) -> Arc<Self> {
         let revision = match before {
-            Some(same) if same.apps == apps && same.began_after == began_after => return same,
+            Some(same)
+                if (&same.apps, &same.policies, same.began_after)
+                    == (&apps, &policies, began_after) =>
+            {
+                return same;
+            }
             Some(before) => changed.max(Revision(before.revision.0 + 1)),
             None => changed,
         };
         let revision = revision.max(began_after);
-        Arc::new(Self { apps, revision, began_after, derived: Mutex::default() })
+        Arc::new(Self { apps, policies, revision, began_after, derived: Mutex::default() })
+    }
+
+    pub fn policy(&self, app: &AppName) -> Policy {
+        self.policies.get(app).copied().unwrap_or_default()
     }
 
     /// Returns what `make` makes of it, which is kept under `key` for those who ask the same.

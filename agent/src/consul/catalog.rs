@@ -146,7 +146,8 @@ impl Catalog {
         let mut fields = Fields::parse(body).map_err(bad_request)?;
         let in_body = fields.take::<String>("Datacenter").map_err(bad_request)?;
         for named in [in_body, parameter(uri, "dc"), parameter(uri, "datacenter")] {
-            require_own(&self.agent, named.as_deref().filter(|it| !it.is_empty())).await?;
+            let named = named.as_deref().filter(|it| !it.is_empty());
+            require_own(&self.agent, named, "since an agent registers only there").await?;
         }
         Ok(fields)
     }

@@ -238,6 +238,8 @@ impl Guests {
         let settings = Settings {
             role: format!("agent for {name}"),
             data_dir: self.folder().map(|it| it.join(name.as_str())),
+            // Their tokens are the agent's own.
+            remotes: Vec::new(),
             ..self.host.0.settings.clone()
         };
         let client = self.host.0.client.with_token(Token::Text(secret.into()));

@@ -13,7 +13,6 @@ use http::{HeaderMap, HeaderValue, StatusCode, Uri};
 use roster_registry::names::AppName;
 use roster_wire::consul::{
     Form, INDEX, Indexes, Invalid, KNOWN_LEADER, LAST_CONTACT, Query, Selection, Service,
-    check_datacenter,
 };
 use tokio::time::Instant;
 
@@ -21,6 +20,7 @@ use super::{Refusal, bad_request};
 use crate::Agent;
 use crate::cache::{Listing, Need, Unknown, View};
 use crate::connections::{Outbox, Turns};
+use crate::datacenters::HOME;
 
 /// An answer about more instances waits for its turn.
 const CHEAP_INSTANCES_MAX: usize = 100;
@@ -45,20 +45,29 @@ pub(super) fn router(agent: &Agent, turns: Arc<Turns>, outbox: Arc<Outbox>) -> R
         .route("/v1/catalog/service/{name}", of_service(Form::Catalog))
 }
 
-/// Parses the query of a request, which must be for the cluster's datacentre.
-pub(super) async fn query(agent: &Agent, uri: &Uri) -> Result<Query, Refusal> {
+/// Parses the query of a request, and returns it with the place of the datacentre that it asks.
+pub(super) async fn query(agent: &Agent, uri: &Uri) -> Result<(Query, usize), Refusal> {
     let pairs = form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes());
     let query = Query::parse(pairs.into_owned()).map_err(invalid)?;
-    require_own(agent, query.datacenter.as_deref()).await?;
-    Ok(query)
+    let asked = query.datacenter.as_deref();
+    if let Some(place) = asked.and_then(|name| agent.0.datacenters.place_of_remote(name)) {
+        return Ok((query, place));
+    }
+    require_own(agent, asked, "or one of the agent's --remote").await?;
+    Ok((query, HOME))
 }
 
-/// Fails if a client has named another datacentre than the cluster's.
-pub(super) async fn require_own(agent: &Agent, asked: Option<&str>) -> Result<(), Refusal> {
-    if asked.is_some() {
-        check_datacenter(asked, &datacenter(agent).await?).map_err(invalid)?;
+/// Fails if a client has named another datacentre than that of home. `hint` tells about the others.
+pub(super) async fn require_own(
+    agent: &Agent,
+    asked: Option<&str>,
+    hint: &str,
+) -> Result<(), Refusal> {
+    let Some(asked) = asked else { return Ok(()) };
+    match datacenter(agent).await? {
+        own if own == asked => Ok(()),
+        own => Err(bad_request(format!("dc must be {own}, the --datacenter of the nodes, {hint}"))),
     }
-    Ok(())
 }
 
 pub(super) async fn datacenter(agent: &Agent) -> Result<String, Refusal> {
@@ -100,7 +109,8 @@ pub(super) fn answer(
 impl Reads {
     async fn read(&self, name: &str, form: Form, uri: &Uri) -> Result<Response, Refusal> {
         AppName::check(name).map_err(|why| bad_request(format!("the name {why}")))?;
-        let (query, cache) = (query(&self.agent, uri).await?, &self.agent.0.cache);
+        let (query, place) = query(&self.agent, uri).await?;
+        let cache = &self.agent.0.datacenters[place].cache;
         let need = if query.is_consistent { Need::Consistent } else { Need::Ordered };
         let until = Instant::now() + query.wait;
         let mut view = match query.index {
@@ -113,9 +123,13 @@ impl Reads {
             // A drain may have been acknowledged meanwhile.
             view = cache.get(name, Need::Followed).await;
         }
-        let View { listing, old_for } =
+        let View { listing, old_for, .. } =
             view.map_err(|why| not_known(&format!("service {name:?}"), &why))?;
-        let (selection, datacenter) = (query.selection.of(form), datacenter(&self.agent).await?);
+        let datacenter = match &cache.remote {
+            Some(name) => name.clone(),
+            None => datacenter(&self.agent).await?,
+        };
+        let selection = query.selection.of(form);
         let body = listing.derived(&format!("{form:?} {selection:?} {datacenter}"), || {
             encode(&listing, form, &selection, &datacenter)
         });

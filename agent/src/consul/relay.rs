@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use axum::Router;
 use axum::extract::{Path, State};
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
 use axum::routing::get;
+use axum::{Json, Router};
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt, Shared, WeakShared};
 use http::Uri;
@@ -25,14 +25,15 @@ use tokio::time::{Instant, sleep, timeout};
 use super::reads::{self, query};
 use super::{Refusal, bad_request, failed};
 use crate::Agent;
+use crate::cache::Cache;
 use crate::connections::Outbox;
+use crate::datacenters::Datacenter;
 use crate::store::ANSWERS;
 
-const PATHS: [&str; 6] = [
+const PATHS: [&str; 5] = [
     "/v1/agent/members",
     "/v1/catalog/services",
     "/v1/catalog/nodes",
-    "/v1/catalog/datacenters",
     "/v1/status/leader",
     "/v1/status/peers",
 ];
@@ -66,9 +67,16 @@ type Asking = BoxFuture<'static, Result<Answer, Error>>;
 /// The path and the index of a blocking query, and whether it is `consistent`.
 type Question = (String, u64, bool);
 
-struct Relay {
+struct Relays {
     agent: Agent,
+    /// By the place of their datacentre.
+    all: Vec<Arc<Relay>>,
+    outbox: Arc<Outbox>,
+}
+
+struct Relay {
     client: Client,
+    cache: Arc<Cache>,
     /// The last answer for each path.
     kept: Mutex<BTreeMap<String, Answer>>,
     changed: Arc<Notify>,
@@ -76,7 +84,6 @@ struct Relay {
     polls: Mutex<BTreeMap<Question, WeakShared<Asking>>>,
     /// The other requests, by their path and whether they are `consistent`.
     requests: Mutex<BTreeMap<(String, bool), Arc<Requests>>>,
-    outbox: Arc<Outbox>,
 }
 
 /// Equal requests, which go to the nodes one at a time.
@@ -97,46 +104,66 @@ struct Answer {
 }
 
 pub(super) fn router(agent: &Agent, outbox: Arc<Outbox>) -> Router {
-    let relay = Arc::new(Relay {
-        agent: agent.clone(),
-        client: agent.0.client.retrying_for(RETRY_TIMEOUT),
-        kept: Mutex::new(agent.0.store.recall(ANSWERS)),
-        changed: Arc::default(),
-        polls: Mutex::default(),
-        requests: Mutex::default(),
-        outbox,
-    });
-    let keeping = relay.clone();
-    agent.keep(ANSWERS, relay.changed.clone(), move |_| keeping.kept.lock().clone());
-    let route = |router: Router<_>, path: &'static str| {
-        router.route(path, get(move |State(relay), uri| read(relay, path, uri)))
+    let relay = |Datacenter { client, cache }: &Datacenter| {
+        let file = ANSWERS.of(cache.remote.as_deref());
+        let relay = Arc::new(Relay {
+            client: client.retrying_for(RETRY_TIMEOUT),
+            cache: cache.clone(),
+            kept: Mutex::new(agent.0.store.recall(&file)),
+            changed: Arc::default(),
+            polls: Mutex::default(),
+            requests: Mutex::default(),
+        });
+        let keeping = relay.clone();
+        agent.keep(file, relay.changed.clone(), move |_| keeping.kept.lock().clone());
+        relay
     };
-    let of_node = |kind| get(move |State(relay), Path(name), uri| node(relay, kind, name, uri));
+    let all = agent.0.datacenters.iter().map(relay).collect();
+    let route = |router: Router<_>, path: &'static str| {
+        router.route(path, get(move |State(relays), uri| read(relays, path, uri)))
+    };
+    let of_node = |kind| get(move |State(relays), Path(name), uri| node(relays, kind, name, uri));
     PATHS
         .into_iter()
         .fold(Router::new(), route)
         .route("/v1/health/state/{state}", get(checks))
         .route("/v1/catalog/node/{*name}", of_node("catalog"))
         .route("/v1/health/node/{*name}", of_node("health"))
-        .with_state(relay)
+        .route("/v1/catalog/datacenters", get(datacenters))
+        .with_state(Arc::new(Relays { agent: agent.clone(), all, outbox }))
 }
 
-async fn node(relay: Arc<Relay>, kind: &str, name: String, uri: Uri) -> Result<Response, Refusal> {
-    read(relay, &path(&["v1", kind, "node", &name]).map_err(bad_request)?, uri).await
+/// The nodes know nothing of other datacentres.
+async fn datacenters(State(relays): State<Arc<Relays>>, uri: Uri) -> Result<Response, Refusal> {
+    query(&relays.agent, &uri).await?;
+    let home = reads::datacenter(&relays.agent).await?;
+    let remotes =
+        relays.agent.0.datacenters.remotes().map(|(name, _)| name).filter(|it| *it != home);
+    Ok(Json(Vec::from_iter([home.as_str()].into_iter().chain(remotes))).into_response())
+}
+
+async fn node(
+    relays: Arc<Relays>,
+    kind: &str,
+    name: String,
+    uri: Uri,
+) -> Result<Response, Refusal> {
+    read(relays, &path(&["v1", kind, "node", &name]).map_err(bad_request)?, uri).await
 }
 
 async fn checks(
-    State(relay): State<Arc<Relay>>,
+    State(relays): State<Arc<Relays>>,
     Path(state): Path<String>,
     uri: Uri,
 ) -> Result<Response, Refusal> {
     let ([.., other], wanted) = (STATE_PATHS, format!("/v1/health/state/{}", state.to_lowercase()));
     let path = STATE_PATHS.into_iter().find(|it| *it == wanted).unwrap_or(other);
-    read(relay, path, uri).await
+    read(relays, path, uri).await
 }
 
-async fn read(relay: Arc<Relay>, path: &str, uri: Uri) -> Result<Response, Refusal> {
-    let Query { index, wait, is_consistent, .. } = query(&relay.agent, &uri).await?;
+async fn read(relays: Arc<Relays>, path: &str, uri: Uri) -> Result<Response, Refusal> {
+    let (Query { index, wait, is_consistent, .. }, place) = query(&relays.agent, &uri).await?;
+    let relay = &relays.all[place];
     let wait = if wait.is_zero() { WAIT_MAX } else { wait.min(WAIT_MAX) };
     let kept = || relay.kept.lock().get(path).cloned();
     let answer = match relay.poll(path, index, is_consistent, wait) {
@@ -168,7 +195,7 @@ async fn read(relay: Arc<Relay>, path: &str, uri: Uri) -> Result<Response, Refus
         }
     };
     let age = Duration::from_millis(wall_ms().saturating_sub(answer.current_at_ms));
-    reads::answer(&relay.outbox, answer.body, answer.index, (!answer.has_leader).then_some(age))
+    reads::answer(&relays.outbox, answer.body, answer.index, (!answer.has_leader).then_some(age))
 }
 
 impl Relay {
@@ -229,7 +256,7 @@ impl Relay {
                     let call = call.clone().query("index", index).query("wait", wait);
                     tokio::select! {
                         answer = self.client.poll(call, left) => break answer?,
-                        () = self.agent.0.cache.moved.notified() => {}
+                        () = self.cache.moved.notified() => {}
                     }
                 }
             }
@@ -244,9 +271,9 @@ impl Relay {
             body: answer.body.clone(),
         };
         // Traefik waits here for any change, and then reads each service once. It would keep an old list.
-        self.agent.0.cache.doubt();
+        self.cache.doubt();
         let wakes = blocks.is_some_and(|(index, _)| Some(index) != answer.index);
-        if wakes && !self.agent.0.cache.catch_up().await {
+        if wakes && !self.cache.catch_up().await {
             return Err(Error::Background("the cache has not got the change yet".into()));
         }
         let mut kept = self.kept.lock();

@@ -221,7 +221,8 @@ async fn report(agent: &Agent, check: &str, passes: bool, text: &str) -> Result<
     };
     if let Some(id) = changed {
         // The agent's own task tells of a data folder that cannot be written.
-        drop(tokio::join!(agent.0.store.note(STATE, || agent.state()), agent.flush(&id)));
+        let noted = async { agent.0.store.note(&STATE, || agent.state()).await };
+        drop(tokio::join!(noted, agent.flush(&id)));
     }
     Ok(())
 }

@@ -62,7 +62,7 @@ async fn service(
     uri: Uri,
 ) -> Result<Response, Refusal> {
     let (known, until) =
-        (parameter(&uri, "hash"), Instant::now() + query(&agent, &uri).await?.wait);
+        (parameter(&uri, "hash"), Instant::now() + query(&agent, &uri).await?.0.wait);
     let mut changes = agent.0.wanted.subscribe();
     loop {
         let view = agent.0.host.lock().services.get(&id).map(|it| service_view(&it.service));

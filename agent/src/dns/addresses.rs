@@ -80,9 +80,9 @@ impl Addresses {
         Self::new(agent, Box::new(move |name| look_up(name).boxed()), Some(OUTLAST_RESOLVER))
     }
 
-    /// Finds hosts at the nodes.
-    pub fn of_hosts(agent: &Agent, settings: Settings) -> Arc<Self> {
-        let (client, settings) = (agent.0.client.retrying_for(TIMEOUT), Arc::new(settings));
+    /// Finds hosts at the nodes of a cluster.
+    pub fn of_hosts(agent: &Agent, client: &Client, settings: Settings) -> Arc<Self> {
+        let (client, settings) = (client.retrying_for(TIMEOUT), Arc::new(settings));
         Self::new(
             agent,
             Box::new(move |name| host(client.clone(), settings.clone(), name).boxed()),

@@ -19,6 +19,11 @@ pub(super) enum Node {
         tag: Option<String>,
         types: &'static [RecordType],
     },
+    /// The instances of an app in the first datacentre that has any, as by a prepared query of Consul.
+    Query {
+        label: String,
+        types: &'static [RecordType],
+    },
     Host(String),
     /// A name in another zone.
     Foreign(String),
@@ -40,7 +45,13 @@ impl Node {
         let app = |label: &str, tag, types| Self::App { label: label.into(), tag, types };
         let node = match &labels[..] {
             [] if datacenter.is_none() => Self::Apex,
-            [] | ["service" | "addr" | "node" | "_tcp"] | ["_tcp", "service"] => Self::Empty,
+            []
+            | ["service" | "query" | "addr" | "node" | "_tcp"]
+            | ["_tcp", "service" | "query"] => Self::Empty,
+            [label, "query"] => Self::Query { label: (*label).into(), types: &[A, AAAA, SRV] },
+            [label, "_tcp", "query"] => {
+                Self::Query { label: label.strip_prefix('_')?.into(), types: &[SRV] }
+            }
             [hex, "addr"] => Self::Address(address_of(hex)?),
             [host @ .., "node"] if host.iter().all(|it| dns_label(it).is_some()) => {
                 Self::Host(host.join("."))

@@ -9,15 +9,17 @@ use hickory_proto::op::{Edns, Message, OpCode, ResponseCode};
 use hickory_proto::rr::rdata::{CNAME, NS, SOA, SRV};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
 use prometheus_client::metrics::counter::Counter;
-use roster_registry::instance_profile::PackedProfile;
+use roster_registry::catalog::State;
 use roster_registry::names::AppName;
 use roster_wire::app::dns_label;
+use roster_wire::zones::stays_in;
 
 use super::Settings;
 use super::addresses::{Addresses, Found};
 use super::names::Node;
 use super::target::{Host, Target};
-use crate::cache::{Cache, Listing, Need, View};
+use crate::cache::{Cache, Listed, Listing, Need, Unknown, View};
+use crate::datacenters::{Datacenters, HOME, Scope};
 use crate::service::is_host_name;
 use crate::{Agent, AgentError};
 
@@ -69,10 +71,11 @@ pub struct Zone {
     origin: Name,
     /// Tells the askers of this agent from those of others, which are all `127.0.0.1`.
     salt: u64,
-    cache: Arc<Cache>,
+    agent: Agent,
     /// The name of this host in lower case, and its address.
     own: (String, Found),
-    hosts: Arc<Addresses>,
+    /// By the place of their datacentre.
+    hosts: Vec<Arc<Addresses>>,
     foreign: Arc<Addresses>,
     answers: [Counter; CODES.len()],
 }
@@ -85,19 +88,19 @@ pub(super) struct Reply {
     pub lacks: Option<Lack>,
 }
 
-/// What an answer may have to wait for: the name of the datacentre, an app by its label, or the addresses
-/// of a name.
+/// What an answer may have to wait for: the name of the datacentre, an app by its place and label, or the
+/// addresses of a name.
 pub(super) enum Lack {
     Datacenter,
-    App(String),
+    App(usize, String),
     Addresses(Arc<Addresses>, String),
 }
 
-/// What one query has waited for, with `None` for what cannot be known, and what it lacks next.
+/// What one query has waited for, also in vain, and what it lacks next.
 #[derive(Default)]
 struct Search {
     has_awaited_datacenter: bool,
-    apps: BTreeMap<String, Option<View>>,
+    apps: BTreeMap<(usize, String), Result<View, Unknown>>,
     addresses: BTreeMap<String, Option<Found>>,
     lacks: Option<Lack>,
 }
@@ -133,11 +136,16 @@ impl Search {
         known
     }
 
-    fn app(&mut self, cache: &Cache, label: &str) -> Option<View> {
-        cache.at_once(label).or_else(|| {
-            let fetched = self.apps.get(label).cloned();
-            self.lacks = fetched.is_none().then(|| Lack::App(label.into()));
-            fetched?
+    fn app(
+        &mut self,
+        datacenters: &Datacenters,
+        place: usize,
+        label: &str,
+    ) -> Option<Result<View, Unknown>> {
+        datacenters[place].at_once(label).or_else(|| {
+            let fetched = self.apps.get(&(place, label.into())).cloned();
+            self.lacks = fetched.is_none().then(|| Lack::App(place, label.into()));
+            fetched
         })
     }
 
@@ -169,20 +177,22 @@ impl Zone {
             AppName::check(app)
                 .map_err(|why| AgentError::Invalid(format!("the app {app:?} for DNS {why}")))?;
         }
-        let (salt, cache) = (hash(&agent.0.settings.name), agent.0.cache.clone());
+        let (salt, cache) = (hash(&agent.0.settings.name), &agent.0.cache);
         settings.apps.iter().filter(|app| !app.ends_with('*')).for_each(|app| cache.pin(app));
         let counter =
             |(_, code)| agent.0.counters.dns_answers.get_or_create(&[("code", code)]).clone();
-        let host = &agent.0.settings;
+        let (host, datacenters) = (&agent.0.settings, agent.0.datacenters.iter());
         Ok(Arc::new(Self {
             own: (host.name.to_ascii_lowercase(), Host::of(&host.ip).into_iter().collect()),
-            hosts: Addresses::of_hosts(agent, settings.clone()),
+            hosts: datacenters
+                .map(|it| Addresses::of_hosts(agent, &it.client, settings.clone()))
+                .collect(),
             foreign: Addresses::of_names(agent),
             answers: CODES.map(counter),
             settings,
             origin,
             salt,
-            cache,
+            agent: agent.clone(),
         }))
     }
 
@@ -194,21 +204,19 @@ impl Zone {
         asker: IpAddr,
         transport: Transport,
     ) -> Option<Vec<u8>> {
-        let mut search = Search::default();
+        let (mut search, datacenters) = (Search::default(), &self.agent.0.datacenters);
         loop {
             let mut reply = self.reply(packet, asker, transport, &mut search)?;
-            match reply
-                .lacks
-                .take()
-                .filter(|_| search.apps.len() + search.addresses.len() <= ALIASES_MAX)
-            {
+            match reply.lacks.take().filter(|_| {
+                search.apps.len() + search.addresses.len() < ALIASES_MAX + datacenters.len()
+            }) {
                 Some(Lack::Datacenter) => {
-                    drop(self.cache.datacenter().await);
+                    drop(self.agent.0.cache.datacenter().await);
                     search.has_awaited_datacenter = true;
                 }
-                Some(Lack::App(label)) => {
-                    let view = self.cache.get(&label, Need::Followed).await;
-                    search.apps.insert(label, view.ok());
+                Some(Lack::App(place, label)) => {
+                    let view = datacenters[place].cache.get(&label, Need::Followed).await;
+                    search.apps.insert((place, label), view);
                 }
                 Some(Lack::Addresses(source, name)) => {
                     let found = source.get(&name).await;
@@ -326,19 +334,26 @@ impl Zone {
             (Arc::new(self.records(&Vec::from_iter(found.iter().map(target)))), &[A, AAAA][..])
         };
         let Some((node, datacenter)) = Node::of(name, &self.origin) else { return Some(false) };
-        if let Some(asked) = datacenter
-            && asked != search.datacenter(&self.cache)?
+        let remote =
+            datacenter.as_ref().and_then(|it| self.agent.0.datacenters.place_of_remote(it));
+        if let Some(asked) = datacenter.as_ref().filter(|_| remote.is_none())
+            && *asked != search.datacenter(&self.agent.0.cache)?
         {
             return Some(false);
         }
+        let place = remote.unwrap_or(HOME);
+        let scope = if datacenter.is_some() { Scope::Only(place) } else { Scope::ByPolicy };
         let (records, types) = match node {
             Node::Empty => return Some(true),
             Node::Apex if wanted == RecordType::SOA => return only(self.soa()),
             Node::Apex => return only(record(0, RData::NS(NS(self.origin.clone())))),
             Node::Address(ip) => return only(record(ADDRESS_TTL, ip.into())),
-            Node::App { label, tag, types } => (self.of_app(&label, tag, search)?, types),
-            Node::Host(host) if host == self.own.0 => at(self.own.1.clone()),
-            Node::Host(host) => at(search.addresses(&self.hosts, host)?),
+            Node::App { label, tag, types } => (self.of_app(&label, tag, scope, search)?, types),
+            Node::Query { label, types } => {
+                (self.of_app(&label, None, Scope::Preferably(place), search)?, types)
+            }
+            Node::Host(host) if host == self.own.0 && place == HOME => at(self.own.1.clone()),
+            Node::Host(host) => at(search.addresses(&self.hosts[place], host)?),
             Node::Foreign(name) => at(search.addresses(&self.foreign, name)?),
         };
         let ttl = self.settings.ttl.as_secs().min(ADDRESS_TTL.into()) as u32;
@@ -382,44 +397,55 @@ impl Zone {
         &self,
         label: &str,
         tag: Option<String>,
+        scope: Scope,
         search: &mut Search,
     ) -> Option<Arc<Records>> {
         if dns_label(label).is_none() || !self.settings.shows(label, str::eq_ignore_ascii_case) {
             return Some(Arc::default());
         }
-        let View { listing, old_for } = search.app(&self.cache, label)?;
-        let serving = || self.serving(label, &listing);
+        let datacenters = &self.agent.0.datacenters;
+        let look = |place| search.app(datacenters, place, label);
+        let (place, View { listing, old_for, .. }) =
+            datacenters.choose(scope, |listing| self.app_in(listing, label), look)?.ok()?;
+        let app = self.app_in(&listing, label);
+        // A zone of another datacentre is not near, whatever its name is.
+        let own_zone_first =
+            app.filter(|_| place == HOME).and_then(|it| listing.policy(it).own_zone_first);
+        let serving = || {
+            let instances = app.into_iter().flat_map(|app| listing.apps[app].values());
+            let serving = instances.filter(|it| it.state.is_in_service());
+            serving.filter_map(|it| Some((Target::of(&it.instance.profile)?, it)))
+        };
+        let near = |candidates| self.near(own_zone_first, candidates);
         let records = match tag {
-            None => {
-                let all = || self.records(&Vec::from_iter(serving().map(|(target, _)| target)));
-                listing.derived("dns", all)
-            }
+            None => listing.derived("dns", || self.records(&near(serving().collect()))),
             // All tags are sorted out at once, so that random ones cost nothing.
-            Some(tag) => match listing.derived("dns by tag", || by_tag(serving())).get(&tag) {
-                Some((targets, records)) => {
-                    records.get_or_init(|| self.records(targets).into()).clone()
+            Some(tag) => {
+                match listing.derived("dns by tag", || by_tag(serving(), near)).get(&tag) {
+                    Some((targets, records)) => {
+                        records.get_or_init(|| self.records(targets).into()).clone()
+                    }
+                    None => Arc::default(),
                 }
-                None => Arc::default(),
-            },
+            }
         };
         // The app may have got instances since.
         Some(records).filter(|it| it.exists || old_for.is_none())
     }
 
     /// Apps are never merged: the one in lower case is taken, or else the first.
-    fn serving<'a>(
-        &self,
-        label: &str,
-        listing: &'a Listing,
-    ) -> impl Iterator<Item = (Target, &'a PackedProfile)> + use<'a> {
-        let shown = listing
-            .apps
-            .iter()
-            .filter(|(app, _)| self.settings.shows(app.as_str(), <str as PartialEq>::eq));
-        let instances =
-            shown.min_by_key(|(app, _)| app.as_str() != label).map(|(_, it)| it.values());
-        let serving = instances.into_iter().flatten().filter(|it| it.state.is_in_service());
-        serving.filter_map(|it| Some((Target::of(&it.instance.profile)?, &it.instance.profile)))
+    fn app_in<'a>(&self, listing: &'a Listing, label: &str) -> Option<&'a AppName> {
+        let is_shown = |app: &&AppName| self.settings.shows(app.as_str(), <str as PartialEq>::eq);
+        listing.apps.keys().filter(is_shown).min_by_key(|app| app.as_str() != label)
+    }
+
+    /// Returns the targets in the zone of this host if enough are up there, and otherwise all.
+    fn near(&self, own_zone_first: Option<u16>, all: Vec<(Target, &Listed)>) -> Vec<Target> {
+        let zone = self.agent.0.settings.zone.as_str();
+        let up = all.iter().filter(|(_, it)| it.state == State::Up);
+        let stays = stays_in(zone, own_zone_first, up.map(|(_, it)| it.instance.profile.zone()));
+        let used = all.into_iter().filter(|(_, it)| !stays || it.instance.profile.zone() == zone);
+        used.map(|(target, _)| target).collect()
     }
 
     fn records(&self, targets: &[Target]) -> Records {
@@ -465,16 +491,19 @@ impl Zone {
     }
 }
 
-fn by_tag<'a>(serving: impl Iterator<Item = (Target, &'a PackedProfile)>) -> Tagged {
-    let mut tagged = Tagged::new();
-    for (target, profile) in serving {
-        for tag in
-            BTreeSet::from_iter(profile.tags().iter().map(|tag| tag.as_str().to_ascii_lowercase()))
-        {
-            tagged.entry(tag).or_default().0.push(target.clone());
+fn by_tag<'a>(
+    serving: impl Iterator<Item = (Target, &'a Listed)>,
+    near: impl Fn(Vec<(Target, &'a Listed)>) -> Vec<Target>,
+) -> Tagged {
+    let mut tagged = BTreeMap::<_, Vec<_>>::new();
+    for (target, listed) in serving {
+        let tags =
+            listed.instance.profile.tags().iter().map(|tag| tag.as_str().to_ascii_lowercase());
+        for tag in BTreeSet::from_iter(tags) {
+            tagged.entry(tag).or_default().push((target.clone(), listed));
         }
     }
-    tagged
+    tagged.into_iter().map(|(tag, all)| (tag, (near(all), OnceLock::new()))).collect()
 }
 
 /// Returns as many records as fit, and the room that is left. If not all fit, an asker gets the same

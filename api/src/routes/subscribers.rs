@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use roster_probes::sometimes;
-use roster_registry::limits::SETTLE_MS_MAX;
+use roster_registry::limits::{HEALTH_DETAIL_BYTES_MAX, SETTLE_MS_MAX};
 use roster_registry::names::{AppName, Revision};
 use roster_wire::query::{DrainWaitParams, LIMIT_MAX, VALUES_MAX};
 use roster_wire::scalar::Millis;
 use roster_wire::subscriber::{
-    AckBody, Dependency, DependencyList, SubscriberChanged, SubscriberList,
+    AckBody, CallerBody, Dependency, DependencyList, SubscriberChanged, SubscriberList,
 };
 
 use crate::error::Invalid;
@@ -119,15 +119,24 @@ async fn acknowledge(
     _: Query<()>,
     content: Content,
 ) -> HandlerResult {
-    let AckBody { revision, settling } = content.json()?;
-    let settling = settling.unwrap_or_default();
-    if settling.len() > VALUES_MAX {
-        return Err(Invalid::new("settling", format!("must have at most {VALUES_MAX} apps")).into());
+    let AckBody { revision, settling, callers } = content.json()?;
+    let (settling, mut callers) = (settling.unwrap_or_default(), callers.unwrap_or_default());
+    for (field, count) in [("settling", settling.len()), ("callers", callers.len())] {
+        if count > VALUES_MAX {
+            return Err(Invalid::new(field, format!("must have at most {VALUES_MAX} items")).into());
+        }
     }
-    let relayed = settling.into_iter().filter(|(app, _)| AppName::check(app).is_ok());
-    let relayed = relayed
+    let settling = settling.into_iter().filter(|(app, _)| AppName::check(app).is_ok());
+    let settling = settling
         .filter_map(|(app, time)| Some((app, Millis(time?.0.min(SETTLE_MS_MAX)).duration())));
-    record(&api, id, Revision(revision.0), relayed.collect()).await
+    callers.retain(|caller| AppName::check(&caller.follows).is_ok());
+    for CallerBody { id, app, address, protocol, detail, .. } in &mut callers {
+        for text in [id, protocol].into_iter().chain(app).chain(address).chain(detail) {
+            let beginning = &text[..text.floor_char_boundary(HEALTH_DETAIL_BYTES_MAX)];
+            *text = beginning.replace(char::is_control, " ");
+        }
+    }
+    record(&api, id, Revision(revision.0), Relayed { settling: settling.collect(), callers }).await
 }
 
 /// Says that a subscriber has ended for good, so that no drain waits for its return.
@@ -143,7 +152,7 @@ async fn acknowledge(
     ),
 ))]
 async fn leave(api: Api, id: Id, _: Unconditional, _: Query<()>) -> HandlerResult {
-    record(&api, id, LEFT, Relayed::new()).await
+    record(&api, id, LEFT, Relayed::default()).await
 }
 
 async fn record(api: &Api, Id(id): Id, revision: Revision, relayed: Relayed) -> HandlerResult {

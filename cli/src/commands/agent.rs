@@ -1,5 +1,5 @@
 //! `roster agent`: checks and registers the services of a host, serves Consul's agent API, and
-//! answers DNS.
+//! answers DNS and xDS.
 
 use std::io::{self, IsTerminal};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
@@ -8,8 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::try_join_all;
-use roster_agent::{Agent, AgentError, Service, Settings, consul, dns, file, status};
+use roster_agent::{Agent, AgentError, Remote, Service, Settings, consul, dns, file, status, xds};
+use roster_client::Token;
 use roster_registry::duration::Span;
+use roster_wire::consul::datacenter_name;
 use rustix::process::Signal;
 use tokio::time::sleep;
 
@@ -70,6 +72,74 @@ pub struct AgentCommand {
     /// as HAProxy's. Each then gets a part of the instances, always the same
     #[arg(long, requires = "dns")]
     dns_no_truncate: bool,
+    /// Serve xDS, for gRPC and Envoy, at this address, such as 127.0.0.1:8502; can be repeated [default: off]
+    #[arg(long, value_name = "ADDRESS")]
+    xds: Vec<SocketAddr>,
+    /// App that Envoy gets as a cluster, also as APP.DATACENTER; can be repeated. At any other than a
+    /// loopback address, xDS shows only these
+    #[arg(long, value_name = "APP", requires = "xds")]
+    xds_app: Vec<String>,
+    /// Print the GRPC_XDS_BOOTSTRAP_CONFIG for a caller of the agent at --xds, and exit. APP is the app that
+    /// the caller belongs to
+    #[arg(long, value_name = "APP", num_args = 0..=1, default_missing_value = "")]
+    print_xds_bootstrap: Option<String>,
+    #[command(flatten)]
+    remotes: RemoteOptions,
+}
+
+#[derive(Debug, clap::Args)]
+struct RemoteOptions {
+    /// Name and nodes of the cluster in another datacentre, such as dc2=10.2.0.1:7400,10.2.0.2:7400; can be
+    /// repeated, in the order of failover
+    #[arg(long, value_name = "NAME=ADDRESSES", value_parser = named)]
+    remote: Vec<(String, String)>,
+    /// PEM file with the CA of such a cluster [default: the system's CAs]
+    #[arg(long, value_name = "NAME=FILE", value_parser = named)]
+    remote_ca_file: Vec<(String, String)>,
+    /// File with the token for such a cluster, which never gets that of another [default: none]
+    #[arg(long, value_name = "NAME=FILE", value_parser = named)]
+    remote_token_file: Vec<(String, String)>,
+}
+
+fn named(text: &str) -> Result<(String, String), String> {
+    let (name, value) =
+        text.split_once('=').ok_or("begin with the name of the datacentre and =")?;
+    Ok((datacenter_name(name)?, value.into()))
+}
+
+impl RemoteOptions {
+    fn remotes(&self) -> Result<Vec<Remote>, String> {
+        let count =
+            |all: &[(String, String)], name| all.iter().filter(|(it, _)| it == name).count();
+        let Self { remote, remote_ca_file: ca_files, remote_token_file: token_files } = self;
+        for (flag, all) in [
+            ("--remote", remote),
+            ("--remote-ca-file", ca_files),
+            ("--remote-token-file", token_files),
+        ] {
+            for (name, _) in all {
+                if count(all, name) > 1 {
+                    return Err(format!("{flag} names {name} twice; give only one"));
+                }
+                if count(remote, name) == 0 {
+                    return Err(format!("{flag} names {name}, but no --remote does"));
+                }
+            }
+        }
+        let open = |(name, endpoints): &(String, String)| {
+            let file = |all: &[(String, String)]| {
+                all.iter().find(|(it, _)| it == name).map(|(_, file)| file.into())
+            };
+            let (ca_file, token) = (file(ca_files), file(token_files).map(Token::File));
+            let client =
+                Connection { ca_file, token, ..Connection::open(endpoints.clone()) }.client();
+            Ok(Remote {
+                name: name.clone(),
+                client: client.map_err(|why| format!("--remote {name}: {why}"))?,
+            })
+        };
+        remote.iter().map(open).collect()
+    }
 }
 
 /// The options of a command that runs an agent.
@@ -82,7 +152,7 @@ pub(crate) struct HostOptions {
     /// Address at which others reach this host [default: the one with which it reaches the nodes]
     #[arg(long, value_name = "ADDRESS")]
     ip: Option<String>,
-    /// Zone or data centre of this host and its services
+    /// Zone of this host, its services and its callers
     #[arg(long, default_value = "", value_name = "NAME", hide_default_value = true)]
     zone: String,
     /// Time after which the services of this host are evicted if it dies. Three heartbeats are sent
@@ -94,11 +164,12 @@ pub(crate) struct HostOptions {
 }
 
 impl HostOptions {
-    /// Starts an agent that logs to standard error. [`Settings`] explains `role` and `data_dir`.
+    /// Starts an agent that logs to standard error. [`Settings`] explains the arguments.
     pub fn start(
         &self,
         role: String,
         data_dir: Option<PathBuf>,
+        remotes: Vec<Remote>,
         services: Vec<Service>,
     ) -> Result<Agent, CommandError> {
         let connection = self.connection.connection()?;
@@ -119,7 +190,8 @@ impl HostOptions {
             tracing_subscriber::fmt().with_writer(io::stderr).with_ansi(io::stderr().is_terminal());
         drop(log.with_target(false).log_internal_errors(false).try_init());
         let (zone, ttl) = (self.zone.clone(), self.ttl.map(|Span(ttl)| ttl));
-        let settings = Settings { name: name.clone(), ip: ip.clone(), zone, role, ttl, data_dir };
+        let settings =
+            Settings { name: name.clone(), ip: ip.clone(), zone, role, ttl, data_dir, remotes };
         let agent =
             Agent::start(connection.client()?, settings, services).map_err(|why| match why {
                 AgentError::InUse { .. } => CommandError::failed(why),
@@ -162,12 +234,27 @@ fn own_address(connection: &Connection) -> Option<IpAddr> {
 enum Port {
     Consul,
     Dns(Arc<dns::Zone>),
+    Xds(xds::Server),
     Metrics,
 }
 
 impl AgentCommand {
     pub async fn run(self) -> Result<(), CommandError> {
+        if let Some(app) = &self.print_xds_bootstrap {
+            return print(
+                &xds::bootstrap(self.xds_for_callers(), app, &self.host.zone).to_string(),
+            );
+        }
         self.refuse_same_ports()?;
+        if let Some(open) =
+            self.xds.iter().find(|it| !it.ip().is_loopback() && self.xds_app.is_empty())
+        {
+            let why = format!(
+                "xDS has no tokens, so at {open} it shows only the apps that --xds-app names"
+            );
+            return Err(CommandError::Usage(why));
+        }
+        let remotes = self.remotes.remotes().map_err(CommandError::Usage)?;
         let file::Definitions { services, without_effect } =
             file::read(&self.file).map_err(CommandError::usage)?;
         if self.validate {
@@ -175,7 +262,7 @@ impl AgentCommand {
             return print(&format!("the files are valid; services: {}", services.len()));
         }
         let mut signals = Signals::to_stop_or_reload()?;
-        let agent = self.host.start("agent".into(), self.data_dir.clone(), services)?;
+        let agent = self.host.start("agent".into(), self.data_dir.clone(), remotes, services)?;
         without_effect.iter().for_each(|line| tracing::warn!("{line}"));
         let stopped = async {
             loop {
@@ -199,13 +286,27 @@ impl AgentCommand {
         ended.map(drop).map_err(CommandError::failed)
     }
 
+    /// Returns the address at which callers find the first port of xDS.
+    fn xds_for_callers(&self) -> SocketAddr {
+        let local = IpAddr::from(Ipv4Addr::LOCALHOST);
+        match self.xds.first() {
+            Some(any) if any.ip().is_unspecified() => {
+                (self.host.ip.as_ref().and_then(|ip| ip.parse().ok()).unwrap_or(local), any.port())
+                    .into()
+            }
+            Some(address) => *address,
+            None => (local, xds::USUAL_PORT).into(),
+        }
+    }
+
     fn for_consul(&self) -> &[SocketAddr] {
         if self.no_listen { &[] } else { &self.listen }
     }
 
     /// With --wait-for-ports, the agent would wait for itself.
     fn refuse_same_ports(&self) -> Result<(), CommandError> {
-        let all = [self.for_consul(), &self.dns, self.metrics_listen.as_slice()].concat();
+        let all =
+            [self.for_consul(), &self.dns, &self.xds, self.metrics_listen.as_slice()].concat();
         let covers = |a: &SocketAddr, b: &SocketAddr| {
             a.port() == b.port()
                 && (a == b || a.ip().is_unspecified() && a.is_ipv6() >= b.is_ipv6())
@@ -231,6 +332,8 @@ impl AgentCommand {
             let zone = dns::Zone::new(agent, settings)?;
             ports.extend(self.dns.iter().map(|address| (*address, Port::Dns(zone.clone()))));
         }
+        let server = xds::Server::new(agent, self.xds_app.clone())?;
+        ports.extend(self.xds.iter().map(|address| (*address, Port::Xds(server.clone()))));
         ports.extend(self.metrics_listen.map(|address| (address, Port::Metrics)));
         Ok(ports)
     }
@@ -246,6 +349,7 @@ impl AgentCommand {
                     Port::Dns(zone) => {
                         ("answering DNS", dns::serve(agent, address, zone.clone()).await)
                     }
+                    Port::Xds(server) => ("serving xDS", server.listen(address)),
                     Port::Metrics => ("serving metrics", status::serve(agent, address)),
                 };
                 match opened {

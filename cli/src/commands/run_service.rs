@@ -178,7 +178,7 @@ impl RunService {
         check_command(&self.command)?;
         let mut signals =
             if self.command.is_empty() { Signals::to_pass_on() } else { Signals::all() }?;
-        let agent = self.host.start(format!("run {id}"), None, Vec::new())?;
+        let agent = self.host.start(format!("run {id}"), None, Vec::new(), Vec::new())?;
         let ended = self.supervise(&agent, service, &mut signals).await;
         agent.stop().await;
         ended

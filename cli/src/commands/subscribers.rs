@@ -54,6 +54,11 @@ fn table(list: SubscriberList) -> String {
             (false, true) => "connected",
             (false, false) => "away",
         };
+        let changes = it.behind.map(|behind| match behind {
+            0 => "current".into(),
+            1 => "1 revision behind".into(),
+            _ => format!("{behind} revisions behind"),
+        });
         table.row(&[
             &or_dash(it.app),
             &or_dash(it.id),
@@ -62,11 +67,7 @@ fn table(list: SubscriberList) -> String {
             &or_dash(it.token),
             &it.node,
             &state,
-            &or_dash(it.behind.map(|behind| match behind {
-                0 => "current".into(),
-                1 => "1 revision behind".into(),
-                _ => format!("{behind} revisions behind"),
-            })),
+            &or_dash(changes.into_iter().chain(it.detail).reduce(|it, detail| it + "; " + &detail)),
         ]);
     }
     table.text()

@@ -2,7 +2,7 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 
-use roster_agent::{Agent, AgentError, Settings, consul, dns};
+use roster_agent::{Agent, AgentError, Settings, consul, dns, xds};
 use roster_client::Client;
 
 /// The ports that Consul has for its API and for DNS.
@@ -12,8 +12,9 @@ const DNS_PORT: u16 = 8600;
 pub(super) struct DevAgent {
     agent: Agent,
     dns: SocketAddr,
-    /// `None` in a secured cluster, whose token this port would lend to every local user.
-    consul: Option<SocketAddr>,
+    /// Those of Consul's API and of xDS. `None` in a secured cluster, whose token they would lend to every
+    /// local user.
+    others: Option<[SocketAddr; 2]>,
 }
 
 impl DevAgent {
@@ -32,15 +33,19 @@ impl DevAgent {
             Ok(address) => address,
             Err(_) => dns::serve(&agent, at(0), all).await?,
         };
-        let server = consul::Server::new(&agent);
-        let consul = || server.listen(at(CONSUL_PORT)).or_else(|_| server.listen(at(0)));
-        let consul = (!is_secured).then(consul).transpose()?;
-        Ok(Self { agent, dns, consul })
+        let (consul, xds) = (consul::Server::new(&agent), xds::Server::new(&agent, Vec::new())?);
+        let others = || {
+            let consul = consul.listen(at(CONSUL_PORT)).or_else(|_| consul.listen(at(0)))?;
+            Ok([consul, xds.listen(at(xds::USUAL_PORT)).or_else(|_| xds.listen(at(0)))?])
+        };
+        let others = (!is_secured).then(others).transpose()?;
+        Ok(Self { agent, dns, others })
     }
 
     pub fn ports_text(&self) -> String {
-        let consul = self.consul.map(|address| format!(", Consul's API on {address}"));
-        format!("  agent   DNS on {}{}\n", self.dns, consul.unwrap_or_default())
+        let others =
+            self.others.map(|[consul, xds]| format!(", xDS on {xds}, Consul's API on {consul}"));
+        format!("  agent   DNS on {}{}\n", self.dns, others.unwrap_or_default())
     }
 
     pub fn dig_text(&self) -> String {

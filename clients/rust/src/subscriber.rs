@@ -8,7 +8,7 @@ use roster_registry::names::{Incarnation, Revision};
 use roster_wire::instance::{ChangedView, HealthBody};
 use roster_wire::query::{DrainWaitParams, IncarnationParams};
 use roster_wire::scalar::{Integer, Millis};
-use roster_wire::subscriber::{AckBody, DrainView, SubscriberList};
+use roster_wire::subscriber::{AckBody, CallerBody, DrainView, SubscriberList};
 use tokio::time::timeout;
 
 use crate::request::no_response_within;
@@ -92,11 +92,11 @@ impl Client {
     /// # Errors
     /// See [`Client::send`]. The node asks again while a drain waits.
     pub async fn acknowledge(&self, subscriber: &str, revision: Revision) -> Result<(), Error> {
-        self.acknowledge_for_others(subscriber, revision, BTreeMap::new()).await
+        self.acknowledge_for_others(subscriber, revision, BTreeMap::new(), Vec::new()).await
     }
 
-    /// Like [`Client::acknowledge`], for a subscriber that passes changes on to clients which cannot
-    /// acknowledge. Drains of the apps in `settling` then wait for that time.
+    /// Like [`Client::acknowledge`], for a subscriber that passes changes on. Drains of an app then wait
+    /// until its `callers` have the change, and for its time in `settling`.
     ///
     /// # Errors
     /// See [`Client::send`].
@@ -105,11 +105,14 @@ impl Client {
         subscriber: &str,
         revision: Revision,
         settling: BTreeMap<String, Millis>,
+        callers: Vec<CallerBody>,
     ) -> Result<(), Error> {
         let call = Call::put(path(&["v1", "subscribers", subscriber])?);
         let times = settling.into_iter().map(|(app, time)| (app, Some(time)));
         let settling = Some(BTreeMap::from_iter(times)).filter(|it| !it.is_empty());
-        self.send(call.json(&AckBody { revision: Integer(revision.0), settling })?).await.map(drop)
+        let callers = Some(callers).filter(|it| !it.is_empty());
+        let body = AckBody { revision: Integer(revision.0), settling, callers };
+        self.send(call.json(&body)?).await.map(drop)
     }
 
     /// Says that a subscriber has ended for good, so that no drain waits for its return.

@@ -1,0 +1,308 @@
+//! The callers to which this agent pushes lists of instances, and what each has acknowledged. The
+//! agent's own acknowledgements tell the nodes, so that a drain waits for them (invariant S20).
+//!
+//! A caller that has lost the agent goes on with its lists. So it stays here for a while, also across a
+//! restart, until it takes its place again.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use parking_lot::{Mutex, MutexGuard};
+use roster_client::{Revision, new_subscriber_id_on};
+use roster_wire::scalar::Integer;
+use roster_wire::subscriber::{CALLERS_RETURN_WITHIN, CallerBody, LEASE, STALLED_AFTER};
+use serde::{Deserialize, Serialize};
+use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
+
+use crate::boot_id;
+
+/// Maximum number of lists that all callers follow together.
+pub(crate) const LISTS_MAX: usize = 10_000;
+
+/// What a caller says of itself, and where it is.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct Who {
+    /// Several callers may have the same.
+    pub name: String,
+    pub app: Option<String>,
+    pub protocol: String,
+    /// `None` on this host.
+    pub address: Option<IpAddr>,
+}
+
+/// The state of an app in one cache.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Mark {
+    /// The name of a remote datacentre; `None` at home.
+    pub remote: Option<String>,
+    pub app: String,
+    #[serde(skip)]
+    pub stamp: Stamp,
+}
+
+/// Tells how new something from the cache is. The default is older than all.
+#[derive(Clone, Copy, Default, PartialEq)]
+pub(crate) struct Stamp {
+    /// Each change of a name's apps raises it.
+    pub changes: u64,
+    /// It has all changes up to this revision.
+    pub as_of: Revision,
+}
+
+/// What a list was made of.
+#[derive(Clone, Default)]
+pub(crate) struct Basis {
+    /// The same for lists with the same content; 0 for none.
+    pub version: u64,
+    pub marks: Arc<[Mark]>,
+    /// What the list leaves out, for people.
+    pub detail: Option<Arc<str>>,
+}
+
+/// The basis of the newest list for a name.
+pub(crate) type Newest = Arc<Mutex<Basis>>;
+
+pub(crate) struct Callers {
+    /// The agent's name as a subscriber. With callers, it is that of the process before, for whom drains
+    /// would otherwise wait as long as for a caller that does not return.
+    pub subscriber: String,
+    host: String,
+    /// By their ids.
+    all: Mutex<BTreeMap<String, Caller>>,
+    /// Notified when there is something new to keep.
+    pub changed: Arc<Notify>,
+    /// Tells that a caller may lack less than before.
+    pub progress: watch::Sender<()>,
+}
+
+struct Caller {
+    who: Who,
+    /// By the names that it asks for.
+    lists: BTreeMap<String, List>,
+    /// The time of a list that it has not answered.
+    owes_since: Option<Instant>,
+    /// Set while it is away.
+    expected_until: Option<Instant>,
+}
+
+#[derive(Default)]
+struct List {
+    acknowledged: Basis,
+    sent: Basis,
+    newest: Newest,
+    refusal: Option<String>,
+}
+
+/// What the data folder has of the callers.
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct KeptCallers {
+    boot: String,
+    subscriber: String,
+    callers: Vec<KeptCaller>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct KeptCaller {
+    id: String,
+    who: Who,
+    lists: BTreeMap<String, Arc<[Mark]>>,
+}
+
+impl Callers {
+    pub fn new(host: &str, kept: KeptCallers) -> Self {
+        let expected_until = Some(Instant::now() + CALLERS_RETURN_WITHIN);
+        let caller = |KeptCaller { id, who, lists }| {
+            let list = |(name, marks)| (name, List::of_unknown_age(marks));
+            let lists = lists.into_iter().map(list).collect();
+            (id, Caller { who, lists, owes_since: None, expected_until })
+        };
+        let alive = kept.callers.into_iter().filter(|_| kept.boot == boot_id());
+        let all = BTreeMap::from_iter(alive.map(caller));
+        Self {
+            subscriber: if all.is_empty() { new_subscriber_id_on(host) } else { kept.subscriber },
+            host: host.into(),
+            all: all.into(),
+            changed: Arc::default(),
+            progress: watch::Sender::new(()),
+        }
+    }
+
+    pub fn to_keep(&self) -> KeptCallers {
+        let kept = |(id, caller): (&String, &Caller)| {
+            let lists = caller.lists.iter().map(|(name, list)| (name.clone(), list.marks().into()));
+            KeptCaller { id: id.clone(), who: caller.who.clone(), lists: lists.collect() }
+        };
+        let callers = self.all().iter().filter(|(_, it)| !it.lists.is_empty()).map(kept).collect();
+        KeptCallers { boot: boot_id().into(), subscriber: self.subscriber.clone(), callers }
+    }
+
+    /// Returns whether no caller has a list.
+    pub fn is_empty(&self) -> bool {
+        self.all().values().all(|caller| caller.lists.is_empty())
+    }
+
+    /// Returns the callers, without those that did not come back in time.
+    fn all(&self) -> MutexGuard<'_, BTreeMap<String, Caller>> {
+        let (mut all, now) = (self.all.lock(), Instant::now());
+        let is_over =
+            |it: &Caller| it.expected_until.is_some_and(|at| at <= now || it.lists.is_empty());
+        if all.extract_if(.., |_, caller| is_over(caller)).count() > 0 {
+            self.changed.notify_one();
+        }
+        all
+    }
+
+    /// Describes those who use the lists of one datacentre. `is_current` tells whether its cache has had no
+    /// change since a mark.
+    pub fn report(
+        &self,
+        remote: Option<&str>,
+        is_current: impl Fn(&Mark) -> bool,
+    ) -> Vec<CallerBody> {
+        let (mut report, is_here) = (Vec::new(), |mark: &&Mark| mark.remote.as_deref() == remote);
+        for (id, Caller { who, lists, owes_since, expected_until }) in self.all().iter() {
+            for list in lists.values() {
+                let Some(follows) = list.marks().iter().find(is_here).map(|it| it.app.clone())
+                else {
+                    continue;
+                };
+                let (has, refusal) = (list.has(), list.refusal.as_ref());
+                let revision = match has.marks.iter().find(is_here) {
+                    Some(mark) if is_current(mark) => None,
+                    mark => Some(Integer(mark.map_or(0, |it| it.stamp.as_of.0))),
+                };
+                let refusal = refusal.map(|why| format!("refuses the list: {why}"));
+                report.push(CallerBody {
+                    follows,
+                    id: id.clone(),
+                    app: who.app.clone(),
+                    address: who.address.map(|it| it.to_string()),
+                    protocol: who.protocol.clone(),
+                    connected: expected_until.is_none(),
+                    stalled: owes_since.is_some_and(|since| since.elapsed() >= STALLED_AFTER),
+                    revision,
+                    detail: refusal.or_else(|| has.detail.as_deref().map(Into::into)),
+                });
+            }
+        }
+        report
+    }
+
+    /// Adds a caller that has connected.
+    pub fn enter(self: &Arc<Self>, who: Who) -> Presence {
+        let id = new_subscriber_id_on(&format!("{:.40}-{}", self.host, who.name));
+        let caller = Caller { who, lists: BTreeMap::new(), owes_since: None, expected_until: None };
+        self.all().insert(id.clone(), caller);
+        Presence { callers: self.clone(), id }
+    }
+}
+
+impl List {
+    fn of_unknown_age(marks: Arc<[Mark]>) -> Self {
+        Self { acknowledged: Basis { marks, ..Basis::default() }, ..Self::default() }
+    }
+
+    /// Returns the newest basis of the list that the caller has acknowledged.
+    fn has(&self) -> Basis {
+        let (newest, version) = (self.newest.lock(), self.acknowledged.version);
+        Basis::clone(if version > 0 && version == newest.version {
+            &newest
+        } else {
+            &self.acknowledged
+        })
+    }
+
+    /// Returns a mark for each datacentre whose instances the caller uses, or is about to use.
+    fn marks(&self) -> Vec<Mark> {
+        let mut all =
+            [&*self.acknowledged.marks, &self.sent.marks, &self.newest.lock().marks].concat();
+        all.sort_by(|a, b| a.remote.cmp(&b.remote));
+        all.dedup_by(|a, b| a.remote == b.remote);
+        all
+    }
+}
+
+/// A caller's place among the [`Callers`]. When it is dropped, the caller is expected back for a lease.
+pub(crate) struct Presence {
+    callers: Arc<Callers>,
+    pub id: String,
+}
+
+impl Presence {
+    fn change(&self, change: impl FnOnce(&mut Caller)) {
+        self.callers.all.lock().get_mut(&self.id).map(change);
+    }
+
+    /// Notes that it follows a name, unless there are [`LISTS_MAX`]. If it `has_one` already, it takes that
+    /// list of an equal caller that is away.
+    pub fn follow(&self, name: &str, newest: Newest, has_one: bool) -> bool {
+        let mut all = self.callers.all();
+        let Some(who) = all.get(&self.id).map(|it| it.who.clone()) else { return false };
+        let may_be_it = |it: &&mut Caller| {
+            has_one
+                && it.expected_until.is_some()
+                && (&it.who.name, &it.who.app) == (&who.name, &who.app)
+        };
+        let former = all.values_mut().filter(may_be_it).find_map(|it| it.lists.remove(name));
+        if all.values().map(|it| it.lists.len()).sum::<usize>() >= LISTS_MAX {
+            return false;
+        }
+        // The place may be that of another caller, which has had other lists.
+        let unknown = |mark| Mark { stamp: Stamp::default(), ..mark };
+        let marks = former.iter().flat_map(List::marks).map(unknown).collect();
+        let list = List { newest, ..List::of_unknown_age(marks) };
+        all.entry(self.id.clone()).and_modify(|it| drop(it.lists.insert(name.into(), list)));
+        self.callers.changed.notify_one();
+        true
+    }
+
+    pub fn unfollow(&self, name: &str) {
+        self.change(|caller| drop(caller.lists.remove(name)));
+        self.callers.changed.notify_one();
+        self.callers.progress.send_replace(());
+    }
+
+    /// Notes that it gets a list, and owes an answer.
+    pub fn gets(&self, name: &str, basis: Basis) {
+        self.change(|caller| {
+            caller.owes_since = Some(Instant::now());
+            let Some(list) = caller.lists.get_mut(name) else { return };
+            if !basis.marks.iter().map(|it| &it.remote).eq(list
+                .sent
+                .marks
+                .iter()
+                .map(|it| &it.remote))
+            {
+                self.callers.changed.notify_one();
+            }
+            list.sent = basis;
+        });
+    }
+
+    /// Notes its answer to the last list that it got.
+    pub fn answers(&self, name: &str, refusal: Option<String>) {
+        self.change(|caller| {
+            caller.owes_since = None;
+            let Some(list) = caller.lists.get_mut(name) else { return };
+            if refusal.is_none() {
+                list.acknowledged = list.sent.clone();
+            }
+            list.refusal = refusal;
+        });
+        self.callers.progress.send_replace(());
+    }
+
+    /// Notes that it has given up all its lists.
+    pub fn leave(self) {
+        self.change(|caller| caller.lists.clear());
+        self.callers.progress.send_replace(());
+    }
+}
+
+impl Drop for Presence {
+    fn drop(&mut self) {
+        self.change(|caller| caller.expected_until = Some(Instant::now() + LEASE));
+    }
+}

@@ -1,0 +1,361 @@
+//! The parts of Envoy's API v3 that the agent reads and writes, with the names and numbers of
+//! <https://www.envoyproxy.io/docs/envoy/latest/api-v3/api>. `()` is a message without fields, and an
+//! `Option<u32>` of the kind `message` is a `UInt32Value`. A list that always has one item stands as that item.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use bytes::Bytes;
+use prost::Message;
+
+/// The path of the one method that is served.
+pub const METHOD: &str =
+    "/envoy.service.discovery.v3.AggregatedDiscoveryService/StreamAggregatedResources";
+
+/// The types of resources.
+pub const LISTENER: &str = "type.googleapis.com/envoy.config.listener.v3.Listener";
+pub const CLUSTER: &str = "type.googleapis.com/envoy.config.cluster.v3.Cluster";
+pub const ASSIGNMENT: &str = "type.googleapis.com/envoy.config.endpoint.v3.ClusterLoadAssignment";
+
+const CONNECTION_MANAGER: &str =
+    "envoy.extensions.filters.network.http_connection_manager.v3.HttpConnectionManager";
+const ROUTER: &str = "envoy.extensions.filters.http.router.v3.Router";
+const PROTOCOL_OPTIONS: &str = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions";
+
+/// Size of what gRPC puts before each message: a byte for "compressed", and four for the length.
+pub const PREFIX_BYTES: usize = 5;
+
+/// `Cluster.DiscoveryType.EDS` and `ApiVersion.V3`.
+const EDS: i32 = 3;
+const V3: i32 = 2;
+
+/// Returns a message as gRPC sends it.
+pub fn framed(message: &impl Message) -> Bytes {
+    let message = message.encode_to_vec();
+    [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat().into()
+}
+
+#[derive(Message)]
+pub struct DiscoveryRequest {
+    /// That of the last answer of this type that the client has accepted, perhaps on an earlier stream.
+    #[prost(string, tag = "1")]
+    pub version_info: String,
+    #[prost(message, optional, tag = "2")]
+    pub node: Option<Node>,
+    #[prost(string, repeated, tag = "3")]
+    pub resource_names: Vec<String>,
+    #[prost(string, tag = "4")]
+    pub type_url: String,
+    #[prost(string, tag = "5")]
+    pub response_nonce: String,
+    /// Set if the client refuses the answer with that nonce.
+    #[prost(message, optional, tag = "6")]
+    pub error_detail: Option<Status>,
+}
+
+#[derive(Message)]
+pub struct Node {
+    #[prost(string, tag = "1")]
+    pub id: String,
+    #[prost(string, tag = "2")]
+    pub cluster: String,
+    #[prost(message, optional, tag = "4")]
+    pub locality: Option<Locality>,
+    #[prost(string, tag = "6")]
+    pub user_agent_name: String,
+}
+
+#[derive(Message)]
+pub struct Locality {
+    #[prost(string, tag = "2")]
+    pub zone: String,
+    #[prost(string, tag = "3")]
+    pub sub_zone: String,
+}
+
+#[derive(Message)]
+pub struct Status {
+    #[prost(string, tag = "2")]
+    pub message: String,
+}
+
+#[derive(Message)]
+pub struct DiscoveryResponse {
+    #[prost(string, tag = "1")]
+    pub version_info: String,
+    #[prost(message, repeated, tag = "2")]
+    pub resources: Vec<Any>,
+    #[prost(string, tag = "4")]
+    pub type_url: String,
+    #[prost(string, tag = "5")]
+    pub nonce: String,
+}
+
+impl DiscoveryResponse {
+    /// Its version is also its nonce, so that all streams can get the same bytes.
+    pub(super) fn framed<T: Message>(
+        type_url: &str,
+        version: u64,
+        resources: impl IntoIterator<Item = T>,
+    ) -> Bytes {
+        let any = |it: T| Any { type_url: type_url.into(), value: it.encode_to_vec() };
+        framed(&Self {
+            version_info: version.to_string(),
+            resources: resources.into_iter().map(any).collect(),
+            type_url: type_url.into(),
+            nonce: version.to_string(),
+        })
+    }
+}
+
+#[derive(PartialEq, Message)]
+pub struct Any {
+    #[prost(string, tag = "1")]
+    pub type_url: String,
+    #[prost(bytes = "vec", tag = "2")]
+    pub value: Vec<u8>,
+}
+
+impl Any {
+    fn of(name: &str, message: &impl Message) -> Self {
+        Self { type_url: format!("type.googleapis.com/{name}"), value: message.encode_to_vec() }
+    }
+}
+
+#[derive(Message)]
+pub(super) struct Listener {
+    #[prost(string, tag = "1")]
+    name: String,
+    #[prost(message, required, tag = "19")]
+    api_listener: ApiListener,
+}
+
+impl Listener {
+    /// Returns the listener of a gRPC channel, which sends all calls to the cluster of the same name.
+    pub fn new(name: &str) -> Self {
+        let routes =
+            Route { r#match: RouteMatch::default(), route: RouteAction { cluster: name.into() } };
+        let virtual_hosts = VirtualHost { name: name.into(), domains: "*".into(), routes };
+        let manager = HttpConnectionManager {
+            route_config: RouteConfiguration { virtual_hosts },
+            http_filters: HttpFilter { name: "router".into(), typed_config: Any::of(ROUTER, &()) },
+        };
+        let api_listener = ApiListener { api_listener: Any::of(CONNECTION_MANAGER, &manager) };
+        Self { name: name.into(), api_listener }
+    }
+}
+
+#[derive(Message)]
+struct ApiListener {
+    #[prost(message, required, tag = "1")]
+    api_listener: Any,
+}
+
+#[derive(Message)]
+struct HttpConnectionManager {
+    #[prost(message, required, tag = "4")]
+    route_config: RouteConfiguration,
+    #[prost(message, required, tag = "5")]
+    http_filters: HttpFilter,
+}
+
+#[derive(Message)]
+struct HttpFilter {
+    #[prost(string, tag = "1")]
+    name: String,
+    #[prost(message, required, tag = "4")]
+    typed_config: Any,
+}
+
+#[derive(Message)]
+struct RouteConfiguration {
+    #[prost(message, required, tag = "2")]
+    virtual_hosts: VirtualHost,
+}
+
+#[derive(Message)]
+struct VirtualHost {
+    #[prost(string, tag = "1")]
+    name: String,
+    #[prost(string, tag = "2")]
+    domains: String,
+    #[prost(message, required, tag = "3")]
+    routes: Route,
+}
+
+#[derive(Message)]
+struct Route {
+    #[prost(message, required, tag = "1")]
+    r#match: RouteMatch,
+    #[prost(message, required, tag = "2")]
+    route: RouteAction,
+}
+
+#[derive(Message)]
+struct RouteMatch {
+    /// One of several choices, so it is written although it is empty.
+    #[prost(string, required, tag = "1")]
+    prefix: String,
+}
+
+#[derive(Message)]
+struct RouteAction {
+    #[prost(string, tag = "1")]
+    cluster: String,
+}
+
+#[derive(Message)]
+pub struct Cluster {
+    #[prost(string, tag = "1")]
+    pub name: String,
+    #[prost(int32, tag = "2")]
+    r#type: i32,
+    #[prost(message, required, tag = "3")]
+    eds_cluster_config: EdsClusterConfig,
+    #[prost(btree_map = "string, message", tag = "36")]
+    typed_extension_protocol_options: BTreeMap<String, Any>,
+}
+
+impl Cluster {
+    /// Returns a cluster whose assignment has the same name. Envoy calls its instances by the version of
+    /// HTTP in which a call has come.
+    pub(super) fn new(name: &str) -> Self {
+        let options = Any::of(PROTOCOL_OPTIONS, &HttpProtocolOptions::default());
+        let eds_config = ConfigSource { ads: (), resource_api_version: V3 };
+        Self {
+            name: name.into(),
+            r#type: EDS,
+            eds_cluster_config: EdsClusterConfig { eds_config },
+            typed_extension_protocol_options: [(PROTOCOL_OPTIONS.into(), options)].into(),
+        }
+    }
+}
+
+#[derive(Message)]
+struct EdsClusterConfig {
+    #[prost(message, required, tag = "1")]
+    eds_config: ConfigSource,
+}
+
+#[derive(Message)]
+struct ConfigSource {
+    #[prost(message, required, tag = "3")]
+    ads: (),
+    #[prost(int32, tag = "6")]
+    resource_api_version: i32,
+}
+
+#[derive(Message)]
+struct HttpProtocolOptions {
+    #[prost(message, required, tag = "4")]
+    use_downstream_protocol_config: UseDownstreamHttpConfig,
+}
+
+#[derive(Message)]
+struct UseDownstreamHttpConfig {
+    #[prost(message, required, tag = "1")]
+    http_protocol_options: (),
+    #[prost(message, required, tag = "2")]
+    http2_protocol_options: (),
+}
+
+#[derive(Message)]
+pub struct ClusterLoadAssignment {
+    #[prost(string, tag = "1")]
+    pub cluster_name: String,
+    #[prost(message, repeated, tag = "2")]
+    pub endpoints: Vec<LocalityLbEndpoints>,
+    #[prost(message, optional, tag = "4")]
+    pub policy: Option<Policy>,
+}
+
+impl ClusterLoadAssignment {
+    pub(super) fn new(name: &str, endpoints: Vec<LocalityLbEndpoints>) -> Self {
+        Self { cluster_name: name.into(), endpoints, policy: None }
+    }
+
+    /// Returns an assignment by which all calls fail at once. It needs an endpoint all the same.
+    pub(super) fn dropping_all(name: &str, endpoint: SocketAddr) -> Self {
+        let category = "the app has no instance in service".into();
+        let drop_overloads =
+            DropOverload { category, drop_percentage: FractionalPercent { numerator: 100 } };
+        let endpoints = vec![LocalityLbEndpoints::of(endpoint, "", 1, 0)];
+        Self { policy: Some(Policy { drop_overloads }), ..Self::new(name, endpoints) }
+    }
+}
+
+#[derive(Message)]
+pub struct Policy {
+    #[prost(message, required, tag = "2")]
+    drop_overloads: DropOverload,
+}
+
+#[derive(Message)]
+struct DropOverload {
+    #[prost(string, tag = "1")]
+    category: String,
+    #[prost(message, required, tag = "2")]
+    drop_percentage: FractionalPercent,
+}
+
+#[derive(Message)]
+struct FractionalPercent {
+    #[prost(uint32, tag = "1")]
+    numerator: u32,
+}
+
+#[derive(Message)]
+pub struct LocalityLbEndpoints {
+    #[prost(message, required, tag = "1")]
+    pub locality: Locality,
+    #[prost(message, required, tag = "2")]
+    pub lb_endpoints: LbEndpoint,
+    #[prost(message, optional, tag = "3")]
+    pub load_balancing_weight: Option<u32>,
+    #[prost(uint32, tag = "5")]
+    pub priority: u32,
+}
+
+impl LocalityLbEndpoints {
+    /// Returns a locality for one endpoint alone. gRPC reads only the weight of a locality, and Envoy only
+    /// that of an endpoint.
+    pub(super) fn of(address: SocketAddr, zone: &str, weight: u32, priority: u32) -> Self {
+        let socket_address =
+            SocketAddress { address: address.ip().to_string(), port_value: address.port().into() };
+        let endpoint = Endpoint { address: Address { socket_address } };
+        Self {
+            locality: Locality { zone: zone.into(), sub_zone: address.to_string() },
+            lb_endpoints: LbEndpoint { endpoint, load_balancing_weight: Some(weight) },
+            load_balancing_weight: Some(weight),
+            priority,
+        }
+    }
+}
+
+#[derive(Message)]
+pub struct LbEndpoint {
+    #[prost(message, required, tag = "1")]
+    pub endpoint: Endpoint,
+    #[prost(message, optional, tag = "4")]
+    pub load_balancing_weight: Option<u32>,
+}
+
+#[derive(Message)]
+pub struct Endpoint {
+    #[prost(message, required, tag = "1")]
+    pub address: Address,
+}
+
+#[derive(Message)]
+pub struct Address {
+    #[prost(message, required, tag = "1")]
+    pub socket_address: SocketAddress,
+}
+
+#[derive(Message)]
+pub struct SocketAddress {
+    #[prost(string, tag = "2")]
+    pub address: String,
+    #[prost(uint32, tag = "3")]
+    pub port_value: u32,
+}
