@@ -53,6 +53,7 @@ const START_TRIES: usize = 5;
 pub struct Plan {
     binary: PathBuf,
     nodes: u64,
+    first_id: u64,
     settings: Vec<String>,
     own_settings: BTreeMap<u64, Vec<String>>,
     slow_syncs: Duration,
@@ -66,6 +67,7 @@ impl Plan {
         Self {
             binary: binary.into(),
             nodes: 3,
+            first_id: 1,
             settings: Vec::new(),
             own_settings: BTreeMap::new(),
             slow_syncs: Duration::ZERO,
@@ -77,6 +79,13 @@ impl Plan {
     #[must_use]
     pub fn nodes(mut self, count: u64) -> Self {
         self.nodes = count;
+        self
+    }
+
+    /// Gives the nodes other ids, and so other hosts than those of another simulated cluster.
+    #[must_use]
+    pub fn first_id(mut self, id: u64) -> Self {
+        self.first_id = id;
         self
     }
 
@@ -319,7 +328,7 @@ impl Cluster {
     }
 
     fn prepare_node(&mut self, joins: Option<String>) -> u64 {
-        let id = self.nodes.len() as u64 + 1;
+        let id = self.plan.first_id + self.nodes.len() as u64;
         let addresses = match self.network {
             Some(_) => simulation::addresses(id).into(),
             None => {

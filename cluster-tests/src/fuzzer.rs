@@ -1,7 +1,7 @@
 //! The fuzzer. One seed decides a simulated cluster, its clients, and what happens to them.
 //!
 //! A run may begin with a calm time. The **safety phase** is a series of rounds. In each, a few `faults` begin, the `operator` may
-//! change the cluster, and then the faults end. Meanwhile the `clients` and `agents` work. The `checker` compares
+//! change the cluster, and then the faults end. Meanwhile the `clients`, the `agents` and the `edge` work. The `checker` compares
 //! all that they see, and all that the nodes show to the `probe`, with the invariants and with a
 //! `model`. The **liveness phase** follows without faults.
 //!
@@ -10,6 +10,7 @@
 mod agents;
 mod checker;
 mod clients;
+mod edge;
 mod faults;
 mod liveness;
 mod model;
@@ -21,6 +22,7 @@ mod shrink;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Display};
 use std::ops::RangeInclusive;
+use std::rc::Rc;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -35,6 +37,7 @@ use crate::cluster::Cluster;
 use agents::Agents;
 use checker::Checker;
 use clients::Clients;
+use edge::Edge;
 use faults::{DrawFault, Faults};
 use operator::Action;
 use probe::Probe;
@@ -117,6 +120,7 @@ struct Fuzzer {
     faults: Option<Faults>,
     clients: Clients,
     agents: Agents,
+    edge: Option<Rc<Edge>>,
     checker: Checker,
     probe: Probe,
 }
@@ -138,6 +142,7 @@ impl Fuzzer {
             faults: None,
             clients: Clients::new(&setup, &checker, &probe),
             agents: Agents::default(),
+            edge: None,
             checker,
             probe,
             setup,
@@ -174,6 +179,10 @@ impl Fuzzer {
             let token = fuzzer.setup.has_tokens().then(|| setup::token_text(setup::PLAIN));
             let nodes = Vec::from_iter(fuzzer.members.keys().chain(fuzzer.broken.keys()).copied());
             fuzzer.agents = Agents::start(token, &nodes, &fuzzer.checker, &fuzzer.probe);
+        }
+        if fuzzer.setup.has_callers && fuzzer.probe.has("edge") {
+            let has_far_cluster = fastrand::bool() && fuzzer.probe.has("far");
+            fuzzer.start_edge(has_far_cluster).await;
         }
         fuzzer
     }

@@ -7,7 +7,7 @@
 //! - For real processes, [`faults`] damages files, and [`ports`] finds free addresses.
 //! - [`balancer`] puts one address in front of several nodes.
 //! - [`client`] sends single requests to one node; [`load`], [`churn`] and [`fleet`] generate
-//!   continuous traffic; [`locks`] and [`sets`] cover locks, elections and shard sets.
+//!   continuous traffic; [`locks`] and [`sets`] cover locks, elections and shard sets; [`xds`] calls an agent.
 //! - [`history`] checks that acknowledged registrations are kept, [`watch`] that all watch streams
 //!   tell one history, [`rings`] that each version (epoch) of a ring has one assignment.
 //! - [`workers`] work on shards or under a lock, and check that no two do so on the same one.
@@ -37,5 +37,6 @@ pub mod simulation;
 pub mod wait;
 pub mod watch;
 pub mod workers;
+pub mod xds;
 
 pub use simulator::{apply, simulated};

@@ -43,7 +43,7 @@ pub const CI: Plan = &[
     // OpenStack's long lists and the dashboard's pages need the nodes' low-priority threads, which
     // another suite would starve. Only steps of a still lower priority run beside them.
     &[&[OPENSTACK, DASHBOARD, AGENT, SYSTEMD], &[FUZZER, DOCS]],
-    &[&[CLIENTS]],
+    &[&[CLIENTS, XDS]],
 ];
 
 /// `--examples` gives the dependencies the features that the tests need, so they are built once.
@@ -98,6 +98,8 @@ const AGENT: Task = task(
     "Test the agent with real programs",
     r#"cluster-tests/agent/run-tests "$roster""#,
 );
+const XDS: Task =
+    task("xds", "Test xDS with gRPC in four languages", r#"cluster-tests/xds/run-tests "$roster""#);
 const DASHBOARD: Task = task(
     "dashboard",
     "Test the dashboard in a browser",
@@ -154,6 +156,11 @@ pub const CHORES: &[Task] = &[
         "cargo build --release && cargo run --release --package roster-bench --",
     ).optimized(),
     task("compare", "Measure Roster, etcd and ZooKeeper in turn", "bench/compare/run").optimized(),
+    task(
+        "compare-xds",
+        "Measure the agent's xDS and go-control-plane in turn",
+        r#"cargo build --release && go run -C bench/xds . "$(realpath "$target/release/roster")""#,
+    ).optimized(),
     task(
         "package",
         "Build a Debian package and a tarball",

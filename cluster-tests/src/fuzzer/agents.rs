@@ -494,7 +494,7 @@ fn listen(address: SocketAddr) -> AbortOnDropHandle<()> {
 }
 
 /// Returns the targets of a name in the zone.
-async fn resolve(zone: &Zone, name: &str) -> Option<Targets> {
+pub(super) async fn resolve(zone: &Zone, name: &str) -> Option<Targets> {
     let mut query = Message::query();
     let name = Name::from_ascii(format!("{name}.roster.")).expect("a name");
     query.add_query(Query::query(name, RecordType::SRV));

@@ -1,4 +1,4 @@
-//! What has to work once the faults have ended: the invariants L1 to L5, and L8.
+//! What has to work once the faults have ended: the invariants L1 to L5, L8 and L9.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -83,6 +83,7 @@ impl Fuzzer {
         log("the liveness phase begins");
         let began = now();
         self.agents.end_faults();
+        self.edge.iter().for_each(|edge| edge.end_faults());
         if self.broken.is_empty() {
             self.check_full_disk().await;
         }
@@ -100,6 +101,7 @@ impl Fuzzer {
         .await;
         self.check_shards().await;
         self.check_agents().await;
+        self.check_failover().await;
         self.clients.kill_all();
         self.until("L1: what nobody renews has to end", async |it: &Self| {
             it.checker.model().any_ending_within(SHORT_TTL_MS).map_or(Ok(()), Err)

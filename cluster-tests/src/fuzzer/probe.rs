@@ -13,6 +13,7 @@ use simulator::{Host, log};
 
 use super::Case;
 use super::checker::Checker;
+use super::edge::FAR;
 
 /// A mark counts as rare until a node has reached it this often.
 const RARE_UNTIL: u32 = 4;
@@ -178,6 +179,7 @@ impl Probe {
     }
 }
 
+/// It leaves the far cluster alone.
 struct Installed(Probe, Checker);
 
 impl simulation::Probe for Installed {
@@ -185,14 +187,14 @@ impl simulation::Probe for Installed {
         let (node, mut state) = (simulator::host(), self.0.0.lock());
         let count = state.reached.entry((mark, node)).or_default();
         *count += 1;
-        if *count <= RARE_UNTIL {
+        if *count <= RARE_UNTIL && node != FAR {
             state.rare.push(node);
             log(mark.text);
         }
     }
 
     fn limit(&self, expression: &'static str) -> Option<u8> {
-        let mut state = self.0.0.lock();
+        let mut state = (simulator::host() != FAR).then(|| self.0.0.lock())?;
         if let Some(known) = state.limits.get(expression) {
             return *known;
         }
@@ -206,12 +208,14 @@ impl simulation::Probe for Installed {
     }
 
     fn stall(&self, place: Mark) -> Option<Stall> {
-        let mut state = self.0.0.lock();
+        let mut state = (simulator::host() != FAR).then(|| self.0.0.lock())?;
         let span = state.stall(simulator::host(), place).or_else(|| state.hiccup(place))?;
         Some(Box::pin(tokio::time::sleep(span)))
     }
 
     fn observe(&self, event: &dyn Any) {
-        self.1.observe(event);
+        if simulator::host() != FAR {
+            self.1.observe(event);
+        }
     }
 }

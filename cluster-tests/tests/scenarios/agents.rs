@@ -6,7 +6,9 @@ mod dns;
 mod guests;
 mod hosts;
 mod outside;
+mod remotes;
 mod twins;
+mod xds;
 
 use std::fs;
 use std::net::SocketAddr;

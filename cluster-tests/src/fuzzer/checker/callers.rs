@@ -22,8 +22,8 @@ pub(super) struct Callers {
     /// By node: the times at which the first and the last of the reads were sent that it has answered
     /// in a row.
     works: BTreeMap<Host, Option<(Duration, Duration)>>,
-    /// By incarnation: the time at which a server stopped after a complete drain.
-    stopped: BTreeMap<u64, Duration>,
+    /// By id: the incarnation of a server that has stopped after a complete drain, and the time of that.
+    stopped: BTreeMap<String, (u64, Duration)>,
 }
 
 impl Callers {
@@ -61,18 +61,28 @@ impl Checker {
     }
 
     /// Records that a server stops, since its drain is complete.
-    pub fn stops(&self, incarnation: u64) {
+    pub fn stops(&self, id: &str, incarnation: u64) {
         let callers = &mut self.0.lock().callers;
         if callers.majority().is_some() {
-            callers.stopped.insert(incarnation, now());
+            callers.stopped.insert(id.into(), (incarnation, now()));
         }
     }
 
     /// Checks a call that ends now.
     pub fn called(&self, who: &str, id: &str, incarnation: u64) {
-        if let Some(time) = self.0.lock().callers.stopped.get(&incarnation) {
+        if let Some((_, time)) =
+            self.0.lock().callers.stopped.get(id).filter(|it| it.0 == incarnation)
+        {
             panic!("S20: {who} calls {CALLED}/{id}, whose drain has been complete since {time:?}");
         }
+    }
+
+    /// Returns the time at which a server has stopped, unless its id has served since, as after a restore.
+    pub fn stopped_for_good(&self, id: &str) -> Option<Duration> {
+        let seen = self.0.lock();
+        let (_, time) = *seen.callers.stopped.get(id)?;
+        let mut later = seen.log.values().filter(|step| step.time > time);
+        (!later.any(|step| serving(step).any(|it| it == id))).then_some(time)
     }
 
     /// Checks the list of a caller that knows these `nodes`.

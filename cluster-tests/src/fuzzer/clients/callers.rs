@@ -2,6 +2,7 @@
 //! drain and stop (S20, L7). No fault hits them, only the nodes.
 
 use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
 use std::rc::Rc;
 
 use futures::future::join_all;
@@ -81,8 +82,11 @@ impl Program {
 
     /// Serves for a while, drains and stops. Succeeds if the drain is complete.
     pub(super) async fn serve(&self) -> Option<()> {
-        let path = instance(CALLED, &format!("{:08x}", fastrand::u32(..)));
-        let register = self.request(Method::PUT, &path).json(json!({"ttl": "15s"}));
+        // A caller of xDS knows it only by its address.
+        let ip = Ipv4Addr::from_bits(0x7f00_0000 + fastrand::u32(..1 << 24));
+        let id = format!("{:08x}", ip.to_bits());
+        let (path, record) = (instance(CALLED, &id), json!({"ttl": "15s", "ip": ip, "port": 80}));
+        let register = self.request(Method::PUT, &path).json(record);
         let incarnation = self.call_in_order(&register).await.ok()?.json()["incarnation"].as_u64();
         sleep(any_ms(0..=2_000)).await;
         let drain = self.request(Method::PUT, format!("{path}/health?wait=7s")).patient();
@@ -90,7 +94,7 @@ impl Program {
         let drain = answer.map(|it| it.json()["drain"].take()).unwrap_or_default();
         log(format!("the drain of {path}: {drain}"));
         if drain["complete"] == true {
-            self.checker.stops(incarnation.expect("an incarnation"));
+            self.checker.stops(&id, incarnation.expect("an incarnation"));
         }
         drop(self.call_in_order(&self.request(Method::DELETE, path)).await);
         self.has_drained(&drain)

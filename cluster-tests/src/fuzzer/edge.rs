@@ -1,0 +1,324 @@
+//! A host whose callers use xDS and DNS, and in some runs a second cluster, far away, to which its agent
+//! fails over (S20, S23, L9). The agent is restarted and killed, and the far cluster is cut off at times.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::rc::Rc;
+use std::time::Duration;
+
+use roster_agent::dns::{self, Zone};
+use roster_agent::{Agent, Remote, Settings, xds};
+use roster_client::{Options, Token};
+use serde_json::{Value, json};
+use simulator::network::{Impaired, Impairment, address, impair};
+use simulator::{Exit, Host, Process, log, now};
+use tokio::task::spawn_local;
+use tokio::time::sleep;
+
+use super::agents::resolve;
+use super::checker::{ASKED_EVERY, Checker};
+use super::probe::Probe;
+use super::setup::{self, CALLED};
+use super::{Fuzzer, TICK, any, any_ms};
+use crate::client::{Client, instance};
+use crate::cluster::{Cluster, Plan};
+use crate::simulation::addresses;
+use crate::xds::{List, follow};
+
+const HOST: Host = 109;
+const XDS_PORT: u16 = 8502;
+
+/// The one node of the far cluster. Its instances have the last number of its address, too.
+pub const FAR: Host = 201;
+
+/// Both apps may fail over. The first always has an instance at home, and the second at times.
+const HOMEBOUND: &str = "homebound";
+const ROAMING: &str = "roaming";
+
+/// The port of their instances at home, and of the far ones that always stay.
+const STAYING: u16 = 1;
+
+/// The time after a fault in which the agent may not have found a node yet. A drain may then pass it over.
+const FINDS_NODE_WITHIN: Duration = Duration::from_secs(20);
+
+pub struct Edge {
+    nodes: Vec<u64>,
+    token: Option<String>,
+    far: Option<(Cluster, Impaired)>,
+    /// What the caller of xDS has, by the name of the app.
+    lists: RefCell<BTreeMap<String, List>>,
+    /// The hosts that DNS has last given for [`ROAMING`].
+    resolved: RefCell<BTreeSet<Host>>,
+    /// The ports of the far servers that have stopped after a complete drain.
+    stopped: RefCell<BTreeSet<u16>>,
+    /// The times at which the agent has stopped or started again.
+    away: RefCell<Vec<Duration>>,
+    /// The end of the last time without a route to the far cluster.
+    cut_off_until: Cell<Option<Duration>>,
+    restarts: Cell<bool>,
+    has_faults: Cell<bool>,
+    checker: Checker,
+    probe: Probe,
+}
+
+fn record(host: Host, port: u16) -> Value {
+    json!({"ip": address(host, port).ip(), "port": port, "persistent": true})
+}
+
+fn hosts(list: &List) -> BTreeSet<Host> {
+    let last = |ip| if let IpAddr::V4(ip) = ip { ip.octets()[3].into() } else { 0 };
+    list.keys().map(|address| last(address.ip())).collect()
+}
+
+impl Fuzzer {
+    pub(super) async fn start_edge(&mut self, has_far_cluster: bool) {
+        let mut far = None;
+        if has_far_cluster {
+            for app in [HOMEBOUND, ROAMING] {
+                self.put(&format!("/v1/apps/{app}"), json!({"failover": true})).await;
+            }
+            self.put(&instance(HOMEBOUND, "near"), record(HOST, STAYING)).await;
+            let cluster =
+                Plan::new("").nodes(1).first_id(FAR).set("--datacenter", "far").start().await;
+            for app in [HOMEBOUND, ROAMING] {
+                let registered = cluster
+                    .client()
+                    .at(FAR)
+                    .put(&instance(app, "far"), &record(FAR, STAYING))
+                    .await;
+                registered.expect("it has no faults");
+            }
+            let distance = impair(Impairment::Delay(any_ms(0..=100)), is_far_route);
+            far = Some((cluster, distance));
+        }
+        let (lists, resolved, stopped, away) = Default::default();
+        let edge = Rc::new(Edge {
+            nodes: self.members.keys().chain(self.broken.keys()).copied().collect(),
+            token: self.setup.has_tokens().then(|| setup::token_text(setup::PLAIN)),
+            far,
+            lists,
+            resolved,
+            stopped,
+            away,
+            cut_off_until: None.into(),
+            restarts: false.into(),
+            has_faults: true.into(),
+            checker: self.checker.clone(),
+            probe: self.probe.clone(),
+        });
+        edge.spawn("caller of xDS", Edge::call);
+        spawn_local(self.probe.apart("faults of the edge", edge.clone().suffer()));
+        if has_far_cluster {
+            spawn_local(self.probe.apart("far servers", edge.clone().replace_far_servers()));
+            spawn_local(self.probe.apart("roaming", edge.clone().come_and_go()));
+        }
+        self.edge = Some(edge);
+    }
+
+    /// L9: callers go to the far cluster while home has no instance, and come back.
+    pub(super) async fn check_failover(&mut self) {
+        let Some(edge) = self.edge.clone().filter(|it| it.far.is_some()) else { return };
+        for host in [FAR, HOST] {
+            self.until("L9: callers have to fail over, and come back", async |it: &Self| {
+                edge.set_near(&it.client(), it.any_member(), host == HOST).await;
+                let by_xds = edge.lists.borrow().get(ROAMING).map(hosts);
+                let found = [by_xds, Some(edge.resolved.borrow().clone())];
+                let is_right = found.iter().all(|it| *it == Some([host].into()));
+                is_right.then_some(()).ok_or(format!("xDS and DNS have {found:?}, not {host}"))
+            })
+            .await;
+        }
+    }
+}
+
+fn is_far_route(from: Host, to: Host) -> bool {
+    [(HOST, FAR), (FAR, HOST)].contains(&(from, to))
+}
+
+impl Edge {
+    pub fn end_faults(&self) {
+        self.has_faults.set(false);
+    }
+
+    fn spawn<F: Future<Output = ()> + 'static>(
+        self: &Rc<Self>,
+        name: &'static str,
+        main: fn(Rc<Self>) -> F,
+    ) -> Process {
+        let edge = self.clone();
+        simulator::spawn(HOST, name, move || {
+            let running = edge.probe.apart(&format!("{name} {:?}", now()), main(edge.clone()));
+            async {
+                running.await;
+                Exit::Code(0)
+            }
+        })
+    }
+
+    async fn run_agent(self: Rc<Self>) {
+        let url = |id: &u64| format!("http://{}", addresses(*id)[0]);
+        let mut urls = Vec::from_iter(self.nodes.iter().map(url));
+        fastrand::shuffle(&mut urls);
+        let options = Options { token: self.token.clone().map(Token::Text), ..Options::default() };
+        let client = roster_client::Client::with(&urls.join(","), options).expect("a client");
+        let far = || Remote {
+            name: "far".into(),
+            client: roster_client::Client::new(&url(&FAR)).expect("a client"),
+        };
+        let settings = Settings {
+            data_dir: Some(simulator::folder().join("edge")),
+            remotes: self.far.iter().map(|_| far()).collect(),
+            ..Settings::new("edge", address(HOST, 0).ip().to_string())
+        };
+        let agent = Agent::start(client, settings, Vec::new()).expect("it starts");
+        let server = xds::Server::new(&agent, Vec::new()).expect("a server");
+        server.listen(address(HOST, XDS_PORT)).expect("it listens");
+        let zone = Zone::new(&agent, dns::Settings::of(vec!["*".into()])).expect("a zone");
+        let ask = async |app| {
+            let targets = resolve(&zone, &format!("{app}.service")).await;
+            BTreeSet::from_iter(targets.into_iter().flatten().map(|(host, _)| host))
+        };
+        let asking = async {
+            while self.far.is_some() {
+                assert!(
+                    !ask(HOMEBOUND).await.contains(&FAR),
+                    "S23: DNS has left an instance at home"
+                );
+                self.resolved.replace(ask(ROAMING).await);
+                sleep(ASKED_EVERY).await;
+            }
+            std::future::pending::<()>().await;
+        };
+        let until_restart = async {
+            while !self.restarts.take() {
+                sleep(TICK).await;
+            }
+        };
+        tokio::select! {
+            () = until_restart => agent.stop_for_restart().await,
+            () = asking => {}
+        }
+    }
+
+    /// Calls all that its lists have, again and again.
+    async fn call(self: Rc<Self>) {
+        let names = if self.far.is_some() { &[CALLED, HOMEBOUND, ROAMING][..] } else { &[CALLED] };
+        let take = |name, list| drop(self.lists.borrow_mut().insert(name, list));
+        let following =
+            follow(address(HOST, XDS_PORT), names, || any_ms(1..=any([10, 10, 400])), take);
+        let calling = async {
+            loop {
+                sleep(any_ms(1..=100)).await;
+                self.lists.borrow().iter().for_each(|(app, list)| self.check(app, list));
+            }
+        };
+        tokio::select! {
+            never = following => match never {},
+            () = calling => {}
+        }
+    }
+
+    fn check(&self, app: &str, list: &List) {
+        if app == HOMEBOUND {
+            assert!(!hosts(list).contains(&FAR), "S23: xDS has left an instance at home");
+        }
+        if app == ROAMING {
+            let stopped = list.keys().find(|it| self.stopped.borrow().contains(&it.port()));
+            assert_eq!(stopped, None, "S20: a caller of xDS calls a far server after its drain");
+        }
+        // Nodes with no room for absent subscribers forget one that moves.
+        if app != CALLED
+            || self.probe.starves_clients()
+            || self.probe.has_shrunk("ABSENT_BYTES_MAX")
+        {
+            return;
+        }
+        for address in list.keys() {
+            let IpAddr::V4(ip) = address.ip() else { continue };
+            let Some(time) = self.checker.stopped_for_good(&format!("{:08x}", ip.to_bits())) else {
+                continue;
+            };
+            // If its node fails while an agent is away, nobody knows of its callers.
+            let was_away =
+                self.away.borrow().iter().any(|at| (*at..*at + FINDS_NODE_WITHIN).contains(&time));
+            assert!(
+                was_away,
+                "S20: a caller of xDS calls {address}, whose drain has been complete since {time:?}"
+            );
+        }
+    }
+
+    async fn suffer(self: Rc<Self>) {
+        let mut agent = self.spawn("agent of the edge", Self::run_agent);
+        // Without restarts, every drain at home is checked.
+        let kinds = any([["cut"; 3], ["cut", "restart", "kill"]]);
+        loop {
+            sleep(any_ms(0..=8_000)).await;
+            if !self.has_faults.get() {
+                return;
+            }
+            let (what, span) = (any(kinds), any_ms(0..=any([1_000, 8_000])));
+            log(format!("edge: {what}, {span:?}"));
+            if what == "cut" {
+                if fastrand::u8(..3) == 0 {
+                    self.cut_off_until.set(Some(now() + span));
+                    let _cut = impair(Impairment::Cut, is_far_route);
+                    sleep(span).await;
+                }
+                continue;
+            }
+            self.away.borrow_mut().push(now());
+            if what == "kill" {
+                agent.kill();
+            } else {
+                self.restarts.set(true);
+            }
+            while what == "restart" && agent.exit_code().is_none() {
+                sleep(TICK).await;
+            }
+            sleep(span + TICK).await;
+            self.away.borrow_mut().push(now());
+            agent = self.spawn("agent of the edge", Self::run_agent);
+        }
+    }
+
+    async fn replace_far_servers(self: Rc<Self>) {
+        let Some((far, _)) = &self.far else { return };
+        let client = far.client().with_timeout(Duration::from_secs(60));
+        for port in STAYING + 1.. {
+            let (at, path) = (client.at(FAR), instance(ROAMING, &port.to_string()));
+            at.put(&path, &record(FAR, port)).await.expect("it has no faults");
+            sleep(any_ms(0..=2_000)).await;
+            let drained =
+                at.put(&format!("{path}/health?wait=40s"), &json!({"status": "draining"})).await;
+            let is_in_touch =
+                self.cut_off_until.get().is_none_or(|end| end + FINDS_NODE_WITHIN < now());
+            if drained.expect("it has no faults").json()["drain"]["complete"] == true && is_in_touch
+            {
+                self.stopped.borrow_mut().insert(port);
+            }
+            at.delete(&path).await.expect("it has no faults");
+        }
+    }
+
+    async fn come_and_go(self: Rc<Self>) {
+        let client = Client::new(self.nodes.iter().map(|id| (*id, addresses(*id)[0])).collect());
+        let client = client.with_token(self.token.clone()).with_timeout(Duration::from_secs(1));
+        while self.has_faults.get() {
+            let node = *fastrand::choice(&self.nodes).expect("a node");
+            self.set_near(&client, node, fastrand::bool()).await;
+            sleep(any_ms(0..=6_000)).await;
+        }
+    }
+
+    /// Tries once to register or to remove the instance of [`ROAMING`] at home.
+    async fn set_near(&self, client: &Client, node: u64, is_there: bool) {
+        let (at, path) = (client.at(node), instance(ROAMING, "near"));
+        drop(if is_there {
+            at.put(&path, &record(HOST, STAYING)).await
+        } else {
+            at.delete(&path).await
+        });
+    }
+}

@@ -1,0 +1,208 @@
+//! An agent with clusters in several datacentres (invariants S23 and L9).
+
+use std::time::Duration;
+
+use cluster_tests::cluster::Cluster;
+use cluster_tests::simulation::certificates;
+use cluster_tests::{apply, simulated};
+use hickory_proto::rr::RecordType;
+use roster_agent::{Remote, Settings};
+use roster_client::{Client, Options, Token};
+use roster_wire::subscriber::LEASE;
+use serde_json::json;
+use simulator::MAIN_HOST;
+use simulator::network::{Impaired, Impairment, impair};
+use tokio::time::{Instant, sleep};
+
+use super::xds::{A_MOMENT, Caller, drain, put, register};
+use super::{Host, dns, settings, status};
+use crate::three_nodes;
+
+/// The nodes of `dc2` and `dc3`, and the ids of their first instances.
+const SECOND: u8 = 20;
+const THIRD: u8 = 30;
+
+/// Returns three clusters, each with an instance of `pay`, and an agent of the first.
+async fn three_datacenters() -> ([Cluster; 3], Host) {
+    let start = async |first: u8, name| {
+        let cluster =
+            three_nodes().nodes(1).first_id(first.into()).set("--datacenter", name).start().await;
+        register(&cluster, "pay", first, json!({"hostname": "there"})).await;
+        cluster
+    };
+    let all = [start(1, "dc1").await, start(SECOND, "dc2").await, start(THIRD, "dc3").await];
+    sleep(LEASE).await;
+    let remote = |name: &str, cluster: &Cluster| Remote {
+        name: name.into(),
+        client: Client::new(&cluster.endpoints(0)).expect("a client"),
+    };
+    let settings =
+        Settings { remotes: vec![remote("dc2", &all[1]), remote("dc3", &all[2])], ..settings(1) };
+    let host = Host::with(&all[0].endpoints(0), None, settings, Vec::new());
+    (all, host)
+}
+
+fn between_agent_and(node: u8, impairment: Impairment) -> Impaired {
+    impair(impairment, move |a, b| [(a, b), (b, a)].contains(&(MAIN_HOST, node.into())))
+}
+
+async fn set_health(cluster: &Cluster, id: u8, status: &str) {
+    put(cluster, &format!("apps/pay/instances/{id}/health"), json!({"status": status})).await;
+    sleep(A_MOMENT).await;
+}
+
+impl Host {
+    async fn dig(&self, name: &str) -> String {
+        dns::ask(&self.zone, &format!("{name}.roster"), RecordType::A).await
+    }
+}
+
+#[apply(simulated)]
+async fn each_protocol_asks_another_datacenter_by_its_name() {
+    let ([home, second, _third], host) = three_datacenters().await;
+    register(&home, "pay.dc2", 2, json!({})).await;
+    second
+        .client()
+        .at(SECOND.into())
+        .post_once(
+            "/v1/sessions",
+            "it",
+            &json!({"ttl": "1h", "host": {"name": "host-1", "address": "10.2.0.1"}}),
+        )
+        .await
+        .expect("a host");
+    for (name, expected) in [
+        ("pay.service", "10.0.0.1"),
+        ("pay.service.dc2", "10.0.0.20"),
+        ("pay.query.dc3", "10.0.0.30"),
+        ("pay.service.dc4", "NXDOMAIN"),
+        ("host-1.node.dc2", "10.2.0.1"),
+    ] {
+        assert_eq!(host.dig(name).await, expected, "{name}");
+    }
+    let port = host.serve_xds();
+    for (name, expected) in [("pay", 1), ("pay.dc1", 1), ("pay.dc2", SECOND), ("pay.dc2.dc1", 2)] {
+        assert_eq!(Caller::of(port, name).await.takes().await, [expected], "{name}");
+    }
+    let at = host.port.at(0);
+    let get = async |path| at.get(&format!("/v1/{path}")).await.expect(path).json();
+    let found = get("health/service/pay?dc=dc2").await[0].take();
+    assert_eq!([&found["Service"]["Address"], &found["Node"]["Datacenter"]], ["10.0.0.20", "dc2"]);
+    assert_eq!(get("catalog/services?dc=dc3").await, json!({"pay": []}));
+    assert_eq!(get("catalog/datacenters").await, json!(["dc1", "dc2", "dc3"]));
+    assert_eq!(status(at.get("/v1/health/service/pay?dc=dc4").await), 400);
+    let outside = json!({"Node": "n", "Address": "10.0.0.9", "Service": {"Service": "db"}});
+    assert_eq!(status(at.put("/v1/catalog/register?dc=dc2", &outside).await), 400);
+}
+
+#[apply(simulated)]
+async fn callers_fail_over_in_order_if_the_policy_allows_it_and_come_back() {
+    let ([home, second, _third], host) = three_datacenters().await;
+    let mut caller = Caller::of(host.serve_xds(), "pay").await;
+    assert_eq!(caller.takes().await, [1]);
+    set_health(&home, 1, "unhealthy").await;
+    assert!(caller.takes().await.is_empty());
+    assert_eq!(
+        [host.dig("pay.service").await, host.dig("pay.query").await],
+        ["NXDOMAIN", "10.0.0.20"]
+    );
+
+    put(&home, "apps/pay", json!({"failover": true})).await;
+    let mut expect = async |id: u8| {
+        assert_eq!(caller.takes().await, [id]);
+        assert_eq!(host.dig("pay.service").await, format!("10.0.0.{id}"));
+    };
+    expect(SECOND).await;
+    assert_eq!(host.dig("pay.service.dc1").await, "NXDOMAIN");
+    set_health(&second, SECOND, "unhealthy").await;
+    expect(THIRD).await;
+    set_health(&second, SECOND, "healthy").await;
+    expect(SECOND).await;
+    let cut = between_agent_and(SECOND, Impairment::Cut);
+    expect(THIRD).await;
+    drop(cut);
+    expect(SECOND).await;
+    set_health(&home, 1, "healthy").await;
+    expect(1).await;
+
+    // When a whole datacentre dies, self-preservation leaves its instances in service.
+    put(&home, "cluster/evictions", json!({"scope": "all", "mode": "suspend", "expires": "1h"}))
+        .await;
+    register(&home, "pay", 1, json!({"ttl": "1s"})).await;
+    expect(SECOND).await;
+}
+
+#[apply(simulated)]
+async fn a_silent_home_is_no_reason_to_fail_over() {
+    let ([home, _second, _third], host) = three_datacenters().await;
+    put(&home, "apps/pay", json!({"failover": true})).await;
+    let mut caller = Caller::of(host.serve_xds(), "pay").await;
+    assert_eq!(caller.takes().await, [1]);
+    home.pause(1);
+    caller.gets_nothing_for(Duration::from_secs(60)).await;
+    for (name, expected) in
+        [("pay.service", "10.0.0.1"), ("pay.query", "10.0.0.1"), ("new.query", "Server Failure")]
+    {
+        assert_eq!(host.dig(name).await, expected, "{name}");
+    }
+}
+
+#[apply(simulated)]
+async fn a_drain_waits_for_callers_in_another_datacenter_also_while_they_move() {
+    let ([home, second, _third], host) = three_datacenters().await;
+    put(&home, "apps/pay", json!({"failover": true})).await;
+    let _far = between_agent_and(SECOND, Impairment::Delay(Duration::from_millis(100)));
+    let mut caller = Caller::of(host.serve_xds(), "pay").await;
+    caller.takes().await;
+    // No empty list comes between the two.
+    let ((drained, _), list) = tokio::join!(drain(&home, "pay", 1, LEASE), caller.takes());
+    assert!(drained.complete && list == [SECOND], "{drained:?} {list:?}");
+
+    set_health(&home, 1, "healthy").await;
+    let (held, _) = drain(&second, "pay", SECOND, LEASE).await;
+    assert!(!held.complete && held.describe().contains(" of app shop "), "{held:?}");
+    assert_eq!(caller.takes().await, [1]);
+    assert!(drain(&second, "pay", SECOND, LEASE).await.0.complete);
+}
+
+#[apply(simulated)]
+async fn a_remote_cluster_that_is_down_delays_no_answer_about_home_and_a_failover_only_once() {
+    let ([home, second, _third], host) = three_datacenters().await;
+    second.pause(SECOND.into());
+    put(&home, "apps/pay", json!({"failover": true})).await;
+    let timed = async |name| {
+        let began = Instant::now();
+        (host.dig(name).await, began.elapsed().as_millis() / 100)
+    };
+    let mut caller = Caller::of(host.serve_xds(), "pay").await;
+    let (far, near, _) =
+        tokio::join!(timed("pay.service.dc2"), timed("pay.service"), caller.takes());
+    assert_eq!([far, near], [("Server Failure".into(), 30), ("10.0.0.1".into(), 0)]);
+    set_health(&home, 1, "unhealthy").await;
+    assert_eq!(caller.takes().await, [THIRD]);
+    for _ in 0..30 {
+        assert_eq!(timed("pay.service").await, ("10.0.0.30".into(), 0));
+        sleep(A_MOMENT).await;
+    }
+    assert_eq!(host.metric(r#"remote_up{datacenter="dc2"}"#).await, 0);
+    assert_eq!(host.metric(r#"remote_up{datacenter="dc3"}"#).await, 1);
+    assert_eq!(status(host.port.at(0).get("/readyz").await), 200);
+}
+
+#[apply(simulated)]
+async fn a_wrong_token_for_a_remote_cluster_shows_before_anybody_asks() {
+    let home = three_nodes().nodes(1).start().await;
+    let plan = three_nodes().nodes(1).first_id(SECOND.into()).set("--certs", certificates());
+    let second = plan.set("--allow-unauthenticated", true).start().await;
+    let options = Options {
+        token: Some(Token::Text(format!("rst_dc1_{}", "A".repeat(43)))),
+        ..Options::default()
+    };
+    let client =
+        Client::with(&format!("http://{}", second.endpoints(0)), options).expect("a client");
+    let settings = Settings { remotes: vec![Remote { name: "dc2".into(), client }], ..settings(1) };
+    let host = Host::with(&home.endpoints(0), None, settings, Vec::new());
+    sleep(LEASE).await;
+    assert_eq!(host.metric(r#"remote_refused{datacenter="dc2"}"#).await, 1);
+    assert_eq!(host.dig("pay.service.dc2").await, "Server Failure");
+}

@@ -1,0 +1,469 @@
+//! xDS at an agent: its lists, its part in drains (invariant S20), and bad input.
+
+use std::net::SocketAddr;
+use std::ops::{Deref, DerefMut};
+use std::time::Duration;
+
+use cluster_tests::cluster::Cluster;
+use cluster_tests::xds::{Connection, List, Stream};
+use cluster_tests::{apply, simulated};
+use futures::future::join_all;
+use hickory_proto::rr::RecordType;
+use prost::Message;
+use roster_agent::Settings;
+use roster_agent::xds::Server;
+use roster_agent::xds::messages::{self, ASSIGNMENT, CLUSTER, LISTENER};
+use roster_client::DrainView;
+use roster_wire::subscriber::{CALLERS_RETURN_WITHIN, LEASE, STALLED_AFTER, SubscriberList};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use simulator::MAIN_HOST;
+use simulator::network::address;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{Host, dns, lasting, node_with_tokens, put_token, settings};
+use crate::three_nodes;
+
+/// Longer than any step of the protocol takes, and shorter than any time for which somebody is awaited.
+pub(super) const A_MOMENT: Duration = Duration::from_secs(1);
+
+/// A stream with a connection of its own.
+pub(super) struct Caller {
+    stream: Stream,
+    _connection: Connection,
+}
+
+impl Deref for Caller {
+    type Target = Stream;
+
+    fn deref(&self) -> &Stream {
+        &self.stream
+    }
+}
+
+impl DerefMut for Caller {
+    fn deref_mut(&mut self) -> &mut Stream {
+        &mut self.stream
+    }
+}
+
+impl Caller {
+    async fn at(port: SocketAddr) -> Self {
+        let connection = Connection::to(port).await.expect("a connection");
+        Self { stream: connection.stream().await.expect("a stream"), _connection: connection }
+    }
+
+    /// Returns a caller that has asked for the assignment of a name.
+    pub async fn of(port: SocketAddr, name: &str) -> Self {
+        let mut caller = Self::at(port).await;
+        caller.ask(ASSIGNMENT, &[name]);
+        caller
+    }
+
+    /// Returns one that has got the same as `self`, and has come back.
+    async fn returned(self, port: SocketAddr) -> Self {
+        let mut caller = Self::at(port).await;
+        caller.accepted.clone_from(&self.accepted);
+        caller.ask(ASSIGNMENT, &["pay"]);
+        caller
+    }
+
+    pub async fn gets(&mut self) -> List {
+        timeout(4 * LEASE, self.list()).await.expect("a list comes").expect("a list").1
+    }
+
+    /// Acknowledges the next list, and returns the last numbers of its addresses.
+    pub async fn takes(&mut self) -> Vec<u8> {
+        let list = self.gets().await;
+        self.answer(None);
+        list.keys().map(last_number).collect()
+    }
+
+    pub async fn gets_nothing_for(&mut self, span: Duration) {
+        let list = timeout(span, self.list()).await;
+        assert!(list.is_err(), "{list:?}");
+    }
+}
+
+fn last_number(address: &SocketAddr) -> u8 {
+    address.ip().to_string().rsplit('.').next().and_then(|it| it.parse().ok()).expect("IPv4")
+}
+
+impl Host {
+    pub(super) fn serve_xds(&self) -> SocketAddr {
+        let server = Server::new(&self.agent, vec!["cart".into(), "pay".into()]).expect("a server");
+        server.listen(address(MAIN_HOST, 0)).expect("it listens")
+    }
+}
+
+pub(super) async fn put(cluster: &Cluster, path: &str, body: Value) -> Value {
+    let client = cluster.client().with_timeout(Duration::from_secs(60));
+    client.at(cluster.ids()[0]).put(&format!("/v1/{path}"), &body).await.expect(path).json()
+}
+
+/// Registers the instance with this id at `10.0.0.ID:80`.
+pub(super) async fn register(cluster: &Cluster, app: &str, id: u8, mut more: Value) {
+    let mut record = json!({"ip": format!("10.0.0.{id}"), "port": 80, "ttl": "1h"});
+    record.as_object_mut().expect("a map").append(more.as_object_mut().expect("a map"));
+    put(cluster, &format!("apps/{app}/instances/{id}"), record).await;
+}
+
+/// Returns the result of a drain, and the time that it took.
+pub(super) async fn drain(
+    cluster: &Cluster,
+    app: &str,
+    id: u8,
+    wait: Duration,
+) -> (DrainView, Duration) {
+    let (began, path) =
+        (Instant::now(), format!("apps/{app}/instances/{id}/health?wait={}ms", wait.as_millis()));
+    let drain = put(cluster, &path, json!({"status": "draining"})).await["drain"].take();
+    (serde_json::from_value(drain).expect("a drain"), began.elapsed())
+}
+
+async fn drain_completes(cluster: &Cluster, app: &str, id: u8) -> Duration {
+    let (drain, took) = drain(cluster, app, id, Duration::from_secs(50)).await;
+    assert!(drain.complete, "{drain:?}");
+    took
+}
+
+/// Returns three nodes with three instances of `pay` and of `cart`.
+async fn cluster() -> Cluster {
+    let cluster = three_nodes().start().await;
+    for id in 1..=3 {
+        register(&cluster, "pay", id, json!({})).await;
+        register(&cluster, "cart", id, json!({})).await;
+    }
+    sleep(LEASE).await;
+    cluster
+}
+
+/// Returns an agent at node 2, and a caller that has its list of `pay`, of which the nodes know.
+async fn host_and_caller(cluster: &Cluster, settings: Settings) -> (Host, SocketAddr, Caller) {
+    let host = Host::with(&cluster.endpoints(1), None, settings, Vec::new());
+    let port = host.serve_xds();
+    let mut caller = Caller::of(port, "pay").await;
+    assert_eq!(caller.takes().await, [1, 2, 3]);
+    sleep(2 * A_MOMENT).await;
+    (host, port, caller)
+}
+
+#[apply(simulated)]
+async fn each_stream_is_a_subscriber_and_a_drain_waits_for_the_last_and_a_little_longer() {
+    let cluster = cluster().await;
+    let (_host, port, mut quick) = host_and_caller(&cluster, settings(1)).await;
+    let mut slow = Caller::of(port, "pay").await;
+    slow.takes().await;
+    sleep(2 * LEASE).await;
+    let client = cluster.client();
+    let listed: SubscriberList =
+        client.at(3).get("/v1/apps/pay/subscribers").await.expect("a list").parse();
+    let listed =
+        listed.subscribers.iter().map(|it| (it.app.as_deref(), it.protocol.as_str(), it.behind));
+    let stream = (Some("shop"), "xds", Some(0));
+    assert_eq!(Vec::from_iter(listed), [(None, "watch", Some(0)), stream, stream]);
+    let graph = client.at(1).get("/v1/dependencies").await.expect("a graph").json();
+    assert_eq!(graph["dependencies"][1], json!({"from": "shop", "to": "pay", "subscribers": 2}));
+
+    let answers = async {
+        assert_eq!(quick.takes().await, [2, 3]);
+        sleep(Duration::from_millis(3_300)).await;
+        assert_eq!(slow.takes().await, [2, 3]);
+    };
+    let (took, ()) = tokio::join!(drain_completes(&cluster, "pay", 1), answers);
+    assert!((3_550..3_750).contains(&took.as_millis()), "{took:?}");
+
+    // This changes no list, so there is nothing to acknowledge.
+    register(&cluster, "pay", 4, json!({"health": {"status": "starting"}})).await;
+    assert!(drain_completes(&cluster, "pay", 4).await < A_MOMENT);
+    quick.gets_nothing_for(LEASE).await;
+}
+
+#[apply(simulated)]
+async fn a_refusal_holds_the_drains_of_its_app_alone_and_is_shown() {
+    let cluster = cluster().await;
+    let (host, port, mut refusing) = host_and_caller(&cluster, settings(1)).await;
+    let mut other = Caller::of(port, "cart").await;
+    other.takes().await;
+    let refuse = async {
+        refusing.gets().await;
+        refusing.answer(Some("too\nfew"));
+    };
+    let ((held, _), ()) = tokio::join!(drain(&cluster, "pay", 1, 2 * STALLED_AFTER), refuse);
+    assert!(!held.complete);
+    assert!(
+        held.describe().contains(" of app shop at 127.0.1.0 (refuses the list: too few)"),
+        "{held:?}"
+    );
+    assert_eq!(host.metric("xds_nacks_total").await, 1);
+
+    // The agent has not been passed over as stalled meanwhile.
+    let late = async {
+        sleep(2 * A_MOMENT).await;
+        other.takes().await
+    };
+    let (took, _) = tokio::join!(drain_completes(&cluster, "cart", 1), late);
+    assert_eq!(took.as_secs(), 2);
+    let (took, list) = tokio::join!(drain_completes(&cluster, "pay", 2), refusing.takes());
+    assert!(took < A_MOMENT && list == [3], "{took:?} {list:?}");
+}
+
+#[apply(simulated)]
+async fn a_stream_that_does_not_answer_is_stalled_and_then_ended() {
+    let cluster = cluster().await;
+    let (_host, _, mut silent) = host_and_caller(&cluster, settings(1)).await;
+    let (drained, took) = drain(&cluster, "pay", 1, 2 * STALLED_AFTER).await;
+    assert!(
+        drained.complete && (STALLED_AFTER..STALLED_AFTER + 2 * A_MOMENT).contains(&took),
+        "{took:?}"
+    );
+    assert!(drained.describe().ends_with("of app shop at 127.0.1.0 (stalled)"), "{drained:?}");
+    assert!(drain_completes(&cluster, "pay", 2).await < A_MOMENT);
+    assert_eq!(silent.gets().await.len(), 2);
+    assert_eq!(
+        silent.list().await,
+        Err(r#"4 the assignment "pay" was not answered within 60s"#.into())
+    );
+}
+
+#[apply(simulated)]
+async fn a_caller_that_loses_its_connection_is_awaited_and_one_that_leaves_is_not() {
+    let cluster = cluster().await;
+    let (_host, port, mut leaving) = host_and_caller(&cluster, settings(1)).await;
+    leaving.output.send_reset(h2::Reason::CANCEL);
+    assert!(drain_completes(&cluster, "pay", 1).await < A_MOMENT);
+
+    let mut lost = Caller::of(port, "pay").await;
+    lost.takes().await;
+    sleep(A_MOMENT).await;
+    drop(lost);
+    let took = drain_completes(&cluster, "pay", 2).await;
+    assert!((LEASE..LEASE + 2 * A_MOMENT).contains(&took), "{took:?}");
+}
+
+#[apply(simulated)]
+async fn after_a_restart_of_the_agent_drains_wait_until_its_callers_are_back() {
+    let cluster = cluster().await;
+    let (host, _, caller) = host_and_caller(&cluster, lasting(1)).await;
+    host.agent.stop_for_restart().await;
+    let restart = async {
+        sleep(2 * LEASE).await;
+        // It turns to another node, and a new caller has the same name.
+        let host = Host::with(&cluster.endpoints(2), None, lasting(1), Vec::new());
+        let port = host.serve_xds();
+        let mut new = Caller::of(port, "pay").await;
+        new.takes().await;
+        sleep(2 * LEASE).await;
+        let mut back = caller.returned(port).await;
+        assert_eq!(back.takes().await, [2, 3]);
+        (host, new, back)
+    };
+    let (took, _running) = tokio::join!(drain_completes(&cluster, "pay", 1), restart);
+    assert_eq!(took.as_secs(), 4 * LEASE.as_secs());
+}
+
+#[apply(simulated)]
+async fn without_its_agent_a_caller_is_awaited_for_30_seconds_and_only_for_its_app() {
+    let cluster = cluster().await;
+    let (host, _, _caller) = host_and_caller(&cluster, settings(1)).await;
+    host.resolve("cart").await;
+    sleep(2 * LEASE).await;
+    host.agent.stop().await;
+    let (pay, cart) =
+        tokio::join!(drain_completes(&cluster, "pay", 1), drain_completes(&cluster, "cart", 1));
+    assert_eq!(
+        [pay, cart].map(|it| it.as_secs()),
+        [CALLERS_RETURN_WITHIN, LEASE].map(|it| it.as_secs())
+    );
+}
+
+#[apply(simulated)]
+async fn an_agent_without_nodes_takes_no_list_from_a_caller() {
+    let mut cluster = cluster().await;
+    let (host, _, caller) = host_and_caller(&cluster, lasting(1)).await;
+    host.agent.stop_for_restart().await;
+    cluster.kill_all();
+    let start = |settings| Host::with(&cluster.endpoints(1), None, settings, Vec::new());
+    let (again, empty) = (start(lasting(1)), start(settings(2)));
+    let (port, other) = (again.serve_xds(), empty.serve_xds());
+    assert_eq!(Caller::of(port, "pay").await.takes().await, [1, 2, 3]);
+    // What the data folder has may be older than what a caller has.
+    let mut callers = [caller.returned(port).await, Caller::of(other, "pay").await];
+    join_all(callers.iter_mut().map(|it| it.gets_nothing_for(4 * LEASE))).await;
+    cluster.start_all();
+    assert_eq!(join_all(callers.iter_mut().map(Caller::takes)).await, [[1, 2, 3]; 2]);
+}
+
+#[apply(simulated)]
+async fn when_the_token_loses_an_app_its_callers_keep_their_lists_and_new_ones_get_none() {
+    let cluster = node_with_tokens().await;
+    register(&cluster, "pay", 1, json!({})).await;
+    let token = put_token(&cluster, json!({"grants": ["read pay"]})).await;
+    let host = Host::with(&format!("http://{}", cluster.api(1)), token, settings(1), Vec::new());
+    let port = host.serve_xds();
+    let mut caller = Caller::of(port, "pay").await;
+    assert_eq!(caller.takes().await, [1]);
+    put_token(&cluster, json!({"grants": ["read cart"]})).await;
+    caller.gets_nothing_for(LEASE).await;
+    assert!(Caller::of(port, "pay").await.takes().await.is_empty());
+}
+
+#[apply(simulated)]
+async fn weights_rise_during_the_warm_up_and_what_xds_cannot_carry_is_left_out() {
+    let cluster = three_nodes().start().await;
+    put(&cluster, "apps/pay", json!({"warm_up": "100s"})).await;
+    for (id, more) in [
+        (1, json!({"weight": 3})),
+        (2, json!({"ip": "::ffff:10.0.0.1", "weight": 4})),
+        (3, json!({"ip": "pay.example"})),
+        (4, json!({"port": 0})),
+        (5, json!({"health": {"status": "starting"}, "weight": 2})),
+    ] {
+        register(&cluster, "pay", id, more).await;
+    }
+    sleep(Duration::from_secs(100)).await;
+    let host = Host::start(&cluster, 1).await;
+    let mut caller = Caller::of(host.serve_xds(), "pay").await;
+    let mut weights = async || {
+        let list = caller.gets().await;
+        caller.answer(None);
+        Vec::from_iter(list.values().map(|(_, weight)| *weight))
+    };
+    assert_eq!(weights().await, [70]);
+    assert_eq!(host.metric("xds_instances_left_out").await, 2);
+    put(&cluster, "apps/pay/instances/5/health", json!({"status": "healthy"})).await;
+    let began = Instant::now();
+    assert_eq!(weights().await, [70, 2]);
+    sleep(LEASE).await;
+    for tenths in 2..=10 {
+        assert_eq!(weights().await, [70, 2 * tenths]);
+    }
+    assert!((100..=101).contains(&began.elapsed().as_secs()));
+}
+
+#[apply(simulated)]
+async fn dns_and_xds_keep_to_a_zone_as_the_vectors_say() {
+    #[derive(Deserialize)]
+    struct Case {
+        name: String,
+        zone: String,
+        own_zone_first: Option<u16>,
+        instances: Vec<[String; 3]>,
+        used: Vec<String>,
+    }
+    let cases = include_str!("../../../../registry/tests/vectors/zones.json");
+    let cluster = three_nodes().start().await;
+    put(&cluster, "cluster/evictions", json!({"scope": "all", "mode": "suspend", "expires": "1h"}))
+        .await;
+    for (number, case) in
+        serde_json::from_str::<Vec<Case>>(cases).expect("cases").into_iter().enumerate()
+    {
+        let (app, mut expected) = (format!("app{number}"), Vec::new());
+        put(&cluster, &format!("apps/{app}"), json!({"own_zone_first": case.own_zone_first})).await;
+        for (id, [name, zone, state]) in (1..).zip(&case.instances) {
+            let more = match state.as_str() {
+                "up" => json!({"zone": zone}),
+                "suspect" => json!({"zone": zone, "ttl": "1s"}),
+                status => json!({"zone": zone, "health": {"status": status}}),
+            };
+            register(&cluster, &app, id, more).await;
+            expected.extend(case.used.contains(name).then_some(id));
+        }
+        sleep(LEASE).await;
+        let in_zone = Settings { zone: case.zone.clone(), ..settings(number) };
+        let host = Host::with(&cluster.endpoints(0), None, in_zone, Vec::new());
+        let found = dns::ask(&host.zone, &format!("{app}.service.roster"), RecordType::A).await;
+        let found =
+            found.split(", ").filter_map(|ip| ip.strip_prefix("10.0.0.")?.parse::<u8>().ok());
+        assert_eq!(Vec::from_iter(found), expected, "DNS: {}", case.name);
+
+        // A stream has the zone that it names, or else that of its agent.
+        let elsewhere = Host::start(&cluster, 100 + number).await;
+        let connection = Connection::to(elsewhere.serve_xds()).await.expect("a connection");
+        let mut naming = connection.stream().await.expect("a stream").in_zone(&case.zone);
+        naming.ask(ASSIGNMENT, &[&app]);
+        for list in [
+            naming.list().await.expect("a list").1,
+            Caller::of(host.serve_xds(), &app).await.gets().await,
+        ] {
+            let first = list.iter().filter(|(_, (priority, _))| *priority == 0);
+            assert_eq!(
+                Vec::from_iter(first.map(|(it, _)| last_number(it))),
+                expected,
+                "xDS: {}",
+                case.name
+            );
+        }
+    }
+}
+
+#[apply(simulated)]
+async fn envoy_gets_the_named_clusters_and_each_other_name_an_empty_list() {
+    let cluster = cluster().await;
+    let host = Host::start(&cluster, 1).await;
+    let mut caller = Caller::at(host.serve_xds()).await;
+    let mut names = async |kind, asked: &[&str]| {
+        caller.ask(kind, asked);
+        let resources = &caller.response().await.expect("an answer").resources;
+        // Each resource begins with its name.
+        Vec::from_iter(resources.iter().map(|it| {
+            messages::Node::decode(&it.value[..2 + usize::from(it.value[1])]).expect("a name").id
+        }))
+    };
+    assert_eq!(names(CLUSTER, &[]).await, ["cart", "pay"]);
+    assert_eq!(names(CLUSTER, &["new"]).await, ["new"]);
+    assert!(names(CLUSTER, &[]).await.is_empty());
+    assert!(names(LISTENER, &[]).await.is_empty());
+    assert!(
+        names("type.googleapis.com/envoy.config.route.v3.RouteConfiguration", &["pay"])
+            .await
+            .is_empty()
+    );
+
+    let long = "x".repeat(2_000);
+    caller.ask(ASSIGNMENT, &["", "PAY", "new", "pay.dc9", &long]);
+    for _ in 0..5 {
+        assert!(caller.takes().await.is_empty());
+    }
+    let began = Instant::now();
+    register(&cluster, "new", 7, json!({})).await;
+    assert_eq!(caller.takes().await, [7]);
+    assert!(began.elapsed() < 2 * A_MOMENT);
+}
+
+#[apply(simulated)]
+async fn bad_input_gets_a_status_and_a_flood_ends_no_other_stream() {
+    let cluster = cluster().await;
+    let (_host, port, mut honest) = host_and_caller(&cluster, settings(1)).await;
+    let connection = Connection::to(port).await.expect("a connection");
+    let status = async |mut stream: Stream| stream.response().await.expect_err("a status");
+    let delta = connection
+        .call("/envoy.service.discovery.v3.AggregatedDiscoveryService/DeltaAggregatedResources");
+    assert!(
+        status(delta.await.expect("a stream"))
+            .await
+            .starts_with("12 Roster's agent serves only /envoy.")
+    );
+    for (bytes, expected) in [
+        (&[0, 0, 0, 0, 1, 0xff][..], "3 not a DiscoveryRequest"),
+        (&[1, 0, 0, 0, 0], "12 requests must not be compressed"),
+        (&[0, 1, 0, 0, 0], "8 Roster's agent serves at most 524288 bytes"),
+        (&[], "4 no request within 10s"),
+    ] {
+        let mut stream = connection.stream().await.expect("a stream");
+        stream.output.send_data(bytes.to_vec().into(), false).expect("it is sent");
+        let found = status(stream).await;
+        assert!(found.starts_with(expected), "{found}");
+    }
+
+    let mut unread = Caller::at(port).await;
+    (0..1_000).for_each(|_| unread.ask(&"x".repeat(1_000), &[]));
+    sleep(2 * STALLED_AFTER).await;
+    assert!(unread.output.send_data(Default::default(), false).is_err(), "it was not reset");
+
+    let mut flood = join_all((0..1_100).map(|_| connection.stream())).await;
+    let last = flood.pop().expect("a stream").expect("a stream");
+    assert!(status(last).await.starts_with("8 Roster's agent serves at most "));
+    let (took, list) = tokio::join!(drain_completes(&cluster, "pay", 1), honest.takes());
+    assert!(took < A_MOMENT && list == [2, 3], "{took:?} {list:?}");
+}

@@ -1,0 +1,166 @@
+"""A host with an agent, its servers and its callers. Shows their logs if a test fails."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+from collections import Counter
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from cluster import ApiError, Cluster, end_with_parent, free_ports, running_cluster, wait_until
+
+HERE = Path(__file__).parent
+ROSTER, BUILT = os.environ["ROSTER"], os.environ["CALLERS"]
+
+CALLERS = {
+    "python": [sys.executable, HERE / "caller.py"],
+    "node": ["node", f"{BUILT}/node/caller.js"],
+    "go": [f"{BUILT}/go/caller"],
+    "java": ["java", "-Xmx128m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-cp", f"{BUILT}/java:{BUILT}/java/target/dependency/*", "Caller"],
+}
+
+
+def pytest_configure() -> None:
+    # SIGTERM raises KeyboardInterrupt, so that the fixtures stop the processes that they started.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+
+
+def example(language: str) -> str:
+    """Returns the block of docs/xds.md that is in this language."""
+    return re.search(rf"```{language}\n(.*?)```", (HERE / "../../docs/xds.md").read_text(), re.DOTALL)[1]
+
+
+def endpoints(cluster: Cluster, first: str = "1") -> str:
+    return ",".join(cluster.base(node) for node in sorted(cluster.api, key=lambda node: node != first))
+
+
+def is_open(port: int) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
+
+
+def state(cluster: Cluster, instance: str) -> str | None:
+    with contextlib.suppress(ApiError):
+        return cluster.get(f"/v1/apps/pay/instances/{instance}")["state"]
+    return None
+
+
+def drain(cluster: Cluster, instance: str, wait: str = "40s") -> dict:
+    return cluster.call("PUT", f"/v1/apps/pay/instances/{instance}/health?wait={wait}", {"status": "draining"})["drain"]
+
+
+class Host:
+    def __init__(self, folder: Path, cluster: Cluster) -> None:
+        self.folder, self.cluster = folder, cluster
+        self.xds, self.dns = free_ports(2)
+        self.started: list[subprocess.Popen[bytes]] = []
+        # Each with the file of its outcomes.
+        self.callers: dict[str, tuple[subprocess.Popen[bytes], Path]] = {}
+
+    def start(self, *command: object, output: Path | None = None, **settings: str) -> subprocess.Popen[bytes]:
+        with open(self.folder / f"{len(self.started)}.log", "a") as log, open(output or log.name, "a") as written:
+            print(command[0], *command[-3:], file=log, flush=True)
+            process = subprocess.Popen(
+                list(map(str, command)), stdin=subprocess.DEVNULL, stdout=written, stderr=log, env={**os.environ, **settings},
+                preexec_fn=end_with_parent, start_new_session=True,
+            )  # fmt: skip
+        self.started.append(process)
+        return process
+
+    def start_agent(self, *options: str, first: str = "1") -> subprocess.Popen[bytes]:
+        agent = self.start(
+            ROSTER, "agent", f"--endpoint={endpoints(self.cluster, first)}", "--hostname=h1", f"--data-dir={self.folder}/agent", "--no-listen",
+            f"--xds=127.0.0.1:{self.xds}", "--xds-app=pay", f"--dns=127.0.0.1:{self.dns}", "--dns-app=*", "--dns-zone=consul", *options,
+        )  # fmt: skip
+        wait_until("the agent serves xDS", lambda: is_open(self.xds))
+        return agent
+
+    def bootstrap(self, *options: str) -> str:
+        return subprocess.check_output([ROSTER, "agent", f"--xds=127.0.0.1:{self.xds}", *options, "--print-xds-bootstrap", "shop"], text=True)
+
+    def server(self, name: str) -> int:
+        """Starts a server that is not registered, and returns its port."""
+        [port] = free_ports(1)
+        self.start(sys.executable, HERE / "server.py", name, port)
+        wait_until(f"{name} listens", lambda: is_open(port))
+        return port
+
+    def run_server(self, name: str, *options: str, first: str = "1") -> subprocess.Popen[bytes]:
+        """Starts a server of `pay` under `roster run`."""
+        [port] = free_ports(1)
+        server = self.start(
+            ROSTER, "run", f"--endpoint={endpoints(self.cluster, first)}", "--hostname=h2", "--ip=127.0.0.1", "pay", f"--id={name}",
+            f"--port={port}", f"--check=tcp://127.0.0.1:{port}", *options, "--", sys.executable, HERE / "server.py", name, port,
+        )  # fmt: skip
+        wait_until(f"{name} is up", lambda: state(self.cluster, f"{name}@h2") == "up")
+        return server
+
+    def start_callers(self, kind: str) -> None:
+        """Starts a caller in each language, or one behind Envoy, and waits until their calls succeed."""
+        commands = {language: [*command, "xds:///pay"] for language, command in CALLERS.items()}
+        if kind == "envoy":
+            [port], file = free_ports(1), self.folder / "envoy.yaml"
+            file.write_text(example("yaml").replace("8502", str(self.xds)).replace("8080", str(port)))
+            envoy = self.start("envoy", "--disable-hot-restart", "--concurrency", 1, "--log-level", "warn", "-c", file)
+            wait_until("Envoy listens", lambda: is_open(port))
+            commands = {"envoy": [*CALLERS["python"], f"127.0.0.1:{port}"]}
+        for name, command in commands.items():
+            caller = self.start(*command, output=self.folder / name, GRPC_XDS_BOOTSTRAP_CONFIG=self.bootstrap())
+            self.callers[name] = (envoy if kind == "envoy" else caller, self.folder / name)
+        self.next_calls(5)
+
+    def outcomes(self) -> dict[str, list[str]]:
+        return {name: file.read_text().split("\n")[:-1] for name, (_, file) in self.callers.items()}
+
+    def next_calls(self, count: int) -> dict[str, Counter[str]]:
+        """Returns the outcomes of calls that begin from now on, by their callers."""
+        begin = {name: len(lines) + 1 for name, lines in self.outcomes().items()}
+        wait_until("the calls go on", lambda: all(len(lines) >= begin[name] + count for name, lines in self.outcomes().items()))
+        return {name: Counter(lines[begin[name] :][:count]) for name, lines in self.outcomes().items()}
+
+    def until_all_call(self, *servers: str) -> None:
+        expected = {f"ok {name}" for name in servers}
+        wait_until(f"all call {servers} and no other", lambda: all(set(it) == expected for it in self.next_calls(30).values()))
+
+    def failures(self) -> dict[str, list[str]]:
+        failed = {name: [line for line in lines if not line.startswith("ok")][:3] for name, lines in self.outcomes().items()}
+        return {name: lines for name, lines in failed.items() if lines}
+
+    @contextlib.contextmanager
+    def frozen_callers(self) -> Iterator[None]:
+        for process, _ in self.callers.values():
+            os.killpg(process.pid, signal.SIGSTOP)
+        yield
+        for process, _ in self.callers.values():
+            os.killpg(process.pid, signal.SIGCONT)
+
+
+@pytest.fixture(params=["grpc", "envoy"])
+def kind(request: pytest.FixtureRequest) -> str:
+    if request.param == "envoy" and not shutil.which("envoy"):
+        pytest.skip("envoy is not on the PATH")
+    return request.param
+
+
+@pytest.fixture
+def host(tmp_path: Path) -> Iterator[Host]:
+    with running_cluster() as cluster:
+        host = Host(tmp_path, cluster)
+        cluster.call("PUT", "/v1/apps/pay", {"settle": os.environ.get("XDS_SETTLE", "1s") or None})
+        yield host
+        for number, process in enumerate(host.started):
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+            process.wait()
+            first, *lines = (tmp_path / f"{number}.log").read_text().splitlines()
+            print(first, *lines[-15:], sep="\n    ")
+        print({name: (len(lines), lines[-1:]) for name, lines in host.outcomes().items()})

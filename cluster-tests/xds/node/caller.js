@@ -1,0 +1,15 @@
+// Like ../caller.py.
+
+const grpc = require('@grpc/grpc-js');
+require('@grpc/grpc-js-xds').register();
+
+const client = new grpc.Client(process.argv[2], grpc.credentials.createInsecure());
+const same = (bytes) => bytes;
+
+function call() {
+  client.makeUnaryRequest('/pay.Pay/Who', same, same, Buffer.alloc(0), (error, answer) => {
+    console.log(error ? `failed ${JSON.stringify(error.message)}` : `ok ${answer.subarray(2)}`);
+    setTimeout(call, 10);
+  });
+}
+call();
