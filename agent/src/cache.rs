@@ -152,6 +152,8 @@ pub(crate) struct View {
     pub listing: Arc<Listing>,
     /// Set if no node has confirmed it for a lease: how long that is, as far as it is known.
     pub old_for: Option<Duration>,
+    /// False if none has done so since this agent started.
+    pub was_confirmed: bool,
     pub stamp: Stamp,
 }
 
@@ -444,7 +446,13 @@ impl Cache {
         };
         (entry.listing, entry.made_with) = (Some(listing.clone()), Some(own));
         let as_of = entry.apps.values().map(|app| app.as_of).min().unwrap_or_default();
-        Ok(Ok(View { listing, old_for, stamp: Stamp { changes: entry.changes, as_of } }))
+        let was_confirmed = entry.apps.values().all(|app| app.confirmed.is_some());
+        Ok(Ok(View {
+            listing,
+            old_for,
+            was_confirmed,
+            stamp: Stamp { changes: entry.changes, as_of },
+        }))
     }
 
     /// Drops the names that are idle, and the least recently asked of those that exceed a limit.

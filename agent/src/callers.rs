@@ -5,6 +5,7 @@
 //! restart, until it takes its place again.
 
 use std::collections::BTreeMap;
+use std::mem::take;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -24,8 +25,6 @@ pub(crate) const LISTS_MAX: usize = 10_000;
 /// What a caller says of itself, and where it is.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Who {
-    /// Several callers may have the same.
-    pub name: String,
     pub app: Option<String>,
     pub protocol: String,
     /// `None` on this host.
@@ -73,7 +72,8 @@ pub(crate) struct Callers {
     all: Mutex<BTreeMap<String, Caller>>,
     /// Notified when there is something new to keep.
     pub changed: Arc<Notify>,
-    /// Tells that a caller may lack less than before.
+    /// Tells that a caller has got its first list from a datacentre, and that one may lack less than before.
+    pub arrivals: watch::Sender<()>,
     pub progress: watch::Sender<()>,
 }
 
@@ -125,6 +125,7 @@ impl Callers {
             host: host.into(),
             all: all.into(),
             changed: Arc::default(),
+            arrivals: watch::Sender::new(()),
             progress: watch::Sender::new(()),
         }
     }
@@ -190,12 +191,18 @@ impl Callers {
         report
     }
 
-    /// Adds a caller that has connected.
-    pub fn enter(self: &Arc<Self>, who: Who) -> Presence {
-        let id = new_subscriber_id_on(&format!("{:.40}-{}", self.host, who.name));
+    /// Adds a caller that has connected. Others may have the same `name`.
+    pub fn enter(self: &Arc<Self>, name: &str, who: Who) -> Presence {
+        let id = new_subscriber_id_on(&format!("{:.24}-{name:.24}", self.host));
         let caller = Caller { who, lists: BTreeMap::new(), owes_since: None, expected_until: None };
         self.all().insert(id.clone(), caller);
         Presence { callers: self.clone(), id }
+    }
+}
+
+impl Caller {
+    fn away<'a>(all: &'a mut BTreeMap<String, Self>, id: Option<&str>) -> Option<&'a mut Self> {
+        all.get_mut(id?).filter(|it| it.expected_until.is_some())
     }
 }
 
@@ -235,27 +242,26 @@ impl Presence {
         self.callers.all.lock().get_mut(&self.id).map(change);
     }
 
-    /// Notes that it follows a name, unless there are [`LISTS_MAX`]. If it `has_one` already, it takes that
-    /// list of an equal caller that is away.
-    pub fn follow(&self, name: &str, newest: Newest, has_one: bool) -> bool {
+    /// Notes that it follows a name, unless there are [`LISTS_MAX`]. It has the list that it had under its
+    /// `former` id, if it is expected back by that.
+    pub fn follow(&self, name: &str, newest: Newest, former: Option<&str>) -> bool {
         let mut all = self.callers.all();
-        let Some(who) = all.get(&self.id).map(|it| it.who.clone()) else { return false };
-        let may_be_it = |it: &&mut Caller| {
-            has_one
-                && it.expected_until.is_some()
-                && (&it.who.name, &it.who.app) == (&who.name, &who.app)
-        };
-        let former = all.values_mut().filter(may_be_it).find_map(|it| it.lists.remove(name));
+        let before = Caller::away(&mut all, former).and_then(|it| it.lists.remove(name));
         if all.values().map(|it| it.lists.len()).sum::<usize>() >= LISTS_MAX {
             return false;
         }
-        // The place may be that of another caller, which has had other lists.
+        // It may have taken a list whose answer was lost.
         let unknown = |mark| Mark { stamp: Stamp::default(), ..mark };
-        let marks = former.iter().flat_map(List::marks).map(unknown).collect();
+        let marks = before.iter().flat_map(List::marks).map(unknown).collect();
         let list = List { newest, ..List::of_unknown_age(marks) };
         all.entry(self.id.clone()).and_modify(|it| drop(it.lists.insert(name.into(), list)));
         self.callers.changed.notify_one();
         true
+    }
+
+    /// Notes that it follows all that it still wants of its `former` id.
+    pub fn is_back(&self, former: Option<&str>) {
+        Caller::away(&mut self.callers.all(), former).map(|it| take(&mut it.lists));
     }
 
     pub fn unfollow(&self, name: &str) {
@@ -269,13 +275,10 @@ impl Presence {
         self.change(|caller| {
             caller.owes_since = Some(Instant::now());
             let Some(list) = caller.lists.get_mut(name) else { return };
-            if !basis.marks.iter().map(|it| &it.remote).eq(list
-                .sent
-                .marks
-                .iter()
-                .map(|it| &it.remote))
-            {
+            let is_known = |new: &Mark| list.sent.marks.iter().any(|it| it.remote == new.remote);
+            if !basis.marks.iter().all(is_known) {
                 self.callers.changed.notify_one();
+                self.callers.arrivals.send_replace(());
             }
             list.sent = basis;
         });

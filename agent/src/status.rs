@@ -145,15 +145,16 @@ async fn metrics(State(agent): State<Agent>) -> impl IntoResponse {
 }
 
 fn register_remotes(registry: &mut Registry, agent: &Agent) {
-    let [up, refused] = [(); 2].map(|()| Family::<[(&str, String); 1], Gauge>::default());
+    let [up, refused, names] = [(); 3].map(|()| Family::<[(&str, String); 1], Gauge>::default());
     for (name, remote) in agent.0.datacenters.remotes() {
         let Figures { failure, refused_names, old_apps, .. } = remote.cache.figures();
         let label = [("datacenter", name.to_owned())];
         up.get_or_create(&label).set((remote.cache.outage().is_none() && old_apps == 0).into());
-        let is_refused = matches!(failure, Some(Unknown::Refused(_))) || refused_names > 0;
-        refused.get_or_create(&label).set(is_refused.into());
+        refused.get_or_create(&label).set(matches!(failure, Some(Unknown::Refused(_))).into());
+        names.get_or_create(&label).set(refused_names as i64);
     }
     registry.register("remote_up", "1 while the cluster of another datacentre answers", up);
-    let help = "1 while it refuses the token, or an app that a caller has asked for";
-    registry.register("remote_refused", help, refused);
+    registry.register("remote_refused", "1 while it refuses the token", refused);
+    let help = "Names that callers have asked for, and that the token may not read there";
+    registry.register("remote_names_refused", help, names);
 }

@@ -9,7 +9,6 @@ mod stream;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -18,7 +17,7 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use roster_registry::names::AppName;
-use roster_world::{Socket, wall_ms};
+use roster_world::Socket;
 use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 use tokio::task::yield_now;
@@ -61,8 +60,6 @@ struct Shared {
     feeds: Mutex<BTreeMap<Option<String>, Weak<Feed>>>,
     streams: Semaphore,
     streams_max: usize,
-    /// It begins with the time, so that no version of an earlier process means another list.
-    next_version: AtomicU64,
     /// Apart, so that a flood of requests delays no list.
     turns_of_connections: Turns,
     turns_of_feeds: Turns,
@@ -87,7 +84,6 @@ impl Server {
             feeds: Mutex::default(),
             streams: Semaphore::new(streams_max),
             streams_max,
-            next_version: AtomicU64::new(wall_ms().saturating_mul(1_000).max(1)),
             turns_of_connections: Turns::new(),
             turns_of_feeds: Turns::new(),
         })))
@@ -161,10 +157,6 @@ impl Server {
         let feed = (feeds.len() < FEEDS_MAX).then(|| Feed::start(self, key.clone()))?;
         feeds.insert(key, Arc::downgrade(&feed));
         Some(feed)
-    }
-
-    fn new_version(&self) -> u64 {
-        self.0.next_version.fetch_add(1, Ordering::Relaxed)
     }
 }
 

@@ -619,8 +619,11 @@ impl Entry {
             .is_none_or(|it| it.since.elapsed() < within || !self.callers_of(app).is_empty())
     }
 
+    /// While only its callers lack a change, it is asked again each second, and this is its last answer.
     fn lacks_since(&self) -> Option<Instant> {
-        self.lacked.filter(|(revision, _)| self.answered() < *revision).map(|(_, since)| since)
+        let (revision, since) = self.lacked.filter(|(revision, _)| self.known() < *revision)?;
+        let answer = self.callers.as_ref().filter(|it| it.revision >= revision);
+        Some(answer.map_or(since, |it| it.told_at.max(since)))
     }
 
     /// One that is away is not stalled: it is expected back, or forgotten.

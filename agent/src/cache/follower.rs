@@ -67,6 +67,9 @@ const SHRINK_EVERY: Duration = Duration::from_secs(1);
 /// Pause between two rounds that find out whether a remote cluster works again.
 const PROBE_AFTER: Duration = Duration::from_secs(5);
 
+/// Shortest pause between two acknowledgements that only tell of new callers.
+const ANNOUNCE_EVERY: Duration = Duration::from_millis(100);
+
 /// Time for which the answers of further callers are awaited before the nodes are told.
 const GATHER_FOR: Duration = Duration::from_millis(10);
 
@@ -77,6 +80,7 @@ const CALLERS_SETTLE_IN: Millis = Millis(250);
 pub(crate) struct Follower {
     cache: Arc<Cache>,
     client: Client,
+    subscriber: String,
     callers: Arc<Callers>,
     acks: Mutex<JoinSet<Result<(), Error>>>,
     told: Mutex<Told>,
@@ -102,11 +106,18 @@ enum Update {
 
 impl Follower {
     pub fn new(cache: Arc<Cache>, client: Client, callers: Arc<Callers>) -> Self {
-        Self { cache, client, callers, acks: Mutex::default(), told: Mutex::default() }
+        // A remote cluster may be home once more, where two of one name would answer for each other.
+        let subscriber = match &cache.remote {
+            Some(remote) => format!("{}-{remote}", callers.subscriber),
+            None => callers.subscriber.clone(),
+        };
+        Self { cache, client, subscriber, callers, acks: Mutex::default(), told: Mutex::default() }
     }
 
     pub async fn run(self, stop: CancellationToken) {
-        let all = async { tokio::join!(self.look_up(), self.watch(), self.tidy(), self.release()) };
+        let all = async {
+            tokio::join!(self.look_up(), self.watch(), self.tidy(), self.announce(), self.release())
+        };
         let stopped = async {
             stop.cancelled().await;
             // The watch must still be there, so that the nodes wait for the return of these callers.
@@ -122,7 +133,7 @@ impl Follower {
         }
         if self.cache.figures().apps > 0 && self.callers.is_empty() {
             // Otherwise drains wait a lease for its return.
-            drop(timeout(FLUSH_TIMEOUT, self.client.unsubscribe(&self.callers.subscriber)).await);
+            drop(timeout(FLUSH_TIMEOUT, self.client.unsubscribe(&self.subscriber)).await);
         }
     }
 
@@ -159,6 +170,15 @@ impl Follower {
         {
             state.wants_datacenter = true;
             self.cache.wants.notify_one();
+        }
+    }
+
+    /// Tells the nodes at once of the first caller of an app, for whom they would wait without this agent.
+    async fn announce(&self) {
+        let mut arrivals = self.callers.arrivals.subscribe();
+        while arrivals.changed().await.is_ok() {
+            self.tell_if(|told, callers| !apps_of(callers).is_subset(&apps_of(&told.callers)));
+            sleep(ANNOUNCE_EVERY).await;
         }
     }
 
@@ -318,7 +338,7 @@ impl Follower {
 
     fn request(&self, apps: &[String], from: Option<Revision>) -> WatchRequest {
         let kinds = vec!["app".into(), "instance".into()];
-        let (subscriber, subscriber_app) = (Some(self.callers.subscriber.clone()), self.own_app());
+        let (subscriber, subscriber_app) = (Some(self.subscriber.clone()), self.own_app());
         WatchRequest {
             apps: apps.into(),
             kinds,
@@ -450,7 +470,10 @@ impl Follower {
         let is_current = |mark: &Mark| {
             state.entries.get(&key_of(&mark.app)).is_some_and(|it| it.changes == mark.stamp.changes)
         };
-        self.callers.report(self.cache.remote.as_deref(), is_current)
+        let mut callers = self.callers.report(self.cache.remote.as_deref(), is_current);
+        let is_absent = |it: &Entry| it.apps.is_empty() && it.verified > 0;
+        callers.retain(|it| !state.entries.get(&key_of(&it.follows)).is_some_and(is_absent));
+        callers
     }
 
     /// Acknowledges what the cache has without being asked, if there is news about the callers.
@@ -468,17 +491,25 @@ impl Follower {
         (told.lacking, told.callers) = (lacking(&callers, told.asked), callers.clone());
         let settling = state.settling(&callers);
         callers.sort_by_key(|it| (it.stalled, it.known(revision)));
-        // What a caller lacks for which there is no room, the agent itself lacks.
+        // One caller holds the drains of its app. If not even that has room, the agent itself lacks its change.
+        let mut apps = BTreeSet::new();
+        let (mut callers, further): (Vec<_>, Vec<_>) =
+            callers.into_iter().partition(|it| apps.insert(it.follows.clone()));
         let first_beyond = callers.get(VALUES_MAX).filter(|it| !it.stalled);
         let revision = first_beyond.map_or(revision, |it| it.known(revision));
+        callers.extend(further);
         callers.truncate(VALUES_MAX);
-        let (client, id) = (self.client.clone(), self.callers.subscriber.clone());
+        let (client, id) = (self.client.clone(), self.subscriber.clone());
         let mut acks = self.acks.lock();
         while acks.try_join_next().is_some() {}
         acks.spawn(
             async move { client.acknowledge_for_others(&id, revision, settling, callers).await },
         );
     }
+}
+
+fn apps_of(callers: &[CallerBody]) -> BTreeSet<&str> {
+    callers.iter().map(|it| it.follows.as_str()).collect()
 }
 
 /// Returns the number of callers for which a drain of this revision waits.
@@ -583,8 +614,7 @@ impl State {
     /// Returns the apps that have callers, or for whose changes clients of Consul wait; of too many, those
     /// that changed last.
     fn settling(&self, callers: &[CallerBody]) -> BTreeMap<String, Millis> {
-        let (called, mut all) =
-            (BTreeSet::from_iter(callers.iter().map(|it| it.follows.as_str())), Vec::new());
+        let (called, mut all) = (apps_of(callers), Vec::new());
         for entry in self.entries.values() {
             let polled =
                 entry.awaited_at.filter(|at| at.elapsed() < LEASE).map(|_| SETTLES_IN.into());

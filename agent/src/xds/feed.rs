@@ -6,7 +6,6 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
@@ -18,7 +17,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::Server;
-use super::messages::{ASSIGNMENT, ClusterLoadAssignment, DiscoveryResponse, LocalityLbEndpoints};
+use super::messages::{ASSIGNMENT, ClusterLoadAssignment, LocalityLbEndpoints, Resources};
 use crate::cache::{Listed, Listing, Need, Unknown, View, key_of};
 use crate::callers::{Basis, Mark, Newest, Stamp};
 use crate::checks::short;
@@ -59,8 +58,9 @@ pub(super) struct Offer {
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Standing {
     Confirmed,
-    /// No node has confirmed it for a lease, so a client may have a newer one from an earlier agent.
-    Old,
+    /// It is from the data folder or a node without a leader, so a client may have a newer one from an earlier
+    /// agent.
+    Unconfirmed,
     /// It is empty because the app is not shown. A client that has a list keeps that.
     Withheld,
 }
@@ -69,7 +69,7 @@ pub(super) struct List {
     pub version: u64,
     content: Content,
     /// The answers, by the zone that comes first.
-    encoded: Mutex<BTreeMap<Option<String>, Bytes>>,
+    encoded: Mutex<BTreeMap<Option<String>, Resources>>,
 }
 
 #[derive(Default, PartialEq)]
@@ -128,12 +128,16 @@ impl Maker {
         let datacenters = &agent.0.datacenters;
         loop {
             let ((app, scope), mut seen, mut lacks) = (self.parse(name), Vec::new(), None);
-            let key = key_of(app);
+            let (key, mut was_confirmed) = (key_of(app), None);
             let look = |place: usize| {
                 let known =
                     datacenters[place].at_once(&key).or_else(|| fetched.get(&place).cloned());
                 lacks = known.is_none().then_some(place);
-                seen.extend(known.iter().flatten().map(|view: &View| (place, view.stamp)));
+                if let Some(Ok(View { stamp, was_confirmed: was, .. })) = &known {
+                    seen.push((place, *stamp));
+                    // The first datacentre decides. A caller must not keep an instance that has left there.
+                    was_confirmed.get_or_insert(*was);
+                }
                 known
             };
             let chosen = datacenters.choose(scope, |listing| app_in(listing, app), look);
@@ -159,7 +163,13 @@ impl Maker {
                         app: app.into(),
                         stamp: *stamp,
                     };
-                    self.make(app, place == HOME, view, seen.iter().map(mark).collect());
+                    let standing = if was_confirmed == Some(true) {
+                        Standing::Confirmed
+                    } else {
+                        Standing::Unconfirmed
+                    };
+                    let marks = seen.iter().map(mark).collect();
+                    self.make(app, place == HOME, view.listing, standing, marks);
                 }
                 Some(Err(Unknown::Refused(_))) => self.withhold(),
                 Some(Err(Unknown::Unreachable(_))) | None => {}
@@ -190,9 +200,14 @@ impl Maker {
         self.offer(Some(Content::default()), Standing::Withheld, Basis::default());
     }
 
-    fn make(&mut self, app: &str, is_at_home: bool, view: View, marks: Arc<[Mark]>) {
-        let View { listing, old_for, .. } = view;
-        let standing = if old_for.is_some() { Standing::Old } else { Standing::Confirmed };
+    fn make(
+        &mut self,
+        app: &str,
+        is_at_home: bool,
+        listing: Arc<Listing>,
+        standing: Standing,
+        marks: Arc<[Mark]>,
+    ) {
         let basis = Basis { marks, ..self.newest.lock().clone() };
         if self.made_of.as_ref().is_some_and(|it| Arc::ptr_eq(it, &listing)) {
             return self.offer(None, standing, basis);
@@ -241,7 +256,7 @@ impl Maker {
                 (None, Some(same)) => same.list,
                 (Some(content), Some(same)) if same.list.content == content => same.list,
                 (content, _) => Arc::new(List {
-                    version: self.server.new_version(),
+                    version: before.as_ref().map_or(1, |it| it.list.version + 1),
                     content: content.unwrap_or_default(),
                     encoded: Mutex::default(),
                 }),
@@ -297,7 +312,7 @@ impl Content {
 
 impl List {
     /// Returns the answer for a client in `zone` that has asked for `name`.
-    pub fn answer(&self, name: &str, zone: &str, is_java: bool) -> Bytes {
+    pub fn answer(&self, name: &str, zone: &str, is_java: bool) -> Resources {
         let Content { endpoints, own_zone_first } = &self.content;
         // gRPC for Java acknowledges an empty list, and goes on calling the instances that it had.
         let drops_all = is_java && endpoints.is_empty();
@@ -314,7 +329,7 @@ impl List {
             } else {
                 ClusterLoadAssignment::new(name, endpoints.iter().map(locality).collect())
             };
-            DiscoveryResponse::framed(ASSIGNMENT, self.version, [assignment])
+            Resources::new(ASSIGNMENT, [assignment])
         };
         if endpoints.is_empty() {
             // Any number of names have the list that is withheld.

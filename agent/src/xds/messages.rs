@@ -31,8 +31,13 @@ const V3: i32 = 2;
 
 /// Returns a message as gRPC sends it.
 pub fn framed(message: &impl Message) -> Bytes {
-    let message = message.encode_to_vec();
-    [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat().into()
+    framed_before(message, 0)
+}
+
+/// Returns the beginning of a message, whose further fields have `more` bytes.
+fn framed_before(fields: &impl Message, more: usize) -> Bytes {
+    let fields = fields.encode_to_vec();
+    [&[0][..], &((fields.len() + more) as u32).to_be_bytes(), &fields].concat().into()
 }
 
 #[derive(Message)]
@@ -91,20 +96,22 @@ pub struct DiscoveryResponse {
     pub nonce: String,
 }
 
-impl DiscoveryResponse {
-    /// Its version is also its nonce, so that all streams can get the same bytes.
-    pub(super) fn framed<T: Message>(
-        type_url: &str,
-        version: u64,
-        resources: impl IntoIterator<Item = T>,
-    ) -> Bytes {
+/// The fields of a [`DiscoveryResponse`] that are the same for all streams, encoded.
+#[derive(Clone)]
+pub(super) struct Resources(Bytes);
+
+impl Resources {
+    pub fn new<T: Message>(type_url: &str, all: impl IntoIterator<Item = T>) -> Self {
         let any = |it: T| Any { type_url: type_url.into(), value: it.encode_to_vec() };
-        framed(&Self {
-            version_info: version.to_string(),
-            resources: resources.into_iter().map(any).collect(),
-            type_url: type_url.into(),
-            nonce: version.to_string(),
-        })
+        let (resources, type_url) = (all.into_iter().map(any).collect(), type_url.into());
+        Self(DiscoveryResponse { resources, type_url, ..Default::default() }.encode_to_vec().into())
+    }
+
+    /// Returns the two parts of a response as gRPC sends it. Its version is also its nonce.
+    pub fn framed(self, version: &str) -> [Bytes; 2] {
+        let (version_info, nonce) = (version.into(), version.into());
+        let own = DiscoveryResponse { version_info, nonce, ..Default::default() };
+        [framed_before(&own, self.0.len()), self.0]
     }
 }
 

@@ -1,6 +1,9 @@
 //! One call of `StreamAggregatedResources`. Listeners and clusters follow from their names alone, and are
 //! answered at once. Assignments are sent one at a time, each after the answer to the one before: a refusal
 //! names no resource, and a client that is behind answers only the last that it got.
+//!
+//! Each version begins with the caller's id. A client names its last one when it connects again, and is
+//! recognized by that.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -24,8 +27,8 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use super::feed::{Feed, Offer, Standing};
 use super::messages::{
-    ASSIGNMENT, CLUSTER, Cluster, DiscoveryRequest, DiscoveryResponse, LISTENER, Listener, METHOD,
-    PREFIX_BYTES,
+    ASSIGNMENT, CLUSTER, Cluster, DiscoveryRequest, LISTENER, Listener, METHOD, PREFIX_BYTES,
+    Resources,
 };
 use super::{BEGINS_WITHIN, FEEDS_MAX, Server};
 use crate::callers::{LISTS_MAX, Presence, Who};
@@ -33,13 +36,14 @@ use crate::checks::short;
 use crate::connections::Turns;
 
 /// Maximum size of a request. Envoy lists all its extensions in each.
-const REQUEST_BYTES_MAX: usize = 512 * 1024;
+const REQUEST_BYTES_MAX: usize = 256 * 1024;
 
 /// A larger request waits for its turn.
 const SMALL_REQUEST_BYTES: usize = 1024;
 
-/// Maximum number of names in a request.
+/// Maximum number of names in a request, and their size together with that of their type.
 const NAMES_MAX: usize = 1_000;
+const NAMES_BYTES_MAX: usize = 64 * 1024;
 
 /// Time after which a stream is ended that has not answered an assignment.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(60);
@@ -139,7 +143,6 @@ async fn converse(server: &Server, peer: &Peer, call: &mut Call) -> End {
     };
     let (agent, node) = (&server.0.agent.0, first.node.take().unwrap_or_default());
     let who = Who {
-        name: short(&node.id),
         app: Some(short(&node.cluster)).filter(|app| !app.is_empty()),
         protocol: "xds".into(),
         address: Some(peer.address).filter(|address| !address.is_loopback()),
@@ -148,13 +151,14 @@ async fn converse(server: &Server, peer: &Peer, call: &mut Call) -> End {
     let mut stream = Stream {
         server,
         peer,
-        presence: agent.callers.enter(who),
+        presence: agent.callers.enter(&short(&node.id), who),
         zone: zone.unwrap_or_else(|| agent.settings.zone.clone()),
         is_java: node.user_agent_name.contains("Java"),
         listeners: None,
         clusters: None,
         assignments: None,
         unanswered: None,
+        answers: 0,
     };
     let Err(end) = stream.run(call, first).await;
     if matches!(end, End::Left) {
@@ -190,15 +194,16 @@ impl Call {
                     if self.unparsed.len() > SMALL_REQUEST_BYTES {
                         turns.take().await;
                     }
-                    self.unparsed.advance(PREFIX_BYTES);
-                    let invalid = |why| {
-                        End::Refused(
-                            Code::InvalidArgument,
-                            format!("not a DiscoveryRequest: {why}"),
-                        )
-                    };
-                    return DiscoveryRequest::decode(self.unparsed.split_to(length))
-                        .map_err(invalid);
+                    let request =
+                        DiscoveryRequest::decode(&self.unparsed[PREFIX_BYTES..][..length]);
+                    self.unparsed.advance(PREFIX_BYTES + length);
+                    if self.unparsed.is_empty() {
+                        // Its memory would stay with the stream.
+                        self.unparsed = BytesMut::new();
+                    }
+                    let invalid = |why| format!("not a DiscoveryRequest: {why}");
+                    return request
+                        .map_err(|why| End::Refused(Code::InvalidArgument, invalid(why)));
                 }
             }
             let data = self.input.data().await.ok_or(End::Left)??;
@@ -207,8 +212,11 @@ impl Call {
         }
     }
 
-    /// Waits until the client takes more, so that at most one message lies in memory for it.
-    async fn send(&mut self, message: Bytes) -> Result<(), End> {
+    /// Returns when the client would take more, so that little lies in memory for it, and not for long.
+    async fn send(&mut self, message: [Bytes; 2]) -> Result<(), End> {
+        for part in message {
+            self.output.send_data(part, false).map_err(|_| self.end())?;
+        }
         self.output.reserve_capacity(1);
         while self.output.capacity() == 0 {
             let room =
@@ -217,7 +225,7 @@ impl Call {
                 return Err(self.end());
             }
         }
-        self.output.send_data(message, false).map_err(|_| self.end())
+        Ok(())
     }
 
     /// Returns why nothing can be sent any more.
@@ -240,15 +248,19 @@ struct Stream<'a> {
     clusters: Option<BTreeSet<String>>,
     assignments: Option<BTreeMap<String, Subscription>>,
     unanswered: Option<Sent>,
+    /// The number of answers so far.
+    answers: u64,
 }
 
 struct Subscription {
     _feed: Arc<Feed>,
     offers: watch::Receiver<Option<Offer>>,
-    /// True if the client has a list from an earlier stream.
+    /// True if the client may have a list from an earlier stream.
     came_with_one: bool,
-    /// The version of the last list that it was sent.
+    /// The version of the last list that it was sent; 0 if it is to get that again.
     sent: Option<u64>,
+    /// The number of that answer.
+    sent_as: u64,
 }
 
 struct Sent {
@@ -263,7 +275,7 @@ impl Subscription {
         let offer = self.offers.borrow_and_update().clone()?;
         let is_better = match offer.standing {
             Standing::Confirmed => true,
-            Standing::Old => self.sent.is_some() || !self.came_with_one,
+            Standing::Unconfirmed => self.sent.is_some() || !self.came_with_one,
             Standing::Withheld => self.sent.is_none() && !self.came_with_one,
         };
         (is_better && self.sent != Some(offer.list.version)).then_some(offer)
@@ -275,9 +287,11 @@ impl Stream<'_> {
         let _counted = self.server.0.agent.0.counters.xds_streams.clone();
         let (mut request, turns) = (Some(first), &self.peer.turns);
         loop {
-            let answer = request.take().map(|it| self.take(it)).transpose()?.flatten();
-            for message in answer.into_iter().chain(self.next_assignment()) {
-                call.send(message).await?;
+            if let Some(answer) = request.take().map(|it| self.take(it)).transpose()?.flatten() {
+                call.send(answer.framed(&self.next_version())).await?;
+            }
+            if let Some(assignment) = self.next_assignment() {
+                call.send(assignment).await?;
             }
             tokio::select! {
                 biased;
@@ -285,6 +299,11 @@ impl Stream<'_> {
                 news = self.news() => news?,
             }
         }
+    }
+
+    fn next_version(&mut self) -> String {
+        self.answers += 1;
+        format!("{}/{}", self.presence.id, self.answers)
     }
 
     /// Waits until there may be something to send.
@@ -302,9 +321,14 @@ impl Stream<'_> {
     }
 
     /// Takes a request, and returns the answer that is due at once.
-    fn take(&mut self, mut request: DiscoveryRequest) -> Result<Option<Bytes>, End> {
+    fn take(&mut self, mut request: DiscoveryRequest) -> Result<Option<Resources>, End> {
         if request.resource_names.len() > NAMES_MAX {
             return Err(too_many(NAMES_MAX, "names in a request"));
+        }
+        if request.resource_names.iter().chain([&request.type_url]).map(String::len).sum::<usize>()
+            > NAMES_BYTES_MAX
+        {
+            return Err(too_many(NAMES_BYTES_MAX, "bytes of names in a request"));
         }
         let mut names = BTreeSet::from_iter(std::mem::take(&mut request.resource_names));
         let (server, kind) = (self.server, request.type_url.as_str());
@@ -323,22 +347,17 @@ impl Stream<'_> {
                 let wants_all = names.remove("*");
                 if kind == LISTENER {
                     let listeners = names.iter().map(|name| Listener::new(name));
-                    return Ok(Some(DiscoveryResponse::framed(
-                        kind,
-                        server.new_version(),
-                        listeners,
-                    )));
+                    return Ok(Some(Resources::new(kind, listeners)));
                 }
                 if wants_all {
                     names.extend(server.0.named.iter().cloned());
                     // Envoy uses a cluster that has changed only after another assignment.
-                    self.assignments
-                        .iter_mut()
-                        .flatten()
-                        .for_each(|(_, it)| it.sent = it.sent.and(Some(0)));
+                    for (_, subscription) in self.assignments.iter_mut().flatten() {
+                        subscription.sent = subscription.sent.and(Some(0));
+                    }
                 }
                 let clusters = names.iter().map(|name| Cluster::new(name));
-                Some(DiscoveryResponse::framed(kind, server.new_version(), clusters))
+                Some(Resources::new(kind, clusters))
             }
             ASSIGNMENT => {
                 let is_answer = |sent: &mut Sent| {
@@ -349,12 +368,10 @@ impl Stream<'_> {
                     self.note(&name, refusal.as_deref());
                     self.presence.answers(&name, refusal);
                 }
-                self.subscribe(names, !request.version_info.is_empty())?;
+                self.subscribe(names, &request.version_info)?;
                 None
             }
-            _ if request.response_nonce.is_empty() => {
-                Some(DiscoveryResponse::framed::<()>(kind, server.new_version(), []))
-            }
+            _ if request.response_nonce.is_empty() => Some(Resources::new::<()>(kind, [])),
             _ => None,
         })
     }
@@ -372,8 +389,10 @@ impl Stream<'_> {
         }
     }
 
-    fn subscribe(&mut self, names: BTreeSet<String>, names_a_version: bool) -> Result<(), End> {
-        let came_with_one = names_a_version && self.assignments.is_none();
+    fn subscribe(&mut self, names: BTreeSet<String>, version: &str) -> Result<(), End> {
+        let earlier = Some(version).filter(|it| !it.is_empty() && self.assignments.is_none());
+        let (came_with_one, former) =
+            (earlier.is_some(), earlier.and_then(|it| Some(it.rsplit_once('/')?.0)));
         let all = self.assignments.get_or_insert_default();
         for (name, _) in all.extract_if(.., |name, _| !names.contains(name)) {
             self.presence.unfollow(&name);
@@ -388,32 +407,30 @@ impl Stream<'_> {
             }
             let feed = self.server.feed(&name, self.peer.shows_all);
             let feed = feed.ok_or_else(|| too_many(FEEDS_MAX, "different names"))?;
-            if !self.presence.follow(&name, feed.newest.clone(), came_with_one) {
+            if !self.presence.follow(&name, feed.newest.clone(), former) {
                 return Err(too_many(LISTS_MAX, "subscriptions"));
             }
+            let offers = feed.offers.clone();
             all.insert(
                 name,
-                Subscription {
-                    offers: feed.offers.clone(),
-                    _feed: feed,
-                    came_with_one,
-                    sent: None,
-                },
+                Subscription { _feed: feed, offers, came_with_one, sent: None, sent_as: 0 },
             );
+        }
+        if came_with_one {
+            self.presence.is_back(former);
         }
         Ok(())
     }
 
-    /// Returns the assignment that has been due for longest, unless one is unanswered.
-    fn next_assignment(&mut self) -> Option<Bytes> {
+    /// Returns the due assignment whose last one is longest ago, unless one is unanswered.
+    fn next_assignment(&mut self) -> Option<[Bytes; 2]> {
         let all = self.assignments.as_mut().filter(|_| self.unanswered.is_none())?;
         let due = all.iter_mut().filter_map(|(name, it)| Some((it.due()?, name, it)));
-        let (Offer { list, basis, .. }, name, subscription) =
-            due.min_by_key(|(_, _, it)| it.sent)?;
-        subscription.sent = Some(list.version);
-        self.presence.gets(name, basis);
-        let (version, at) = (list.version.to_string(), Instant::now());
-        self.unanswered = Some(Sent { name: name.clone(), version, at });
-        Some(list.answer(name, &self.zone, self.is_java))
+        let (offer, name, subscription) = due.min_by_key(|(.., it)| it.sent_as)?;
+        (subscription.sent, subscription.sent_as) = (Some(offer.list.version), self.answers + 1);
+        self.presence.gets(name, offer.basis);
+        let (resources, name) = (offer.list.answer(name, &self.zone, self.is_java), name.clone());
+        let sent = Sent { name, version: self.next_version(), at: Instant::now() };
+        Some(resources.framed(&self.unanswered.insert(sent).version))
     }
 }

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use roster_registry::names::{AppName, Revision};
 use roster_wire::subscriber::CallerBody;
+use tokio::time::Instant;
 
 /// Maximum memory of the callers of one token's subscribers, in bytes: enough for 200,000 usual ones.
 /// Further ones are not shown, and what one of them lacks counts for all apps of its subscriber.
@@ -20,6 +21,7 @@ pub(super) type Used = Arc<AtomicUsize>;
 pub(super) struct Callers {
     /// What the subscriber itself has, and so has each caller without a revision of its own.
     pub revision: Revision,
+    pub told_at: Instant,
     /// By the apps that they follow.
     by_app: BTreeMap<String, Vec<CallerBody>>,
     pub count: usize,
@@ -48,7 +50,8 @@ impl Callers {
         }
         by_app.values_mut().for_each(Vec::shrink_to_fit);
         used.fetch_add(bytes, Ordering::Relaxed);
-        Some(Self { revision, by_app, count: callers.len(), bytes, used: used.clone() })
+        let (told_at, count) = (Instant::now(), callers.len());
+        Some(Self { revision, told_at, by_app, count, bytes, used: used.clone() })
     }
 
     pub fn of(&self, app: &AppName) -> &[CallerBody] {

@@ -15,7 +15,7 @@ use simulator::network::{Impaired, Impairment, impair};
 use tokio::time::{Instant, sleep};
 
 use super::xds::{A_MOMENT, Caller, drain, put, register};
-use super::{Host, dns, settings, status};
+use super::{Host, dns, lasting, settings, status};
 use crate::three_nodes;
 
 /// The nodes of `dc2` and `dc3`, and the ids of their first instances.
@@ -32,14 +32,18 @@ async fn three_datacenters() -> ([Cluster; 3], Host) {
     };
     let all = [start(1, "dc1").await, start(SECOND, "dc2").await, start(THIRD, "dc3").await];
     sleep(LEASE).await;
-    let remote = |name: &str, cluster: &Cluster| Remote {
-        name: name.into(),
-        client: Client::new(&cluster.endpoints(0)).expect("a client"),
-    };
-    let settings =
-        Settings { remotes: vec![remote("dc2", &all[1]), remote("dc3", &all[2])], ..settings(1) };
-    let host = Host::with(&all[0].endpoints(0), None, settings, Vec::new());
+    let host = agent_of(&all, settings(1));
     (all, host)
+}
+
+/// It has home once more among its remote datacentres, as with one list for all hosts.
+fn agent_of(all: &[Cluster; 3], settings: Settings) -> Host {
+    let remote = |(name, place): (&str, usize)| Remote {
+        name: name.into(),
+        client: Client::new(&all[place].endpoints(0)).expect("a client"),
+    };
+    let remotes = [("dc2", 1), ("dc3", 2), ("same", 0)].map(remote).into();
+    Host::with(&all[0].endpoints(0), None, Settings { remotes, ..settings }, Vec::new())
 }
 
 fn between_agent_and(node: u8, impairment: Impairment) -> Impaired {
@@ -89,7 +93,7 @@ async fn each_protocol_asks_another_datacenter_by_its_name() {
     let found = get("health/service/pay?dc=dc2").await[0].take();
     assert_eq!([&found["Service"]["Address"], &found["Node"]["Datacenter"]], ["10.0.0.20", "dc2"]);
     assert_eq!(get("catalog/services?dc=dc3").await, json!({"pay": []}));
-    assert_eq!(get("catalog/datacenters").await, json!(["dc1", "dc2", "dc3"]));
+    assert_eq!(get("catalog/datacenters").await, json!(["dc1", "dc2", "dc3", "same"]));
     assert_eq!(status(at.get("/v1/health/service/pay?dc=dc4").await), 400);
     let outside = json!({"Node": "n", "Address": "10.0.0.9", "Service": {"Service": "db"}});
     assert_eq!(status(at.put("/v1/catalog/register?dc=dc2", &outside).await), 400);
@@ -163,6 +167,32 @@ async fn a_drain_waits_for_callers_in_another_datacenter_also_while_they_move() 
     assert!(!held.complete && held.describe().contains(" of app shop "), "{held:?}");
     assert_eq!(caller.takes().await, [1]);
     assert!(drain(&second, "pay", SECOND, LEASE).await.0.complete);
+}
+
+#[apply(simulated)]
+async fn a_drain_waits_for_a_caller_of_an_agent_that_follows_its_app_twice() {
+    let ([home, _second, _third], host) = three_datacenters().await;
+    let mut caller = Caller::of(host.serve_xds(), "pay").await;
+    caller.takes().await;
+    assert_eq!(host.dig("pay.service.same").await, "10.0.0.1");
+    sleep(2 * LEASE).await;
+    assert!(!drain(&home, "pay", 1, LEASE).await.0.complete);
+}
+
+#[apply(simulated)]
+async fn a_caller_that_returns_leaves_home_even_for_a_list_from_the_data_folder() {
+    let (all, _) = three_datacenters().await;
+    put(&all[0], "apps/pay", json!({"failover": true})).await;
+    let host = agent_of(&all, lasting(2));
+    let mut caller = Caller::of(host.serve_xds(), "pay").await;
+    caller.takes().await;
+    host.dig("pay.service.dc2").await;
+    host.agent.stop_for_restart().await;
+    all[1].pause(SECOND.into());
+    all[2].pause(THIRD.into());
+    set_health(&all[0], 1, "unhealthy").await;
+    let again = agent_of(&all, lasting(2));
+    assert_eq!(caller.returned(again.serve_xds()).await.takes().await, [SECOND]);
 }
 
 #[apply(simulated)]

@@ -10,9 +10,9 @@ use cluster_tests::{apply, simulated};
 use futures::future::join_all;
 use hickory_proto::rr::RecordType;
 use prost::Message;
-use roster_agent::Settings;
 use roster_agent::xds::Server;
 use roster_agent::xds::messages::{self, ASSIGNMENT, CLUSTER, LISTENER};
+use roster_agent::{Agent, Settings};
 use roster_client::DrainView;
 use roster_wire::subscriber::{CALLERS_RETURN_WITHIN, LEASE, STALLED_AFTER, SubscriberList};
 use serde::Deserialize;
@@ -26,6 +26,9 @@ use crate::three_nodes;
 
 /// Longer than any step of the protocol takes, and shorter than any time for which somebody is awaited.
 pub(super) const A_MOMENT: Duration = Duration::from_secs(1);
+
+/// The host of an agent that is a process of its own.
+const AGENT: simulator::Host = 100;
 
 /// A stream with a connection of its own.
 pub(super) struct Caller {
@@ -61,7 +64,7 @@ impl Caller {
     }
 
     /// Returns one that has got the same as `self`, and has come back.
-    async fn returned(self, port: SocketAddr) -> Self {
+    pub async fn returned(self, port: SocketAddr) -> Self {
         let mut caller = Self::at(port).await;
         caller.accepted.clone_from(&self.accepted);
         caller.ask(ASSIGNMENT, &["pay"]);
@@ -244,14 +247,18 @@ async fn a_caller_that_loses_its_connection_is_awaited_and_one_that_leaves_is_no
 #[apply(simulated)]
 async fn after_a_restart_of_the_agent_drains_wait_until_its_callers_are_back() {
     let cluster = cluster().await;
-    let (host, _, caller) = host_and_caller(&cluster, lasting(1)).await;
+    let (host, port, caller) = host_and_caller(&cluster, lasting(1)).await;
+    let mut closed = Caller::of(port, "pay").await;
+    closed.takes().await;
+    closed.output.send_reset(h2::Reason::CANCEL);
+    sleep(A_MOMENT).await;
     host.agent.stop_for_restart().await;
     let restart = async {
         sleep(2 * LEASE).await;
-        // It turns to another node, and a new caller has the same name.
+        // It turns to another node. A new caller has the same name, and like Node a version but no list.
         let host = Host::with(&cluster.endpoints(2), None, lasting(1), Vec::new());
         let port = host.serve_xds();
-        let mut new = Caller::of(port, "pay").await;
+        let mut new = closed.returned(port).await;
         new.takes().await;
         sleep(2 * LEASE).await;
         let mut back = caller.returned(port).await;
@@ -275,6 +282,53 @@ async fn without_its_agent_a_caller_is_awaited_for_30_seconds_and_only_for_its_a
         [pay, cart].map(|it| it.as_secs()),
         [CALLERS_RETURN_WITHIN, LEASE].map(|it| it.as_secs())
     );
+}
+
+#[apply(simulated)]
+async fn the_nodes_learn_of_a_first_caller_at_once_and_pass_over_an_agent_that_hangs_with_it() {
+    let cluster = cluster().await;
+    let (endpoints, port) = (cluster.endpoints(1), address(AGENT, 8502));
+    let agent = simulator::spawn(AGENT, "agent", move || {
+        let client = roster_client::Client::new(&endpoints).expect("a client");
+        async move {
+            let agent = Agent::start(client, settings(1), Vec::new()).expect("it starts");
+            roster_agent::dns::Zone::new(
+                &agent,
+                roster_agent::dns::Settings::of(vec!["pay".into()]),
+            )
+            .expect("a zone");
+            Server::new(&agent, vec!["pay".into()])
+                .expect("a server")
+                .listen(port)
+                .expect("it listens");
+            std::future::pending().await
+        }
+    });
+    sleep(LEASE + Duration::from_millis(300)).await;
+    let mut caller = Caller::of(port, "pay").await;
+    caller.takes().await;
+    sleep(Duration::from_millis(200)).await;
+    let listed = cluster.client().at(1).get("/v1/apps/pay/subscribers").await.expect("a list");
+    assert!(listed.text.contains("xds"), "{}", listed.text);
+
+    assert!(!drain(&cluster, "pay", 1, A_MOMENT).await.0.complete);
+    agent.pause();
+    assert!(drain_completes(&cluster, "pay", 2).await <= STALLED_AFTER);
+}
+
+#[apply(simulated)]
+async fn streams_that_lag_on_other_names_hold_no_drain_however_many_they_are() {
+    let cluster = cluster().await;
+    let (_host, port, mut honest) = host_and_caller(&cluster, settings(1)).await;
+    let (connection, mut silent) = (Connection::to(port).await.expect("a connection"), Vec::new());
+    for number in 0..2 {
+        let names = Vec::from_iter((0..600).map(|it| format!("{number}-{it}")));
+        silent.push(connection.stream().await.expect("a stream"));
+        silent[number].ask(ASSIGNMENT, &Vec::from_iter(names.iter().map(String::as_str)));
+    }
+    sleep(LEASE).await;
+    let (took, _) = tokio::join!(drain_completes(&cluster, "pay", 1), honest.takes());
+    assert!(took < A_MOMENT, "{took:?}");
 }
 
 #[apply(simulated)]
@@ -447,7 +501,7 @@ async fn bad_input_gets_a_status_and_a_flood_ends_no_other_stream() {
     for (bytes, expected) in [
         (&[0, 0, 0, 0, 1, 0xff][..], "3 not a DiscoveryRequest"),
         (&[1, 0, 0, 0, 0], "12 requests must not be compressed"),
-        (&[0, 1, 0, 0, 0], "8 Roster's agent serves at most 524288 bytes"),
+        (&[0, 1, 0, 0, 0], "8 Roster's agent serves at most 262144 bytes"),
         (&[], "4 no request within 10s"),
     ] {
         let mut stream = connection.stream().await.expect("a stream");
@@ -457,7 +511,8 @@ async fn bad_input_gets_a_status_and_a_flood_ends_no_other_stream() {
     }
 
     let mut unread = Caller::at(port).await;
-    (0..1_000).for_each(|_| unread.ask(&"x".repeat(1_000), &[]));
+    let names = Vec::from_iter((0..1_000).map(|it| it.to_string()));
+    unread.ask(LISTENER, &Vec::from_iter(names.iter().map(String::as_str)));
     sleep(2 * STALLED_AFTER).await;
     assert!(unread.output.send_data(Default::default(), false).is_err(), "it was not reset");
 
