@@ -435,13 +435,12 @@ impl Cache {
             before => {
                 let mut apps = entry.instances();
                 own.apply(&mut apps, &wanted, &progress);
-                Listing::after(
-                    before,
-                    apps,
-                    entry.policies().collect(),
-                    entry.changed,
-                    state.began_after,
-                )
+                let mut policies = BTreeMap::from_iter(entry.policies());
+                if self.remote.is_some() {
+                    // A zone of another datacentre is not near, whatever its name is.
+                    policies.values_mut().for_each(|it| it.own_zone_first = None);
+                }
+                Listing::after(before, apps, policies, entry.changed, state.began_after)
             }
         };
         (entry.listing, entry.made_with) = (Some(listing.clone()), Some(own));

@@ -53,7 +53,7 @@ pub(crate) struct Stamp {
 /// What a list was made of.
 #[derive(Clone, Default)]
 pub(crate) struct Basis {
-    /// The same for lists with the same content; 0 for none.
+    /// The same for lists with the same content in a row; 0 for none.
     pub version: u64,
     pub marks: Arc<[Mark]>,
     /// What the list leaves out, for people.
@@ -72,8 +72,9 @@ pub(crate) struct Callers {
     all: Mutex<BTreeMap<String, Caller>>,
     /// Notified when there is something new to keep.
     pub changed: Arc<Notify>,
-    /// Tells that a caller has got its first list from a datacentre, and that one may lack less than before.
+    /// Tells that a caller has got its first list from a datacentre.
     pub arrivals: watch::Sender<()>,
+    /// Tells that a caller may lack less than before.
     pub progress: watch::Sender<()>,
 }
 

@@ -69,7 +69,7 @@ impl Datacenters {
         self.iter().position(|it| it.cache.remote.as_deref() == Some(name))
     }
 
-    /// Returns the place and the list of the datacentre whose instances a caller gets. `look` returns the
+    /// Returns the list of the datacentre whose instances a caller gets. `look` returns the
     /// list at a place, or `None` if that takes a wait; then so does this. `app_in` chooses among the
     /// spellings of the name.
     ///
@@ -79,7 +79,7 @@ impl Datacenters {
         scope: Scope,
         app_in: impl Fn(&Listing) -> Option<&AppName>,
         mut look: impl FnMut(usize) -> Option<Result<View, Unknown>>,
-    ) -> Option<Result<(usize, View), Unknown>> {
+    ) -> Option<Result<View, Unknown>> {
         let has = |view: &View, is_wanted: fn(State) -> bool| {
             let instances = app_in(&view.listing).and_then(|app| view.listing.apps.get(app));
             instances.is_some_and(|all| all.values().any(|it| is_wanted(it.state)))
@@ -101,16 +101,16 @@ impl Datacenters {
             Scope::Preferably(_) => true,
         };
         if !may_leave || has(&near, is_up) {
-            return Some(Ok((first, near)));
+            return Some(Ok(near));
         }
         let mut unconfirmed = None;
         for place in (0..self.len()).filter(|place| *place != first) {
             match look(place)?.ok().filter(|far| has(far, is_up)) {
-                Some(far) if far.old_for.is_none() => return Some(Ok((place, far))),
-                far => unconfirmed = unconfirmed.or(far.map(|far| (place, far))),
+                Some(far) if far.old_for.is_none() => return Some(Ok(far)),
+                far => unconfirmed = unconfirmed.or(far),
             }
         }
         let better = unconfirmed.filter(|_| !has(&near, State::is_in_service));
-        Some(Ok(better.unwrap_or((first, near))))
+        Some(Ok(better.unwrap_or(near)))
     }
 }

@@ -3,9 +3,9 @@
 //! A new app is *loaded* by the initial state of a short watch, and then the lasting ones begin again
 //! with all apps. All are the same subscriber, so drains wait for this agent from the first moment. It
 //! acknowledges a revision only when every app has it, also those that are being loaded (invariant S20).
-//! Each acknowledgement lists the agent's [`Callers`], and is repeated when they have caught up.
 
-use std::cmp::Reverse;
+mod acks;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::future::pending;
@@ -14,6 +14,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use acks::Told;
 use futures::FutureExt;
 use futures::future::select_all;
 use parking_lot::Mutex;
@@ -22,10 +23,7 @@ use roster_client::{
 };
 use roster_registry::names::{AppName, InstanceId};
 use roster_wire::app::{AppView, SpellingList};
-use roster_wire::consul::SETTLES_IN;
 use roster_wire::query::VALUES_MAX;
-use roster_wire::scalar::Millis;
-use roster_wire::subscriber::{CallerBody, LEASE};
 use roster_world::wall_ms;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -34,7 +32,7 @@ use tokio_util::sync::CancellationToken;
 use super::listing::{Listed, Policy};
 use super::{App, Cache, DATACENTER_FOR, Entry, Round, Stage, State, Unknown, key_of};
 use crate::FLUSH_TIMEOUT;
-use crate::callers::{Callers, Mark};
+use crate::callers::Callers;
 
 /// Maximum number of names in a round.
 const NAMES_AT_ONCE: usize = 400;
@@ -67,16 +65,6 @@ const SHRINK_EVERY: Duration = Duration::from_secs(1);
 /// Pause between two rounds that find out whether a remote cluster works again.
 const PROBE_AFTER: Duration = Duration::from_secs(5);
 
-/// Shortest pause between two acknowledgements that only tell of new callers.
-const ANNOUNCE_EVERY: Duration = Duration::from_millis(100);
-
-/// Time for which the answers of further callers are awaited before the nodes are told.
-const GATHER_FOR: Duration = Duration::from_millis(10);
-
-/// The time after its acknowledgement in which a caller may still begin a call by its old list. gRPC for
-/// Java has taken 60 ms on a busy machine.
-const CALLERS_SETTLE_IN: Millis = Millis(250);
-
 pub(crate) struct Follower {
     cache: Arc<Cache>,
     client: Client,
@@ -84,15 +72,6 @@ pub(crate) struct Follower {
     callers: Arc<Callers>,
     acks: Mutex<JoinSet<Result<(), Error>>>,
     told: Mutex<Told>,
-}
-
-/// What the nodes were last told about the callers.
-#[derive(Default)]
-struct Told {
-    callers: Vec<CallerBody>,
-    /// The last revision that a drain has asked for, and the number of callers that lacked it.
-    asked: Revision,
-    lacking: usize,
 }
 
 /// What a watch says, in whole revisions.
@@ -121,7 +100,7 @@ impl Follower {
         let stopped = async {
             stop.cancelled().await;
             // The watch must still be there, so that the nodes wait for the return of these callers.
-            self.tell_if(|told, callers| told.callers != callers);
+            self.tell_news();
             let acks = take(&mut *self.acks.lock());
             if !self.callers.is_empty() {
                 drop(timeout(FLUSH_TIMEOUT, acks.join_all()).await);
@@ -150,10 +129,10 @@ impl Follower {
                 if std::mem::replace(&mut own_app, self.own_app()) != own_app {
                     self.cache.regrouped.notify_one();
                 }
-                self.tell_if(|told, callers| told.callers != callers);
+                self.tell_news();
             }
             self.want_all();
-            self.tell_if(|_, callers| !callers.is_empty());
+            self.tell_again();
         }
     }
 
@@ -170,27 +149,6 @@ impl Follower {
         {
             state.wants_datacenter = true;
             self.cache.wants.notify_one();
-        }
-    }
-
-    /// Tells the nodes at once of the first caller of an app, for whom they would wait without this agent.
-    async fn announce(&self) {
-        let mut arrivals = self.callers.arrivals.subscribe();
-        while arrivals.changed().await.is_ok() {
-            self.tell_if(|told, callers| !apps_of(callers).is_subset(&apps_of(&told.callers)));
-            sleep(ANNOUNCE_EVERY).await;
-        }
-    }
-
-    /// Tells the nodes when callers have got what a drain waits for.
-    async fn release(&self) {
-        let mut progress = self.callers.progress.subscribe();
-        while progress.changed().await.is_ok() {
-            sleep(GATHER_FOR).await;
-            progress.mark_unchanged();
-            if self.told.lock().lacking > 0 {
-                self.tell_if(|told, callers| lacking(callers, told.asked) < told.lacking);
-            }
         }
     }
 
@@ -251,9 +209,8 @@ impl Follower {
             keys.iter().fold(Call::get("/v1/spellings".into()), |it, key| it.query("app", key));
         let answer = client.send(call).await?;
         let SpellingList { mut names, began_after, datacenter } = answer.json()?;
-        if self.cache.datacenter.send_replace(Ok(datacenter.clone())).ok().as_ref()
-            != Some(&datacenter)
-        {
+        let before = self.cache.datacenter.send_replace(Ok(datacenter.clone()));
+        if before.ok().as_ref() != Some(&datacenter) {
             if let Some(name) = self.cache.remote.as_ref().filter(|name| **name != datacenter) {
                 tracing::warn!(
                     "the nodes of {name} call their datacentre {datacenter}; check their addresses"
@@ -446,7 +403,7 @@ impl Follower {
                     drop(state);
                     // The node of a new watch knows nothing of the callers.
                     if take(&mut is_new) {
-                        self.tell_if(|_, callers| !callers.is_empty());
+                        self.tell_again();
                     }
                 }
                 Update::AckRequested(revision) => {
@@ -458,63 +415,6 @@ impl Follower {
             }
         }
     }
-
-    /// Sends what is owed and due. The node asks again if that fails, and changes must not wait for it.
-    fn acknowledge(&self, state: &mut State) {
-        let Some(revision) = state.take_due() else { return };
-        self.told.lock().asked = revision;
-        self.tell(state, revision, self.callers_here(state));
-    }
-
-    fn callers_here(&self, state: &State) -> Vec<CallerBody> {
-        let is_current = |mark: &Mark| {
-            state.entries.get(&key_of(&mark.app)).is_some_and(|it| it.changes == mark.stamp.changes)
-        };
-        let mut callers = self.callers.report(self.cache.remote.as_deref(), is_current);
-        let is_absent = |it: &Entry| it.apps.is_empty() && it.verified > 0;
-        callers.retain(|it| !state.entries.get(&key_of(&it.follows)).is_some_and(is_absent));
-        callers
-    }
-
-    /// Acknowledges what the cache has without being asked, if there is news about the callers.
-    fn tell_if(&self, is_news: impl FnOnce(&Told, &[CallerBody]) -> bool) {
-        let state = self.cache.state.lock();
-        let callers = self.callers_here(&state);
-        let is_news = is_news(&self.told.lock(), &callers);
-        if let Some(revision) = is_news.then(|| state.known()).flatten() {
-            self.tell(&state, revision, callers);
-        }
-    }
-
-    fn tell(&self, state: &State, revision: Revision, mut callers: Vec<CallerBody>) {
-        let mut told = self.told.lock();
-        (told.lacking, told.callers) = (lacking(&callers, told.asked), callers.clone());
-        let settling = state.settling(&callers);
-        callers.sort_by_key(|it| (it.stalled, it.known(revision)));
-        // One caller holds the drains of its app. If not even that has room, the agent itself lacks its change.
-        let mut apps = BTreeSet::new();
-        let (mut callers, further): (Vec<_>, Vec<_>) =
-            callers.into_iter().partition(|it| apps.insert(it.follows.clone()));
-        let first_beyond = callers.get(VALUES_MAX).filter(|it| !it.stalled);
-        let revision = first_beyond.map_or(revision, |it| it.known(revision));
-        callers.extend(further);
-        callers.truncate(VALUES_MAX);
-        let (client, id) = (self.client.clone(), self.subscriber.clone());
-        let mut acks = self.acks.lock();
-        while acks.try_join_next().is_some() {}
-        acks.spawn(
-            async move { client.acknowledge_for_others(&id, revision, settling, callers).await },
-        );
-    }
-}
-
-fn apps_of(callers: &[CallerBody]) -> BTreeSet<&str> {
-    callers.iter().map(|it| it.follows.as_str()).collect()
-}
-
-/// Returns the number of callers for which a drain of this revision waits.
-fn lacking(callers: &[CallerBody], revision: Revision) -> usize {
-    callers.iter().filter(|it| !it.stalled && it.known(revision) < revision).count()
 }
 
 impl State {
@@ -592,39 +492,6 @@ impl State {
             }
             (app.as_of, app.confirmed) = (app.as_of.max(revision), Some(now));
         }
-    }
-
-    /// Returns the revision that all apps have; `None` if there are none.
-    fn known(&self) -> Option<Revision> {
-        let apps = self.entries.values().flat_map(|entry| entry.apps.values());
-        apps.map(|app| app.as_of).chain(self.loading).min()
-    }
-
-    /// Returns a revision that is owed and that all apps have.
-    fn take_due(&mut self) -> Option<Revision> {
-        let (oldest, newest) = self.owed?;
-        let due = self.known().map_or(newest, |known| known.min(newest));
-        if due < oldest {
-            return None;
-        }
-        self.owed = (due < newest).then_some((newest, newest));
-        Some(due)
-    }
-
-    /// Returns the apps that have callers, or for whose changes clients of Consul wait; of too many, those
-    /// that changed last.
-    fn settling(&self, callers: &[CallerBody]) -> BTreeMap<String, Millis> {
-        let (called, mut all) = (apps_of(callers), Vec::new());
-        for entry in self.entries.values() {
-            let polled =
-                entry.awaited_at.filter(|at| at.elapsed() < LEASE).map(|_| SETTLES_IN.into());
-            for app in entry.apps.keys() {
-                let time = polled.or(called.contains(app.as_str()).then_some(CALLERS_SETTLE_IN));
-                all.extend(time.map(|time| (entry.changed, app, time)));
-            }
-        }
-        all.sort_by_key(|(changed, ..)| Reverse(*changed));
-        all.into_iter().take(VALUES_MAX).map(|(_, app, time)| (app.to_string(), time)).collect()
     }
 }
 

@@ -405,12 +405,10 @@ impl Zone {
         }
         let datacenters = &self.agent.0.datacenters;
         let look = |place| search.app(datacenters, place, label);
-        let (place, View { listing, old_for, .. }) =
+        let View { listing, old_for, .. } =
             datacenters.choose(scope, |listing| self.app_in(listing, label), look)?.ok()?;
         let app = self.app_in(&listing, label);
-        // A zone of another datacentre is not near, whatever its name is.
-        let own_zone_first =
-            app.filter(|_| place == HOME).and_then(|it| listing.policy(it).own_zone_first);
+        let own_zone_first = app.and_then(|it| listing.policy(it).own_zone_first);
         let serving = || {
             let instances = app.into_iter().flat_map(|app| listing.apps[app].values());
             let serving = instances.filter(|it| it.state.is_in_service());

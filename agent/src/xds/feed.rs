@@ -157,7 +157,7 @@ impl Maker {
                 continue;
             }
             match chosen {
-                Some(Ok((place, view))) => {
+                Some(Ok(view)) => {
                     let mark = |(place, stamp): &(usize, Stamp)| Mark {
                         remote: datacenters[*place].cache.remote.clone(),
                         app: app.into(),
@@ -169,7 +169,7 @@ impl Maker {
                         Standing::Unconfirmed
                     };
                     let marks = seen.iter().map(mark).collect();
-                    self.make(app, place == HOME, view.listing, standing, marks);
+                    self.make(app, view.listing, standing, marks);
                 }
                 Some(Err(Unknown::Refused(_))) => self.withhold(),
                 Some(Err(Unknown::Unreachable(_))) | None => {}
@@ -200,22 +200,13 @@ impl Maker {
         self.offer(Some(Content::default()), Standing::Withheld, Basis::default());
     }
 
-    fn make(
-        &mut self,
-        app: &str,
-        is_at_home: bool,
-        listing: Arc<Listing>,
-        standing: Standing,
-        marks: Arc<[Mark]>,
-    ) {
+    fn make(&mut self, app: &str, listing: Arc<Listing>, standing: Standing, marks: Arc<[Mark]>) {
         let basis = Basis { marks, ..self.newest.lock().clone() };
         if self.made_of.as_ref().is_some_and(|it| Arc::ptr_eq(it, &listing)) {
             return self.offer(None, standing, basis);
         }
         let policy = app_in(&listing, app).map(|it| listing.policy(it)).unwrap_or_default();
-        // A zone of another datacentre is not near, whatever its name is.
-        let own_zone_first = policy.own_zone_first.filter(|_| is_at_home);
-        let mut content = Content { own_zone_first, ..Content::default() };
+        let mut content = Content { own_zone_first: policy.own_zone_first, ..Content::default() };
         let (mut left_out, mut is_warm, now_ms) = (Vec::new(), true, wall_ms());
         let instances = listing.apps.get(app).into_iter().flatten();
         for (id, listed) in instances.filter(|(_, it)| it.state.is_in_service()) {

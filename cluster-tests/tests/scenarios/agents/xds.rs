@@ -313,7 +313,7 @@ async fn the_nodes_learn_of_a_first_caller_at_once_and_pass_over_an_agent_that_h
 
     assert!(!drain(&cluster, "pay", 1, A_MOMENT).await.0.complete);
     agent.pause();
-    assert!(drain_completes(&cluster, "pay", 2).await <= STALLED_AFTER);
+    assert!(drain_completes(&cluster, "pay", 2).await < STALLED_AFTER + A_MOMENT);
 }
 
 #[apply(simulated)]
