@@ -49,7 +49,7 @@ func main() {
 	}
 	roster, data := os.Args[1], must(os.MkdirTemp("", "roster-xds-"))
 	defer os.RemoveAll(data)
-	dev, node := start(`http://(\S+)(?s:.*)Stop with`, roster, "dev", "--api-port=0", "--no-agent", "--log=warn", "--data-dir="+data+"/nodes")
+	dev, node := start(`http://([\d.:]+)(?s:.*)Stop with`, roster, "dev", "--api-port=0", "--no-agent", "--log=warn", "--data-dir="+data+"/nodes")
 	defer stop(dev)
 	register := func(app string, id, port, weight int) {
 		url := fmt.Sprintf("http://%s/v1/apps/%s/instances/%d", node, app, id)
