@@ -1,5 +1,5 @@
 //! A host whose callers use xDS and DNS, and in some runs a second cluster, far away, to which its agent
-//! fails over (S20, S23, L9). The agent is restarted and killed, and the far cluster is cut off at times.
+//! fails over (S20, S23, L9). The agent is restarted, killed, and cut off from either cluster.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -42,6 +42,18 @@ const STAYING: u16 = 1;
 /// The time after a fault in which the agent may not have found a node yet. A drain may then pass it over.
 const FINDS_NODE_WITHIN: Duration = Duration::from_secs(20);
 
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Fault {
+    CutFromFar,
+    CutFromHome,
+    Restart,
+    Kill,
+}
+
+impl Fault {
+    const ALL: [Self; 4] = [Self::CutFromFar, Self::CutFromHome, Self::Restart, Self::Kill];
+}
+
 pub struct Edge {
     nodes: Vec<u64>,
     token: Option<String>,
@@ -52,7 +64,7 @@ pub struct Edge {
     resolved: RefCell<BTreeSet<Host>>,
     /// The ports of the far servers that have stopped after a complete drain.
     stopped: RefCell<BTreeSet<u16>>,
-    /// The times at which the agent has stopped or started again.
+    /// The times at which the agent has lost touch with home, or could find it again.
     away: RefCell<Vec<Duration>>,
     /// The end of the last time without a route to the far cluster.
     cut_off_until: Cell<Option<Duration>>,
@@ -130,6 +142,10 @@ impl Fuzzer {
             .await;
         }
     }
+}
+
+fn is_home_route(from: Host, to: Host) -> bool {
+    (from == HOST) != (to == HOST) && !is_far_route(from, to)
 }
 
 fn is_far_route(from: Host, to: Host) -> bool {
@@ -251,16 +267,17 @@ impl Edge {
 
     async fn suffer(self: Rc<Self>) {
         let mut agent = self.spawn("agent of the edge", Self::run_agent);
-        // Without restarts, every drain at home is checked.
-        let kinds = any([["cut"; 3], ["cut", "restart", "kill"]]);
+        // With only the first kind, every drain at home is checked.
+        let kinds = &Fault::ALL[..any([1, 2, Fault::ALL.len()])];
         loop {
             sleep(any_ms(0..=8_000)).await;
             if !self.has_faults.get() {
                 return;
             }
-            let (what, span) = (any(kinds), any_ms(0..=any([1_000, 8_000])));
-            log(format!("edge: {what}, {span:?}"));
-            if what == "cut" {
+            let fault = kinds[fastrand::usize(..kinds.len())];
+            let span = any_ms(0..=any([1_000, 12_000]));
+            log(format!("edge: {fault:?}, {span:?}"));
+            if fault == Fault::CutFromFar {
                 if fastrand::u8(..3) == 0 {
                     self.cut_off_until.set(Some(now() + span));
                     let _cut = impair(Impairment::Cut, is_far_route);
@@ -269,17 +286,25 @@ impl Edge {
                 continue;
             }
             self.away.borrow_mut().push(now());
-            if what == "kill" {
-                agent.kill();
+            if fault == Fault::CutFromHome {
+                let _cut = impair(Impairment::Cut, is_home_route);
+                sleep(span).await;
             } else {
-                self.restarts.set(true);
+                self.end(agent, fault).await;
+                sleep(span + TICK).await;
+                agent = self.spawn("agent of the edge", Self::run_agent);
             }
-            while what == "restart" && agent.exit_code().is_none() {
-                sleep(TICK).await;
-            }
-            sleep(span + TICK).await;
             self.away.borrow_mut().push(now());
-            agent = self.spawn("agent of the edge", Self::run_agent);
+        }
+    }
+
+    async fn end(&self, agent: Process, fault: Fault) {
+        if fault == Fault::Kill {
+            return agent.kill();
+        }
+        self.restarts.set(true);
+        while agent.exit_code().is_none() {
+            sleep(TICK).await;
         }
     }
 
