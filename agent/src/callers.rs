@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::mem::take;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use roster_client::{Revision, new_subscriber_id_on};
@@ -17,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use crate::boot_id;
+use crate::store::{CALLERS, Store};
 
 /// Maximum number of lists that all callers follow together.
 pub(crate) const LISTS_MAX: usize = 10_000;
@@ -68,6 +69,8 @@ pub(crate) struct Callers {
     /// would otherwise wait as long as for a caller that does not return.
     pub subscriber: String,
     host: String,
+    /// The [`Store::identity`].
+    folder: String,
     /// By their ids.
     all: Mutex<BTreeMap<String, Caller>>,
     /// Notified when there is something new to keep.
@@ -86,6 +89,10 @@ struct Caller {
     owes_since: Option<Instant>,
     /// Set while it is away.
     expected_until: Option<Instant>,
+    /// True if only the data folder tells of it.
+    is_inherited: bool,
+    /// The id by which it has come back. It gives that again until it has accepted a list under the new one.
+    former: Option<String>,
 }
 
 #[derive(Default)]
@@ -99,7 +106,7 @@ struct List {
 /// What the data folder has of the callers.
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct KeptCallers {
-    boot: String,
+    folder: String,
     subscriber: String,
     callers: Vec<KeptCaller>,
 }
@@ -107,23 +114,30 @@ pub(crate) struct KeptCallers {
 #[derive(Serialize, Deserialize)]
 struct KeptCaller {
     id: String,
+    former: Option<String>,
     who: Who,
     lists: BTreeMap<String, Arc<[Mark]>>,
+    /// How long agents still have to run before they give it up.
+    expected_for: Duration,
 }
 
 impl Callers {
-    pub fn new(host: &str, kept: KeptCallers) -> Self {
-        let expected_until = Some(Instant::now() + CALLERS_RETURN_WITHIN);
-        let caller = |KeptCaller { id, who, lists }| {
+    /// Takes over the callers of the agent before. A copy of its folder does not count: that agent may still
+    /// run, and two subscribers of one name would answer for each other.
+    pub fn new(host: &str, store: &Store) -> Self {
+        let (kept, folder) = (store.recall::<KeptCallers>(&CALLERS), store.identity());
+        let caller = |KeptCaller { id, former, who, lists, expected_for }| {
             let list = |(name, marks)| (name, List::of_unknown_age(marks));
             let lists = lists.into_iter().map(list).collect();
-            (id, Caller { who, lists, owes_since: None, expected_until })
+            let expected_until = Some(Instant::now() + expected_for.min(CALLERS_RETURN_WITHIN));
+            (id, Caller { lists, expected_until, is_inherited: true, former, ..Caller::new(who) })
         };
-        let alive = kept.callers.into_iter().filter(|_| kept.boot == boot_id());
+        let alive = kept.callers.into_iter().filter(|_| kept.folder == folder);
         let all = BTreeMap::from_iter(alive.map(caller));
         Self {
             subscriber: if all.is_empty() { new_subscriber_id_on(host) } else { kept.subscriber },
             host: host.into(),
+            folder,
             all: all.into(),
             changed: Arc::default(),
             arrivals: watch::Sender::new(()),
@@ -134,10 +148,24 @@ impl Callers {
     pub fn to_keep(&self) -> KeptCallers {
         let kept = |(id, caller): (&String, &Caller)| {
             let lists = caller.lists.iter().map(|(name, list)| (name.clone(), list.marks().into()));
-            KeptCaller { id: id.clone(), who: caller.who.clone(), lists: lists.collect() }
+            let until = caller.expected_until.filter(|_| caller.is_inherited);
+            KeptCaller {
+                id: id.clone(),
+                former: caller.former.clone(),
+                who: caller.who.clone(),
+                lists: lists.collect(),
+                expected_for: until.map_or(CALLERS_RETURN_WITHIN, |at| at - Instant::now()),
+            }
         };
         let callers = self.all().iter().filter(|(_, it)| !it.lists.is_empty()).map(kept).collect();
-        KeptCallers { boot: boot_id().into(), subscriber: self.subscriber.clone(), callers }
+        KeptCallers { folder: self.folder.clone(), subscriber: self.subscriber.clone(), callers }
+    }
+
+    /// Has the data folder brought up to date while the time of an inherited caller runs.
+    pub fn count_down(&self) {
+        if self.all().values().any(|caller| caller.is_inherited) {
+            self.changed.notify_one();
+        }
     }
 
     /// Returns whether no caller has a list.
@@ -164,7 +192,7 @@ impl Callers {
         is_current: impl Fn(&Mark) -> bool,
     ) -> Vec<CallerBody> {
         let (mut report, is_here) = (Vec::new(), |mark: &&Mark| mark.remote.as_deref() == remote);
-        for (id, Caller { who, lists, owes_since, expected_until }) in self.all().iter() {
+        for (id, Caller { who, lists, owes_since, expected_until, .. }) in self.all().iter() {
             for list in lists.values() {
                 let Some(follows) = list.marks().iter().find(is_here).map(|it| it.app.clone())
                 else {
@@ -195,15 +223,20 @@ impl Callers {
     /// Adds a caller that has connected. Others may have the same `name`.
     pub fn enter(self: &Arc<Self>, name: &str, who: Who) -> Presence {
         let id = new_subscriber_id_on(&format!("{:.24}-{name:.24}", self.host));
-        let caller = Caller { who, lists: BTreeMap::new(), owes_since: None, expected_until: None };
-        self.all().insert(id.clone(), caller);
+        self.all().insert(id.clone(), Caller::new(who));
         Presence { callers: self.clone(), id }
     }
 }
 
 impl Caller {
+    fn new(who: Who) -> Self {
+        let (lists, owes_since, expected_until, is_inherited, former) = Default::default();
+        Self { who, lists, owes_since, expected_until, is_inherited, former }
+    }
+
     fn away<'a>(all: &'a mut BTreeMap<String, Self>, id: Option<&str>) -> Option<&'a mut Self> {
-        all.get_mut(id?).filter(|it| it.expected_until.is_some())
+        let (id, mut away) = (id?, all.iter_mut().filter(|(_, it)| it.expected_until.is_some()));
+        away.find(|(own, it)| *own == id || it.former.as_deref() == Some(id)).map(|(_, it)| it)
     }
 }
 
@@ -222,14 +255,21 @@ impl List {
         })
     }
 
-    /// Returns a mark for each datacentre whose instances the caller uses, or is about to use.
-    fn marks(&self) -> Vec<Mark> {
-        let mut all =
-            [&*self.acknowledged.marks, &self.sent.marks, &self.newest.lock().marks].concat();
-        all.sort_by(|a, b| a.remote.cmp(&b.remote));
-        all.dedup_by(|a, b| a.remote == b.remote);
-        all
+    /// Returns a mark for each datacentre whose instances the caller may use.
+    fn had(&self) -> Vec<Mark> {
+        one_for_each_datacenter([&*self.acknowledged.marks, &self.sent.marks].concat())
     }
+
+    /// Returns the same, also for those that it is about to use.
+    fn marks(&self) -> Vec<Mark> {
+        one_for_each_datacenter([&*self.had(), &self.newest.lock().marks].concat())
+    }
+}
+
+fn one_for_each_datacenter(mut marks: Vec<Mark>) -> Vec<Mark> {
+    marks.sort_by(|a, b| a.remote.cmp(&b.remote));
+    marks.dedup_by(|a, b| a.remote == b.remote);
+    marks
 }
 
 /// A caller's place among the [`Callers`]. When it is dropped, the caller is expected back for a lease.
@@ -253,9 +293,13 @@ impl Presence {
         }
         // It may have taken a list whose answer was lost.
         let unknown = |mark| Mark { stamp: Stamp::default(), ..mark };
-        let marks = before.iter().flat_map(List::marks).map(unknown).collect();
-        let list = List { newest, ..List::of_unknown_age(marks) };
-        all.entry(self.id.clone()).and_modify(|it| drop(it.lists.insert(name.into(), list)));
+        let marks = before.iter().flat_map(List::had).map(unknown).collect();
+        all.entry(self.id.clone()).and_modify(|caller| {
+            caller.lists.insert(name.into(), List { newest, ..List::of_unknown_age(marks) });
+            if before.is_some() {
+                caller.former = former.map(Into::into);
+            }
+        });
         self.callers.changed.notify_one();
         true
     }
@@ -263,6 +307,13 @@ impl Presence {
     /// Notes that it follows all that it still wants of its `former` id.
     pub fn is_back(&self, former: Option<&str>) {
         Caller::away(&mut self.callers.all(), former).map(|it| take(&mut it.lists));
+    }
+
+    /// Returns whether its list of a name is known to be that of home.
+    pub fn is_at_home(&self, name: &str) -> bool {
+        let all = self.callers.all.lock();
+        let had = all.get(&self.id).and_then(|it| it.lists.get(name)).map(List::had);
+        matches!(had.as_deref(), Some([Mark { remote: None, .. }]))
     }
 
     pub fn unfollow(&self, name: &str) {
@@ -291,6 +342,9 @@ impl Presence {
             caller.owes_since = None;
             let Some(list) = caller.lists.get_mut(name) else { return };
             if refusal.is_none() {
+                if list.acknowledged.marks.len() != list.sent.marks.len() {
+                    self.callers.changed.notify_one();
+                }
                 list.acknowledged = list.sent.clone();
             }
             list.refusal = refusal;

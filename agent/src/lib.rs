@@ -195,7 +195,7 @@ impl Agent {
         let remotes = settings.remotes.iter().map(|it| (Some(it.name.as_str()), &it.client));
         let datacenters =
             Datacenters([(None, &client)].into_iter().chain(remotes).map(datacenter).collect());
-        let callers = Arc::new(Callers::new(&settings.name, store.recall(&CALLERS)));
+        let callers = Arc::new(Callers::new(&settings.name, &store));
         let agent = Self(Arc::new(Shared {
             client,
             settings,

@@ -4,7 +4,7 @@
 use std::borrow::Cow;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use tokio::sync::{Mutex, Notify};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use crate::{AgentError, Service};
+use crate::{AgentError, Service, boot_id};
 
 const SERVICES: &str = "services.json";
 
@@ -61,6 +61,8 @@ pub(crate) struct Store(Option<Folder>);
 
 struct Folder {
     path: PathBuf,
+    /// The numbers of its device and its inode.
+    numbers: [u64; 2],
     /// The lock against other agents, until this one has stopped. The mutex keeps writes in order.
     lock: Arc<Mutex<Option<Lock>>>,
 }
@@ -84,7 +86,15 @@ impl Store {
             fs::TryLockError::WouldBlock => AgentError::InUse { path: path.into() },
             fs::TryLockError::Error(e) => AgentError::io("lock", path, e),
         })?;
-        Ok(Self(Some(Folder { path: path.into(), lock: Arc::new(Some(Lock(lock)).into()) })))
+        let about = lock.metadata().map_err(|e| AgentError::io("open", path, e))?;
+        let (numbers, lock) = ([about.dev(), about.ino()], Arc::new(Some(Lock(lock)).into()));
+        Ok(Self(Some(Folder { path: path.into(), numbers, lock })))
+    }
+
+    /// Returns a text that differs after a reboot, and for a copy of the folder.
+    pub fn identity(&self) -> String {
+        let [device, inode] = self.0.as_ref().map_or([0; 2], |folder| folder.numbers);
+        format!("{} {device:016x} {inode:016x}", boot_id())
     }
 
     /// Leaves the folder to the next agent.

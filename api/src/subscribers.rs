@@ -330,9 +330,12 @@ impl Subscribers {
         readable: Readable,
     ) -> Subscription {
         let progress = Arc::<Progress>::default();
-        let entry = Entry::new(subscriber, protocol, readable, progress.clone());
+        let mut entry = Entry::new(subscriber, protocol, readable, progress.clone());
         let mut table = self.table();
         let identity = entry.subscriber.identity();
+        // Only an acknowledgement replaces its callers, and it may end before it sends one.
+        let earlier = table.numbers_of(&identity).next();
+        entry.callers = earlier.and_then(|number| table.entries[&number].callers.clone());
         let is_replaced = |number: &u64| {
             let earlier = &table.entries[number];
             earlier.absence.is_some() && entry.subscriber.follows_all_of(&earlier.subscriber)

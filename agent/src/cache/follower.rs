@@ -129,6 +129,7 @@ impl Follower {
                 if std::mem::replace(&mut own_app, self.own_app()) != own_app {
                     self.cache.regrouped.notify_one();
                 }
+                self.callers.count_down();
                 self.tell_news();
             }
             self.want_all();
@@ -552,7 +553,14 @@ impl App {
     /// Applies an event, which is a change or else a part of an initial state.
     fn apply(&mut self, event: &Event, is_change: bool) {
         if event.kind == "app" {
-            self.policy = event.value_as::<AppView>().map(Policy::from).unwrap_or_default();
+            match event.value_as::<AppView>() {
+                Some(app) => self.policy = app.into(),
+                None if event.action == Action::Delete => self.policy = Policy::default(),
+                None => tracing::warn!(
+                    app = event.app,
+                    "the app's new policy cannot be read and has no effect here; upgrade this agent"
+                ),
+            }
             return;
         }
         let before = self.instances.remove(event.id.as_str());

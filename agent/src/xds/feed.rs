@@ -61,6 +61,8 @@ pub(super) enum Standing {
     /// It is from the data folder or a node without a leader, so a client may have a newer one from an earlier
     /// agent.
     Unconfirmed,
+    /// The same for the list of a remote datacentre, while it is confirmed that home has no instance.
+    LeavesHome,
     /// It is empty because the app is not shown. A client that has a list keeps that.
     Withheld,
 }
@@ -128,15 +130,14 @@ impl Maker {
         let datacenters = &agent.0.datacenters;
         loop {
             let ((app, scope), mut seen, mut lacks) = (self.parse(name), Vec::new(), None);
-            let (key, mut was_confirmed) = (key_of(app), None);
+            let (key, mut first_was_confirmed) = (key_of(app), None);
             let look = |place: usize| {
                 let known =
                     datacenters[place].at_once(&key).or_else(|| fetched.get(&place).cloned());
                 lacks = known.is_none().then_some(place);
                 if let Some(Ok(View { stamp, was_confirmed: was, .. })) = &known {
                     seen.push((place, *stamp));
-                    // The first datacentre decides. A caller must not keep an instance that has left there.
-                    was_confirmed.get_or_insert(*was);
+                    first_was_confirmed.get_or_insert(*was);
                 }
                 known
             };
@@ -163,10 +164,10 @@ impl Maker {
                         app: app.into(),
                         stamp: *stamp,
                     };
-                    let standing = if was_confirmed == Some(true) {
-                        Standing::Confirmed
-                    } else {
-                        Standing::Unconfirmed
+                    let standing = match (view.was_confirmed, first_was_confirmed) {
+                        (true, _) => Standing::Confirmed,
+                        (false, Some(true)) => Standing::LeavesHome,
+                        (false, _) => Standing::Unconfirmed,
                     };
                     let marks = seen.iter().map(mark).collect();
                     self.make(app, view.listing, standing, marks);

@@ -271,11 +271,13 @@ struct Sent {
 
 impl Subscription {
     /// Returns the offer that the client should get now.
-    fn due(&mut self) -> Option<Offer> {
+    fn due(&mut self, is_at_home: impl FnOnce() -> bool) -> Option<Offer> {
         let offer = self.offers.borrow_and_update().clone()?;
+        let has_no_newer = self.sent.is_some() || !self.came_with_one;
         let is_better = match offer.standing {
             Standing::Confirmed => true,
-            Standing::Unconfirmed => self.sent.is_some() || !self.came_with_one,
+            Standing::Unconfirmed => has_no_newer,
+            Standing::LeavesHome => has_no_newer || is_at_home(),
             Standing::Withheld => self.sent.is_none() && !self.came_with_one,
         };
         (is_better && self.sent != Some(offer.list.version)).then_some(offer)
@@ -425,7 +427,9 @@ impl Stream<'_> {
     /// Returns the due assignment whose last one is longest ago, unless one is unanswered.
     fn next_assignment(&mut self) -> Option<[Bytes; 2]> {
         let all = self.assignments.as_mut().filter(|_| self.unanswered.is_none())?;
-        let due = all.iter_mut().filter_map(|(name, it)| Some((it.due()?, name, it)));
+        let due = all
+            .iter_mut()
+            .filter_map(|(name, it)| Some((it.due(|| self.presence.is_at_home(name))?, name, it)));
         let (offer, name, subscription) = due.min_by_key(|(.., it)| it.sent_as)?;
         (subscription.sent, subscription.sent_as) = (Some(offer.list.version), self.answers + 1);
         self.presence.gets(name, offer.basis);

@@ -12,7 +12,7 @@ use roster_wire::subscriber::{CallerBody, LEASE};
 use tokio::time::sleep;
 
 use super::Follower;
-use crate::cache::{Entry, State, key_of};
+use crate::cache::{State, key_of};
 use crate::callers::Mark;
 
 /// Shortest pause between two acknowledgements that only tell of new callers.
@@ -68,8 +68,10 @@ impl Follower {
             state.entries.get(&key_of(&mark.app)).is_some_and(|it| it.changes == mark.stamp.changes)
         };
         let mut callers = self.callers.report(self.cache.remote.as_deref(), is_current);
-        let is_absent = |it: &Entry| it.apps.is_empty() && it.verified > 0;
-        callers.retain(|it| !state.entries.get(&key_of(&it.follows)).is_some_and(is_absent));
+        callers.retain(|CallerBody { follows, .. }| {
+            let entry = state.entries.get(&key_of(follows));
+            entry.is_none_or(|it| it.verified == 0 || it.apps.contains_key(follows.as_str()))
+        });
         callers
     }
 

@@ -196,6 +196,34 @@ async fn a_caller_that_returns_leaves_home_even_for_a_list_from_the_data_folder(
 }
 
 #[apply(simulated)]
+async fn a_caller_that_returns_while_it_uses_a_remote_cluster_gets_only_what_that_confirms() {
+    let (all, _) = three_datacenters().await;
+    put(&all[0], "apps/pay", json!({"failover": true})).await;
+    set_health(&all[0], 1, "unhealthy").await;
+    register(&all[1], "pay", SECOND + 1, json!({})).await;
+    let host = agent_of(&all, lasting(2));
+    let mut caller = Caller::of(host.serve_xds(), "pay").await;
+    assert_eq!(caller.takes().await, [SECOND, SECOND + 1]);
+    sleep(A_MOMENT).await;
+    host.agent.stop_for_restart().await;
+
+    // The data folder may have an instance that the caller has dropped.
+    let cuts = [SECOND, THIRD].map(|node| between_agent_and(node, Impairment::Cut));
+    let host = agent_of(&all, lasting(2));
+    let mut caller = caller.returned(host.serve_xds()).await;
+    caller.gets_nothing_for(2 * LEASE).await;
+    host.agent.stop_for_restart().await;
+    drop(cuts);
+
+    all[0].pause(1);
+    let host = agent_of(&all, lasting(2));
+    let mut caller = caller.returned(host.serve_xds()).await;
+    assert_eq!(caller.takes().await, [SECOND, SECOND + 1]);
+    let ((drained, _), list) = tokio::join!(drain(&all[1], "pay", SECOND, LEASE), caller.takes());
+    assert!(drained.complete && list == [SECOND + 1], "{drained:?} {list:?}");
+}
+
+#[apply(simulated)]
 async fn a_remote_cluster_that_is_down_delays_no_answer_about_home_and_a_failover_only_once() {
     let ([home, second, _third], host) = three_datacenters().await;
     second.pause(SECOND.into());

@@ -1,5 +1,6 @@
 //! xDS at an agent: its lists, its part in drains (invariant S20), and bad input.
 
+use std::fs;
 use std::net::SocketAddr;
 use std::ops::{Deref, DerefMut};
 use std::time::Duration;
@@ -13,7 +14,7 @@ use prost::Message;
 use roster_agent::xds::Server;
 use roster_agent::xds::messages::{self, ASSIGNMENT, CLUSTER, LISTENER};
 use roster_agent::{Agent, Settings};
-use roster_client::DrainView;
+use roster_client::{DrainView, WatchRequest};
 use roster_wire::subscriber::{CALLERS_RETURN_WITHIN, LEASE, STALLED_AFTER, SubscriberList};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -270,6 +271,72 @@ async fn after_a_restart_of_the_agent_drains_wait_until_its_callers_are_back() {
 }
 
 #[apply(simulated)]
+async fn a_caller_is_known_again_although_an_agent_in_between_had_no_list_for_it() {
+    let cluster = cluster().await;
+    let (host, _, caller) = host_and_caller(&cluster, lasting(1)).await;
+    host.agent.stop_for_restart().await;
+    let lonely = Host::with("127.0.0.1:9", None, lasting(1), Vec::new());
+    let mut caller = caller.returned(lonely.serve_xds()).await;
+    caller.gets_nothing_for(A_MOMENT).await;
+    lonely.agent.stop_for_restart().await;
+    let host = Host::with(&cluster.endpoints(1), None, lasting(1), Vec::new());
+    let mut caller = caller.returned(host.serve_xds()).await;
+    caller.takes().await;
+    let (took, _) = tokio::join!(drain_completes(&cluster, "pay", 1), caller.takes());
+    assert!(took < A_MOMENT, "{took:?}");
+}
+
+#[apply(simulated)]
+async fn an_agent_that_restarts_again_and_again_gives_up_a_dead_caller() {
+    let cluster = cluster().await;
+    let (mut host, ..) = host_and_caller(&cluster, lasting(1)).await;
+    let restarts = async {
+        for _ in 0..4 {
+            host.agent.stop_for_restart().await;
+            host = Host::with(&cluster.endpoints(1), None, lasting(1), Vec::new());
+            sleep(CALLERS_RETURN_WITHIN * 2 / 5).await;
+        }
+    };
+    let (took, ()) = tokio::join!(drain_completes(&cluster, "pay", 1), restarts);
+    assert!((CALLERS_RETURN_WITHIN..CALLERS_RETURN_WITHIN + LEASE).contains(&took), "{took:?}");
+}
+
+#[apply(simulated)]
+async fn callers_are_still_awaited_if_the_next_agent_ends_before_it_has_told_of_them() {
+    let cluster = cluster().await;
+    let (host, _, _caller) = host_and_caller(&cluster, settings(1)).await;
+    host.agent.stop_for_restart().await;
+    sleep(A_MOMENT).await;
+    let listed: SubscriberList =
+        cluster.client().at(2).get("/v1/apps/pay/subscribers").await.expect("a list").parse();
+    let (apps, subscriber) = (vec!["pay".into()], listed.subscribers[0].id.clone());
+    let next = roster_client::Client::new(&cluster.endpoints(1)).expect("a client");
+    let request = WatchRequest { apps, subscriber, ..WatchRequest::default() };
+    next.watch(request).next().await.expect("an event");
+    assert!(drain_completes(&cluster, "pay", 1).await > CALLERS_RETURN_WITHIN - A_MOMENT);
+}
+
+#[apply(simulated)]
+async fn a_twin_with_a_copy_of_the_data_folder_does_not_answer_for_the_callers_of_the_first() {
+    let cluster = cluster().await;
+    let (_host, _, _slow) = host_and_caller(&cluster, lasting(1)).await;
+    let [original, copy] = [1, 2].map(|number| lasting(number).data_dir.expect("a folder"));
+    fs::create_dir(&copy).expect("it is new");
+    for file in ["callers.msgpack", "cache.msgpack"] {
+        fs::copy(original.join(file), copy.join(file)).expect(file);
+    }
+    let (_twin, _, mut quick) =
+        host_and_caller(&cluster, Settings { data_dir: Some(copy), ..settings(1) }).await;
+    sleep(CALLERS_RETURN_WITHIN).await;
+    let answer = async {
+        sleep(A_MOMENT).await;
+        quick.takes().await
+    };
+    let ((held, _), _) = tokio::join!(drain(&cluster, "pay", 1, LEASE), answer);
+    assert!(!held.complete, "{held:?}");
+}
+
+#[apply(simulated)]
 async fn without_its_agent_a_caller_is_awaited_for_30_seconds_and_only_for_its_app() {
     let cluster = cluster().await;
     let (host, _, _caller) = host_and_caller(&cluster, settings(1)).await;
@@ -321,8 +388,12 @@ async fn streams_that_lag_on_other_names_hold_no_drain_however_many_they_are() {
     let cluster = cluster().await;
     let (_host, port, mut honest) = host_and_caller(&cluster, settings(1)).await;
     let (connection, mut silent) = (Connection::to(port).await.expect("a connection"), Vec::new());
-    for number in 0..2 {
-        let names = Vec::from_iter((0..600).map(|it| format!("{number}-{it}")));
+    register(&cluster, "aaaaaaaaaaaa", 1, json!({})).await;
+    for number in 0..4 {
+        // They are other spellings of that app, or like no app at all.
+        let letters = if number < 2 { ["a", "A"] } else { ["b", "c"] };
+        let name = |bits| format!("{bits:012b}").replace('0', letters[0]).replace('1', letters[1]);
+        let names = Vec::from_iter((1..=600).map(|it| name(number * 600 + it)));
         silent.push(connection.stream().await.expect("a stream"));
         silent[number].ask(ASSIGNMENT, &Vec::from_iter(names.iter().map(String::as_str)));
     }
