@@ -21,7 +21,7 @@ x-environment: &environment
   ROSTER_PEER_LISTEN: 0.0.0.0:7500
   # Anybody who reaches the ports can read and change everything. Here, only the containers of this network and the users of
   # this machine can, because the ports below are published on 127.0.0.1. Before you publish them on other addresses, secure
-  # the nodes: docs/security.md describes ROSTER_CERTS, which takes the place of this setting.
+  # the nodes: docs/operating/security.md describes ROSTER_CERTS, which takes the place of this setting.
   ROSTER_ALLOW_UNAUTHENTICATED: "true"
   # Refuse all other names but localhost, so that a web page cannot reach the published ports under a name of its own.
   ROSTER_HOST_NAMES: roster,roster-1,roster-2,roster-3

@@ -1,5 +1,5 @@
 # Alert rules for Prometheus. `critical` alerts need a reaction at once, `warning` alerts within a day.
-# docs/metrics.md explains the metrics, deploy/alerts.test.yml tests the rules. All nodes of a cluster must have the same
+# docs/operating/metrics.md explains the metrics, deploy/alerts.test.yml tests the rules. All nodes of a cluster must have the same
 # `cluster` and `job` labels.
 
 groups:

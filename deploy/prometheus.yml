@@ -30,7 +30,7 @@ scrape_configs:
       - { target_label: cluster, replacement: roster }
 
   # The instances that are registered in Roster and name the path of their metrics in their metadata, as metrics_path.
-  # docs/discovery/prometheus.md lists the labels.
+  # docs/guides/discovery/prometheus.md lists the labels.
   - job_name: roster-apps
     http_sd_configs:
       # `roster` is a host name with the addresses of all nodes, so that Prometheus asks another node if one is dead.

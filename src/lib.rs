@@ -23,7 +23,7 @@ use roster_server::runtime::{RuntimeHandles, Threads};
 use roster_storage::volume::FileSystem;
 
 /// The global allocator. A node allocates and frees many small records, which takes half as much
-/// CPU time with mimalloc as with glibc's allocator (docs/performance.md).
+/// CPU time with mimalloc as with glibc's allocator (docs/reference/performance.md).
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

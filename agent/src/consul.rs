@@ -1,5 +1,5 @@
 //! Consul's agent API, for programs on this host: registrations, checks and maintenance are the
-//! agent's own, and reads come from its cache or the nodes. docs/from-consul.md lists the differences.
+//! agent's own, and reads come from its cache or the nodes. docs/guides/from-consul.md lists the differences.
 //!
 //! Whoever reaches a port on a loopback address acts with the agent's token. So such a port refuses what a
 //! browser sends for another site. At any other address, callers are `guests`, and bring their own tokens. No
@@ -169,7 +169,7 @@ async fn not_served(method: Method, uri: Uri) -> Refusal {
         _ => "does not serve this",
     };
     let text = format!(
-        "{method} {}: this is Roster's agent, not Consul, and it {instead}. See docs/from-consul.md\n",
+        "{method} {}: this is Roster's agent, not Consul, and it {instead}. See docs/guides/from-consul.md\n",
         uri.path()
     );
     (StatusCode::INTERNAL_SERVER_ERROR, text)

@@ -1,5 +1,5 @@
 //! DNS on UDP and TCP: A, AAAA and SRV for `APP.service.ZONE`, from the agent's cache.
-//! No query is ever forwarded. docs/dns.md says what real resolvers need, and why.
+//! No query is ever forwarded. docs/guides/dns.md says what real resolvers need, and why.
 
 mod addresses;
 mod names;

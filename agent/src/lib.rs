@@ -14,7 +14,7 @@
 //!                 dns  consul  xds -> callers   what they have acknowledged, which drains wait for
 //! ```
 //!
-//! docs/agent.md is the manual.
+//! docs/guides/agent.md is the manual.
 
 mod cache;
 mod callers;

@@ -1,5 +1,5 @@
 //! xDS, the registry client that gRPC and Envoy have built in: the aggregated stream, with listeners,
-//! clusters and their assignments. docs/xds.md is the manual, and says what real clients need.
+//! clusters and their assignments. docs/guides/xds.md is the manual, and says what real clients need.
 //!
 //! A `feed` turns what the caches have of one name into lists, and a `stream` passes them on to one client.
 

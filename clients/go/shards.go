@@ -49,7 +49,7 @@ func (c *Client) Work(ctx context.Context, set string, worker Instance, work fun
 	return errors.Join(registration.Err(), registration.Close(context.WithoutCancel(ctx)))
 }
 
-// A shardWorker follows the protocol in docs/shards.md.
+// A shardWorker follows the protocol in docs/guides/shards.md.
 type shardWorker struct {
 	client *Client
 	path   string

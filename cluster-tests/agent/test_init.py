@@ -1,4 +1,4 @@
-"""`roster run` as the parent of a program: signals, start scripts and orphans. docs/run.md compares it with tini."""
+"""`roster run` as the parent of a program: signals, start scripts and orphans. docs/guides/run.md compares it with tini."""
 
 from __future__ import annotations
 

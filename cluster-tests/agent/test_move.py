@@ -1,4 +1,4 @@
-"""Hosts move from Consul to Roster by the commands in docs/from-consul.md, and containers reach an agent."""
+"""Hosts move from Consul to Roster by the commands in docs/guides/from-consul.md, and containers reach an agent."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from machines import Machine, connect
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="namespaces need root")
 
-MANUAL = Path(__file__).parents[2] / "docs" / "from-consul.md"
+MANUAL = Path(__file__).parents[2] / "docs/guides/from-consul.md"
 SPRING = 'exec java -XX:TieredStopAtLevel=1 -jar "$SPRING_JAR" --spring.application.name=shop'
 
 WEB_IN_JSON = json.dumps({"service": {

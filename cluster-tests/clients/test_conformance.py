@@ -1,4 +1,4 @@
-"""The scenarios that the clients of all languages must pass. docs/client-rules.md has the rule of each."""
+"""The scenarios that the clients of all languages must pass. docs/reference/client-rules.md has the rule of each."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
 """Sends the same generated calls to Consul and to Roster, and fails if their answers differ. The arguments are the address of
-a new node, and a seed. `expected_to_differ` and `comparable` hold the differences that docs/discovery/consul.md lists.
+a new node, and a seed. `expected_to_differ` and `comparable` hold the differences that docs/guides/discovery/consul.md lists.
 """
 
 import contextlib

@@ -1,7 +1,7 @@
 """Sends the same generated registrations, reports and restarts to an agent of Consul and to one of Roster, and compares their
 answers field by field. The arguments are the address of a new node with the datacentre `east`, and a seed.
 
-It fails on a difference that docs/from-consul.md does not list, and on a line there that it has not seen.
+It fails on a difference that docs/guides/from-consul.md does not list, and on a line there that it has not seen.
 """
 
 import contextlib
@@ -19,7 +19,7 @@ from pathlib import Path
 from cluster import end_with_parent, free_ports, wait_until
 from compare import PATIENCE, http, is_ready
 
-MANUAL = Path(__file__).parents[2] / "docs" / "from-consul.md"
+MANUAL = Path(__file__).parents[2] / "docs/guides/from-consul.md"
 ROUNDS = 150
 RESTART_EVERY = 50
 

@@ -238,7 +238,7 @@ func manyReaders(roster node, client *api.Client) error {
 
 func refusals(_ node, client *api.Client) error {
 	err := client.Agent().ServiceRegister(&api.AgentServiceRegistration{Name: "pay"})
-	if err == nil || !strings.Contains(err.Error(), "docs/from-consul.md") {
+	if err == nil || !strings.Contains(err.Error(), "docs/guides/from-consul.md") {
 		return fmt.Errorf("registration: %v", err)
 	}
 	if _, _, err := client.KV().Get("x", nil); err == nil {

@@ -1,5 +1,5 @@
 """Sends the same generated calls to Eureka's own server and to Roster, and fails if their answers differ in a way that
-docs/discovery/eureka.md does not list. The arguments are the address of a new node, and a seed.
+docs/guides/discovery/eureka.md does not list. The arguments are the address of a new node, and a seed.
 """
 
 import contextlib

@@ -43,7 +43,7 @@ const CONNECTIONS: u64 = 1_200;
 const WATCHERS: u64 = 480;
 const IN_FLIGHT_MIB: u64 = 64;
 
-/// The sum in docs/security.md for these settings, without the 832 MiB of caches for lists and
+/// The sum in docs/operating/security.md for these settings, without the 832 MiB of caches for lists and
 /// idempotency keys, and the large bodies and lists of each core, which this test does not have.
 const MEMORY_MIB: u64 = 384 + 4 * STATE_MIB + 3 * IN_FLIGHT_MIB + (CONNECTIONS + WATCHERS) / 4;
 

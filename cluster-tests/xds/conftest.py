@@ -35,8 +35,8 @@ def pytest_configure() -> None:
 
 
 def example(language: str) -> str:
-    """Returns the block of docs/xds.md that is in this language."""
-    return re.search(rf"```{language}\n(.*?)```", (HERE / "../../docs/xds.md").read_text(), re.DOTALL)[1]
+    """Returns the block of docs/guides/xds.md that is in this language."""
+    return re.search(rf"```{language}\n(.*?)```", (HERE / "../../docs/guides/xds.md").read_text(), re.DOTALL)[1]
 
 
 def endpoints(cluster: Cluster, first: str = "1") -> str:

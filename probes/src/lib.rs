@@ -1,4 +1,4 @@
-//! The places at which the fuzzer looks into a node, or steers it (docs/simulation.md).
+//! The places at which the fuzzer looks into a node, or steers it (docs/internals/simulation.md).
 //!
 //! - [`sometimes!`] marks a rare state, so that the fuzzer can tell which ones it never reaches.
 //! - [`limit!`] lets it shrink a limit, so that a small run has full queues and split batches.

@@ -142,7 +142,7 @@ pub const CHORES: &[Task] = &[
     ),
     task(
         "screenshots",
-        "Take the pictures in docs/dashboard",
+        "Take the pictures in docs/guides/dashboard",
         r#"cluster-tests/browser/run-tests "$roster" --screenshots"#,
     ),
     task(

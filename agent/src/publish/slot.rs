@@ -1,7 +1,7 @@
 //! One instance id: what this host wants it to be, what the cluster has, and the next write.
 //!
 //! Each write has a precondition, so none replaces or removes the incarnation of another process by
-//! mistake (docs/heartbeats.md). Such a *twin* is replaced if it misses its heartbeats, and otherwise only
+//! mistake (docs/concepts/heartbeats.md). Such a *twin* is replaced if it misses its heartbeats, and otherwise only
 //! by a healthy service: once by a newcomer, and afterwards only while the twin does not serve. So two
 //! of them never take turns.
 

@@ -401,7 +401,7 @@ async fn other_paths_of_consul_say_what_is_there() {
         assert_eq!(reply.status, 500, "{line}");
         let text = reply.next().await.expect("a text");
         assert!(
-            text.starts_with("This is Roster") && text.contains("docs/from-consul.md"),
+            text.starts_with("This is Roster") && text.contains("docs/guides/from-consul.md"),
             "{text}"
         );
     }

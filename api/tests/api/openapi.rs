@@ -12,7 +12,7 @@ use crate::support::schema::validate;
 use roster_api::ApiOptions;
 use serde_json::{Value, json};
 
-const HTTP_API: &str = include_str!("../../../docs/http-api.md");
+const HTTP_API: &str = include_str!("../../../docs/reference/http-api.md");
 
 #[test]
 fn the_checked_in_document_is_current() {
@@ -325,7 +325,7 @@ async fn example_requests_are_accepted() {
     }
 }
 
-/// The table of error codes in `docs/http-api.md` equals the list in the OpenAPI document.
+/// The table of error codes in `docs/reference/http-api.md` equals the list in the OpenAPI document.
 #[test]
 fn the_manual_and_the_document_list_the_same_error_codes() {
     let document = Document::get();
@@ -347,13 +347,13 @@ fn the_manual_and_the_document_list_the_same_error_codes() {
     assert_eq!(documented, known);
 }
 
-/// `docs/http-api.md` contains every path, complete or shortened with an ellipsis.
+/// `docs/reference/http-api.md` contains every path, complete or shortened with an ellipsis.
 #[test]
 fn the_manual_covers_every_path() {
     let document = Document::get();
     let paths: BTreeSet<_> = document.operations().map(|operation| operation.path).collect();
     let missing: Vec<_> = paths.iter().filter(|path| !is_documented(path)).collect();
-    assert!(missing.is_empty(), "docs/http-api.md lacks {missing:?}");
+    assert!(missing.is_empty(), "docs/reference/http-api.md lacks {missing:?}");
 }
 
 fn is_documented(path: &str) -> bool {
@@ -362,7 +362,7 @@ fn is_documented(path: &str) -> bool {
     whole.into_iter().chain(ends).any(|text| HTTP_API.contains(&text))
 }
 
-/// Every operation named in `docs/http-api.md` exists.
+/// Every operation named in `docs/reference/http-api.md` exists.
 #[test]
 fn the_manual_names_no_unknown_operation() {
     let document = Document::get();
@@ -376,7 +376,7 @@ fn the_manual_names_no_unknown_operation() {
             let generic = operation.replace("{s}", "{session}");
             assert!(
                 known.contains(&generic),
-                "docs/http-api.md names the unknown operation {operation}"
+                "docs/reference/http-api.md names the unknown operation {operation}"
             );
         }
     }

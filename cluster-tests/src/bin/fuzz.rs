@@ -22,7 +22,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 const STUCK_AFTER: Duration = Duration::from_secs(300);
 
 /// Lists the marks that a few seeds need not reach.
-const MANUAL: &str = include_str!("../../../docs/simulation.md");
+const MANUAL: &str = include_str!("../../../docs/internals/simulation.md");
 
 /// Simulates whole clusters with clients and faults, and checks the invariants of ARCHITECTURE.md
 #[derive(Parser)]
@@ -33,7 +33,7 @@ struct Arguments {
     /// Leave out these parts of the run, as the report of a failure names them
     #[arg(long, value_delimiter = ',', value_name = "PART,…")]
     without: Vec<String>,
-    /// Fail if the seeds miss a mark that docs/simulation.md does not list as rare
+    /// Fail if the seeds miss a mark that docs/internals/simulation.md does not list as rare
     #[arg(long)]
     require_marks: bool,
     /// Print for each mark how many seeds have reached it

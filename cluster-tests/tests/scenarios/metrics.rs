@@ -272,7 +272,7 @@ async fn alerts_dashboard_and_documentation_name_existing_metrics() {
         assert!(unknown.is_empty(), "{file} names unknown metrics: {unknown:?}");
     }
 
-    let text = fs::read_to_string(repository().join("docs/metrics.md")).expect("docs/metrics.md");
+    let text = fs::read_to_string(repository().join("docs/operating/metrics.md")).expect("docs/operating/metrics.md");
     // Columns: | `name` | type | labels | meaning |
     let rows = text.lines().filter(|line| line.starts_with("| `"));
     let listed: BTreeSet<String> = rows
@@ -293,6 +293,6 @@ async fn alerts_dashboard_and_documentation_name_existing_metrics() {
     let gone: Vec<_> = listed.difference(&live).collect();
     assert!(
         missing.is_empty() && gone.is_empty(),
-        "missing or outdated in docs/metrics.md: {missing:#?}; not exported: {gone:#?}"
+        "missing or outdated in docs/operating/metrics.md: {missing:#?}; not exported: {gone:#?}"
     );
 }

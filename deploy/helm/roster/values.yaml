@@ -23,7 +23,7 @@ resources:
   requests: { cpu: 250m, memory: 256Mi }
   limits: { memory: 8Gi }
 
-# Keys of deploy/roster.toml. With these, the sum in docs/security.md fits the memory limit, with eight cores and lists of up
+# Keys of deploy/roster.toml. With these, the sum in docs/operating/security.md fits the memory limit, with eight cores and lists of up
 # to 32 MiB.
 settings:
   log_format: json

@@ -2,7 +2,7 @@
 //!
 //! Values are read on request, from the state and from counters kept where the work is done; no
 //! timer copies them. [`node`] has the metrics of this process and its clients' requests,
-//! [`cluster`] those of Raft, the registry and the leader. `docs/metrics.md` lists all families; a
+//! [`cluster`] those of Raft, the registry and the leader. `docs/operating/metrics.md` lists all families; a
 //! test compares it with a live node.
 //!
 //! To keep the number of series bounded, label values are limited to constants, route templates,

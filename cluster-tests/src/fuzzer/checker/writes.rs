@@ -11,7 +11,7 @@ use super::{Checker, Seen, translate};
 /// The time in which a running node notices that a connection is closed.
 const NOTICED_WITHIN: Duration = Duration::from_millis(5);
 
-/// The longest time from a node to the leader's log (docs/http-api.md), with a margin for large calls.
+/// The longest time from a node to the leader's log (docs/reference/http-api.md), with a margin for large calls.
 const APPENDED_WITHIN: Duration = Duration::from_millis(600);
 
 /// All requests for one write.

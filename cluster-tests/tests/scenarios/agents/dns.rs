@@ -1,4 +1,4 @@
-//! The answers of DNS. docs/dns.md says which resolver needs each.
+//! The answers of DNS. docs/guides/dns.md says which resolver needs each.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};

@@ -12,7 +12,7 @@ import java.util.concurrent.ScheduledThreadPoolExecutor;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.TimeoutException;
 
-/** A worker of a shard set, which follows the protocol in docs/shards.md. */
+/** A worker of a shard set, which follows the protocol in docs/guides/shards.md. */
 public final class ShardWorker implements AutoCloseable {
     private static final int RELEASED_AT_ONCE = 10_000;
     private static final int CALLS_AT_ONCE = 256;

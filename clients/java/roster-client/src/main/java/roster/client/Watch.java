@@ -26,7 +26,7 @@ public final class Watch implements AutoCloseable {
     /** Gets the events of a watch, in the watch's thread. */
     public interface Listener {
         /**
-         * @param events    the JSON texts of all puts and deletes of one revision, as docs/http-api.md describes them
+         * @param events    the JSON texts of all puts and deletes of one revision, as docs/reference/http-api.md describes them
          * @param isInitial true if they are an initial state instead, which replaces all that came before
          */
         void changed(List<String> events, boolean isInitial);
