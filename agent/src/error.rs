@@ -16,7 +16,10 @@ pub enum AgentError {
     #[error("cannot {action} {}: {source}", path.display())]
     Io { action: &'static str, path: PathBuf, source: io::Error },
     /// The registrations in the data folder cannot be parsed.
-    #[error("{} is damaged: {source}; remove it, and let its services register again", path.display())]
+    #[error(
+        "{} is damaged, or a version after {} wrote it: {source}. Start that version; or remove the \
+         file, and let its services register again", path.display(), env!("CARGO_PKG_VERSION")
+    )]
     Damaged { path: PathBuf, source: serde_json::Error },
     #[error("another agent uses {}; stop that one, or give this one another --data-dir", path.display())]
     InUse { path: PathBuf },

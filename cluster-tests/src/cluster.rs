@@ -10,10 +10,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Output};
 use std::time::Duration;
 
+use roster_server::disk::identity::{DataDir, Identity};
 use roster_wire::cluster::{NodeView, Role};
 use rustls::RootCertStore;
 use serde_json::{Value, json};
-use tempfile::TempDir;
+use tempfile::{NamedTempFile, TempDir};
 
 use crate::client::{Client, Credentials, tls_config};
 use crate::faults::{stall_file, stalls};
@@ -181,6 +182,22 @@ pub struct Cluster {
     token: Option<String>,
 }
 
+/// A running command. Dropping it kills the process.
+pub struct Program(NodeProcess);
+
+impl Program {
+    pub fn log(&self) -> String {
+        self.0.log()
+    }
+}
+
+impl Drop for Program {
+    fn drop(&mut self) {
+        self.0.kill();
+        self.0.wait();
+    }
+}
+
 struct Node {
     id: u64,
     api: SocketAddr,
@@ -253,6 +270,14 @@ impl Cluster {
         command.output().await.expect("the binary starts")
     }
 
+    /// Starts a `roster` command that goes on beside this cluster, such as an agent.
+    pub fn spawn(&self, arguments: &[&str]) -> Program {
+        let mut command = self.command();
+        command.args(arguments).env("ROSTER_ENDPOINT", self.endpoints(0));
+        let log = NamedTempFile::new_in(self.folder()).and_then(|file| Ok(file.keep()?.1));
+        Program(NodeProcess::spawn(command, log.expect("a file")))
+    }
+
     /// Creates [`TOKEN`], which has all rights. Uses the admin socket of a node.
     pub async fn create_token(&self, id: u64) {
         let socket = reqwest::Client::builder()
@@ -304,6 +329,14 @@ impl Cluster {
 
     pub fn data_dir(&self, id: u64) -> &Path {
         &self.node(id).data
+    }
+
+    /// Changes the `identity.json` of a node that is not running.
+    pub fn change_identity(&self, id: u64, change: impl FnOnce(&mut Identity)) {
+        let folder = DataDir::open(self.data_dir(id)).expect("nobody uses it");
+        let mut identity = folder.identity(id).expect("it has one");
+        change(&mut identity);
+        folder.save(&identity).expect("it is written");
     }
 
     /// Returns the value of `--cluster`.

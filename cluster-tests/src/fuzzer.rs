@@ -112,6 +112,8 @@ struct Fuzzer {
     members: BTreeMap<u64, Vec<String>>,
     /// The nodes whose removal was asked for.
     leaving: BTreeSet<u64>,
+    /// The nodes that went back to an earlier release. Only they can be too old for the cluster.
+    gone_back: BTreeSet<u64>,
     /// The nodes that stay broken to the end, and what keeps them so. They are no `members`.
     broken: BTreeMap<u64, Faults>,
     /// The node that was last seen leading.
@@ -137,6 +139,7 @@ impl Fuzzer {
             cluster: setup.plan(setup.first_nodes).prepare(),
             members: (1..=setup.first_nodes).map(|id| (id, Vec::new())).collect(),
             leaving: BTreeSet::new(),
+            gone_back: BTreeSet::new(),
             broken: BTreeMap::new(),
             leader: 1,
             faults: None,
@@ -298,6 +301,13 @@ impl Fuzzer {
                 Some(1) if self.cluster.disk(id).has_failed() => {}
                 // A node with a damaged log needs a leader to heal itself.
                 Some(1) if self.checker.is_unfit(id) => {}
+                Some(2) if self.checker.is_too_old(id) => {
+                    assert!(
+                        self.gone_back.remove(&id),
+                        "S24: the level was raised beyond node {id}"
+                    );
+                    self.probe.set_outdated(id, false);
+                }
                 Some(2) if self.leaving.contains(&id) => drop(self.members.remove(&id)),
                 _ => {
                     let output = self.cluster.last_log(id);

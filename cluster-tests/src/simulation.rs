@@ -6,7 +6,7 @@
 mod connections;
 mod disk;
 
-use std::any::Any;
+use std::collections::BTreeSet;
 use std::fmt;
 use std::fs;
 use std::io::{self, Write};
@@ -46,6 +46,9 @@ const TLS_PORT: u16 = 7443;
 
 /// Shown to the fuzzer by a node that ends because it cannot heal its disk.
 pub(crate) struct Unfit;
+
+/// Shown to the fuzzer by a node that ends because its binary is too old.
+pub(crate) struct TooOld;
 
 /// Logs as `--log-format json` does, but with the true time, whatever a node's clock shows.
 fn start_logging() {
@@ -133,8 +136,10 @@ pub(crate) async fn serve(arguments: Vec<String>, disk: Disk, stop: Cancellation
         Ok(Ended::ToReturnAsNewDisk) => Exit::Restart,
         Err(e) => {
             simulator::log(format!("error: {e}"));
-            if matches!(e, StartError::Unfit(_)) {
-                observe!(Unfit);
+            match e {
+                StartError::Unfit(_) => observe!(Unfit),
+                StartError::OtherVersion(_) => observe!(TooOld),
+                _ => {}
             }
             Exit::Code(if e.outlasts_restart() { 2 } else { 1 })
         }
@@ -160,14 +165,6 @@ impl Probe for Shrunk {
     fn limit(&self, expression: &'static str) -> Option<u8> {
         expression.ends_with(self.0).then_some(self.1)
     }
-
-    fn reach(&self, _: Mark) {}
-
-    fn stall(&self, _: Mark) -> Option<Stall> {
-        None
-    }
-
-    fn observe(&self, _: &dyn Any) {}
 }
 
 struct StandsStill {
@@ -181,14 +178,32 @@ impl Probe for StandsStill {
         let is_meant = place == self.place && simulator::host() == self.node;
         is_meant.then(|| Box::pin(tokio::time::sleep(self.span)) as Stall)
     }
+}
 
-    fn reach(&self, _: Mark) {}
+/// The hosts on which the next release is installed: the same code, with a level that is one higher.
+/// Change it only for nodes that do not run.
+#[derive(Clone, Default)]
+pub struct NextRelease(Arc<Mutex<BTreeSet<u64>>>);
 
-    fn limit(&self, _: &'static str) -> Option<u8> {
-        None
+impl NextRelease {
+    /// A scenario can call either this or [`stall_at`].
+    pub fn on(hosts: impl IntoIterator<Item = u64>) -> Self {
+        let release = Self(Arc::new(Mutex::new(hosts.into_iter().collect())));
+        install(release.clone());
+        release
     }
 
-    fn observe(&self, _: &dyn Any) {}
+    pub fn set(&self, host: u64, is_installed: bool) {
+        let mut hosts = self.0.lock();
+        hosts.retain(|other| *other != host);
+        hosts.extend(is_installed.then_some(host));
+    }
+}
+
+impl Probe for NextRelease {
+    fn levels_ahead(&self) -> u32 {
+        self.0.lock().contains(&simulator::host()).into()
+    }
 }
 
 /// The network of a simulated cluster. Dropping it ends its faults.

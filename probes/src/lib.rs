@@ -2,6 +2,7 @@
 //!
 //! - [`sometimes!`] marks a rare state, so that the fuzzer can tell which ones it never reaches.
 //! - [`limit!`] lets it shrink a limit, so that a small run has full queues and split batches.
+//! - [`level!`] lets it run a node as a later release.
 //! - [`may_stall!`] lets it hold up a task, as a thread that gets no CPU.
 //! - [`observe!`] shows it an event, for its checks.
 //!
@@ -36,6 +37,14 @@ macro_rules! sometimes {
 macro_rules! limit {
     ($limit:expr) => {
         $crate::simulated_or!($crate::simulation::limit(stringify!($limit), $limit), $limit)
+    };
+}
+
+/// Returns the level of the binary. In a simulation it may be higher, as that of a later release.
+#[macro_export]
+macro_rules! level {
+    ($level:expr) => {
+        $crate::simulated_or!($level + $crate::simulation::levels_ahead(), $level)
     };
 }
 

@@ -35,16 +35,25 @@ macro_rules! mark {
 /// The time for which a task stands still.
 pub type Stall = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// What the macros call.
+/// What the macros call. By default, they do nothing.
 pub trait Probe {
-    fn reach(&self, mark: Mark);
+    fn reach(&self, _: Mark) {}
 
-    /// Returns the small value of the limit that is written as `name`, if it has one.
-    fn limit(&self, name: &'static str) -> Option<u8>;
+    /// Returns the small value of the limit that is written as `_name`, if it has one.
+    fn limit(&self, _name: &'static str) -> Option<u8> {
+        None
+    }
 
-    fn stall(&self, place: Mark) -> Option<Stall>;
+    /// Returns by how much the level of the running process is higher than that of its code.
+    fn levels_ahead(&self) -> u32 {
+        0
+    }
 
-    fn observe(&self, event: &dyn Any);
+    fn stall(&self, _: Mark) -> Option<Stall> {
+        None
+    }
+
+    fn observe(&self, _: &dyn Any) {}
 }
 
 thread_local! {
@@ -69,6 +78,11 @@ pub fn reach(mark: Mark) {
 #[doc(hidden)]
 pub fn limit<T: From<u8>>(name: &'static str, usual: T) -> T {
     with(|probe| probe.limit(name)).flatten().map_or(usual, T::from)
+}
+
+#[doc(hidden)]
+pub fn levels_ahead() -> u32 {
+    with(|probe| probe.levels_ahead()).unwrap_or(0)
 }
 
 #[doc(hidden)]

@@ -38,7 +38,7 @@ pub use store::Inconsistent;
 use roster_probes::limit;
 
 use crate::access::{Access, Author, LOCAL, SessionKey};
-use crate::command::{Command, LEVEL, Outcome, Refusal, ReleasedBy, Reply};
+use crate::command::{Command, Outcome, Refusal, ReleasedBy, Reply};
 use crate::events::{Address, Event};
 use crate::eviction::{EvictionMode, Scope, SelfPreservation};
 use crate::limits::{
@@ -153,9 +153,8 @@ type ApplyResult<R = Reply> = Result<R, Refusal>;
 impl Catalog {
     /// Returns the state of a new cluster, whose revisions begin after `began_after`.
     ///
-    /// Pass the highest [level](LEVEL) that all members support.
+    /// Pass the highest [level](crate::command::LEVEL) that all members support.
     pub fn of_new_cluster(began_after: Revision, level: u32, session_key: SessionKey) -> Self {
-        debug_assert!(level <= LEVEL, "a binary creates only clusters that it can join");
         let clock = Clock { last_session: began_after.0, began_after, level, ..Clock::default() };
         let mut catalog = Self { clock, ..Self::default() };
         catalog.set_session_key(session_key);

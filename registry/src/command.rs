@@ -10,10 +10,13 @@ use std::iter::successors;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use rmp_serde::decode::Error::InvalidMarkerRead;
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
 use crate::access::{Author, Digest, Grants};
+use crate::binary::ensure_level;
 use crate::eviction::{EvictionMode, Scope};
 use crate::health::Health;
 use crate::instance_profile::PackedProfile;
@@ -30,7 +33,8 @@ use crate::records::Host;
 use crate::shards::scaling::ScalingPolicy;
 
 /// The level of this binary: the newest format version of commands and records that it supports. A
-/// release that adds commands or records raises this number.
+/// change of a command, a record or a message between nodes raises this number
+/// (docs/internals/formats.md).
 ///
 /// The cluster has its own level and uses no newer format. An operator raises the cluster's level
 /// once all nodes are upgraded, so no node receives anything that it cannot read.
@@ -50,8 +54,8 @@ pub trait Operation: Into<Command> {
 /// Defines [`Command`], [`Reply`] and each [`Operation`] from lines of the form `command -> reply`.
 macro_rules! commands {
     ($($(#[$comment:meta])* $name:ident -> $reply:ty,)*) => {
-        /// A replicated command. Encoded with field names, so that nodes of different versions can
-        /// read it.
+        /// A replicated command. Encoded with field names, so that later versions can read it. All its
+        /// parts refuse unknown fields, so that no node applies half of it (invariant S24).
         #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
         pub enum Command {
             $($(#[$comment])* $name($name),)*
@@ -247,6 +251,7 @@ impl Condition {
 
 /// The settings of an app. `None` means the default.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct AppPolicy {
     /// The app's type, which only other systems' protocols interpret: 0 for an ordinary app.
     pub kind: i32,
@@ -280,6 +285,7 @@ pub struct AppPolicy {
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct PutApp {
     pub app: AppName,
     pub policy: AppPolicy,
@@ -287,6 +293,7 @@ pub struct PutApp {
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct DeleteApp {
     pub app: AppName,
     pub cascade: bool,
@@ -296,6 +303,7 @@ pub struct DeleteApp {
 /// A registration. One log entry may hold thousands of them, so unset fields are left out of the
 /// encoding to save space. That is safe, since fields are encoded by name.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Register {
     pub key: InstanceKey,
     pub profile: PackedProfile,
@@ -324,6 +332,7 @@ fn is_false(flag: &bool) -> bool {
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Patch {
     pub key: InstanceKey,
     /// The incarnation to change. If set, the command is refused if the id has been registered anew
@@ -341,6 +350,7 @@ pub struct Patch {
 
 /// A JSON merge patch (RFC 7396) of metadata.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct MetadataPatch {
     /// Removes all existing entries first (`"metadata": null`).
     pub clear: bool,
@@ -349,6 +359,7 @@ pub struct MetadataPatch {
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Deregister {
     pub key: InstanceKey,
     /// The incarnation to remove. If another one is live, the command is refused, so that a late
@@ -370,6 +381,7 @@ pub enum OverrideState {
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct PutOverride {
     pub key: InstanceKey,
     pub state: OverrideState,
@@ -380,6 +392,7 @@ pub struct PutOverride {
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct ClearOverride {
     pub key: InstanceKey,
     /// The operator's reason, free text; may be empty.
@@ -387,6 +400,7 @@ pub struct ClearOverride {
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct PutDocument {
     pub app: AppName,
     pub name: DocumentName,
@@ -400,6 +414,7 @@ pub struct PutDocument {
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct DeleteDocument {
     pub app: AppName,
     pub name: DocumentName,
@@ -409,6 +424,7 @@ pub struct DeleteDocument {
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct PutRing {
     pub app: AppName,
     /// Seed of the hashes of keys and workers; fixed once the ring exists. At most `RING_SEED_MAX`.
@@ -419,12 +435,14 @@ pub struct PutRing {
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct DeleteRing {
     pub app: AppName,
     pub condition: Condition,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct CompactRing {
     pub app: AppName,
     pub condition: Condition,
@@ -433,6 +451,7 @@ pub struct CompactRing {
 /// The configuration of a shard set: the instances that are its shards, and those that are its
 /// workers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct ShardSetConfig {
     /// The app whose live instances are the workers. It cannot be deleted while the set exists.
     pub workers: AppName,
@@ -514,6 +533,7 @@ impl ShardSetConfig {
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct PutShardSet {
     pub set: ShardSetName,
     pub config: ShardSetConfig,
@@ -521,12 +541,14 @@ pub struct PutShardSet {
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct DeleteShardSet {
     pub set: ShardSetName,
     pub condition: Condition,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Release {
     pub set: ShardSetName,
     pub by: ReleasedBy,
@@ -545,6 +567,7 @@ pub enum ReleasedBy {
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Rebalance {
     /// The shard sets to rebalance. Deleted sets are skipped.
     pub sets: Vec<ShardSetName>,
@@ -553,6 +576,7 @@ pub struct Rebalance {
 /// The idempotency key of a POST request. A retry with the same key does not take effect again
 /// (invariant S13).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Request {
     pub key: IdempotencyKey,
     /// A 128-bit digest of the request's path and body: XXH64 with two different seeds. A request
@@ -564,6 +588,7 @@ pub struct Request {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct OpenSession {
     pub ttl_ms: Option<u64>,
     pub name: SmolStr,
@@ -577,22 +602,26 @@ pub struct OpenSession {
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct DrainHost {
     pub host: HostName,
     pub reason: SmolStr,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct ResumeHost {
     pub host: HostName,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct CloseSession {
     pub session: SessionId,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct AcquireLock {
     pub lock: LockKey,
     pub by: LockOwner,
@@ -608,6 +637,7 @@ pub struct AcquireLock {
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct LeaveQueue {
     pub lock: LockKey,
     pub by: LockOwner,
@@ -622,6 +652,7 @@ pub struct LeaveQueue {
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct ReleaseLock {
     pub lock: LockKey,
     pub fencing_token: Revision,
@@ -631,6 +662,7 @@ pub struct ReleaseLock {
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct BreakLock {
     pub lock: LockKey,
     /// Takes the lock only from holders with this fencing token; `None`: from all.
@@ -641,6 +673,7 @@ pub struct BreakLock {
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Batch {
     pub items: Vec<BatchItem>,
     pub request: Option<Request>,
@@ -655,6 +688,7 @@ pub enum BatchItem {
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Displace {
     pub key: InstanceKey,
     /// The incarnation to remove. The item is refused if the id has been registered anew since.
@@ -680,6 +714,7 @@ impl BatchItem {
 
 /// Ends the sessions that the leader of `term` found to be expired.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Evict {
     /// The term of the leader that proposed this command. If the command ends up in a log entry of
     /// another term, it has no effect (invariant S5).
@@ -688,6 +723,7 @@ pub struct Evict {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Eviction {
     pub session: SessionId,
     /// The session's [`crate::catalog::Session::touched`] revision when the leader proposed this
@@ -701,6 +737,7 @@ pub struct Eviction {
 /// Marks sessions as suspect, or clears that mark. A session is suspect while it misses heartbeats
 /// and self-preservation delays its eviction.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Suspect {
     /// The term of the leader that proposed this command. If the command ends up in a log entry of
     /// another term, it has no effect (invariant S5).
@@ -710,6 +747,7 @@ pub struct Suspect {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct SuspectChange {
     pub session: SessionId,
     /// The session's [`crate::catalog::Session::touched`] revision when the leader proposed this
@@ -721,6 +759,7 @@ pub struct SuspectChange {
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct SetSelfPreservation {
     /// The term of the leader that proposed this command. If the command ends up in a log entry of
     /// another term, it has no effect.
@@ -730,6 +769,7 @@ pub struct SetSelfPreservation {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub enum SelfPreservationChange {
     /// Self-preservation begins, or its counts are updated. `of` is the number of instances in the
     /// affected [`Scope`], such as one app, and `missing` is how many of them have expired.
@@ -754,6 +794,7 @@ pub enum SelfPreservationEnd {
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct PutEvictionOverride {
     pub scope: Scope,
     pub mode: EvictionMode,
@@ -764,11 +805,13 @@ pub struct PutEvictionOverride {
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct ClearEvictionOverride {
     pub scope: Scope,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct PutToken {
     pub name: TokenName,
     pub grants: Grants,
@@ -786,17 +829,20 @@ pub struct PutToken {
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct DeleteToken {
     pub name: TokenName,
     pub condition: Condition,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct RaiseLevel {
     pub level: u32,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct SetVoters {
     pub count: u32,
 }
@@ -1139,15 +1185,19 @@ impl EncodedCommand {
         Ok(Self(bytes.into()))
     }
 
+    /// Fails unless this binary understands every byte.
     pub fn decode(&self) -> Result<Command, UnreadableCommand> {
         let (_, body) = self.parts()?;
-        let command = rmp_serde::from_slice(body).map_err(|e| UnreadableCommand(e.to_string()))?;
-        match &command {
-            Command::RaiseLevel(c) if c.level > LEVEL => {
-                Err(UnreadableCommand(newer_level(c.level).to_string()))
-            }
-            _ => Ok(command),
+        let mut input = rmp_serde::Deserializer::from_read_ref(body);
+        let command =
+            Command::deserialize(&mut input).map_err(|e| UnreadableCommand(e.to_string()))?;
+        if !matches!(IgnoredAny::deserialize(&mut input), Err(InvalidMarkerRead(_))) {
+            return Err(UnreadableCommand("something follows its end".into()));
         }
+        if let Command::RaiseLevel(c) = &command {
+            ensure_level(c.level).map_err(UnreadableCommand)?;
+        }
+        Ok(command)
     }
 
     /// Returns the token of the client that sent the command, `None` if no token was needed.
@@ -1176,8 +1226,7 @@ impl EncodedCommand {
                 Ok((Some(author), &rest[head..]))
             }
             [format, ..] => Err(UnreadableCommand(format!(
-                "it has format {format}; this binary reads {FORMAT} and {FORMAT_WITH_AUTHOR}. Start \
-                 the version of Roster that wrote it, or a newer one"
+                "it has format {format}; this binary reads {FORMAT} and {FORMAT_WITH_AUTHOR}"
             ))),
             [] => Err(UnreadableCommand("it is empty".into())),
         }
@@ -1202,21 +1251,10 @@ impl EncodedCommand {
     }
 }
 
-/// Returns the message that this binary is too old for a cluster of this `level`.
-pub(crate) fn newer_level(level: u32) -> impl fmt::Display {
-    fmt::from_fn(move |f| {
-        write!(
-            f,
-            "the cluster has level {level}, and this binary reads up to level {LEVEL}. Start a newer \
-             version of Roster"
-        )
-    })
-}
-
 /// An encoded command that this binary cannot read: it is damaged, or a newer version wrote it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a log entry cannot be read as a command: {0}")]
-pub struct UnreadableCommand(String);
+pub struct UnreadableCommand(pub String);
 
 impl fmt::Debug for EncodedCommand {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -1242,6 +1280,7 @@ impl<'de> Deserialize<'de> for EncodedCommand {
 
 /// The times that the leader attaches to a command when it proposes it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Stamp {
     /// Cluster time: milliseconds during which the cluster had a leader. Timeouts use this clock.
     pub cluster_ms: u64,
@@ -1252,6 +1291,7 @@ pub struct Stamp {
 
 /// The payload of a Raft log entry: a command and the time of its proposal.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Proposal {
     pub stamp: Stamp,
     pub command: EncodedCommand,

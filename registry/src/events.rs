@@ -277,7 +277,8 @@ pub enum Event {
         name: TokenName,
         reason: Reason,
     },
-    /// An operator did `what` to the object `name`, and no other event shows it.
+    /// An operator did `what` to the object `name`, and no other event shows it, or none that is
+    /// safe from floods.
     Audited {
         name: SmolStr,
         what: SmolStr,
@@ -326,7 +327,8 @@ pub enum Kind {
     /// Tokens and their grants. Only sent to clients that explicitly ask for this kind, since it
     /// requires the grant `admin *`.
     Token,
-    /// What operators did that no other kind shows. Sent on the same terms as [`Self::Token`].
+    /// What operators did to documents, and what no other kind shows. Sent on the same terms as
+    /// [`Self::Token`].
     Audit,
 }
 

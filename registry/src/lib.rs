@@ -7,20 +7,19 @@
 //! invariants by number).
 
 pub mod access;
+pub mod binary;
 pub mod catalog;
 pub mod command;
-pub mod duration;
 pub mod events;
 pub mod eviction;
-pub mod health;
 pub mod histogram;
 pub mod instance_profile;
-pub mod limits;
 pub mod lock;
 pub mod msgpack;
-pub mod names;
 pub mod quota;
 mod records;
 pub mod ring;
 pub mod shards;
 pub mod version;
+
+pub use roster_types::{duration, health, limits, names};

@@ -37,6 +37,7 @@ impl Mode {
 /// The owner of a lock request: a session, plus a name that distinguishes several owners within
 /// that session. The name may be empty.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct LockOwner {
     pub session: SessionId,
     /// The owner's name within the session. At most `OWNER_BYTES_MAX` bytes, checked by the API.

@@ -14,6 +14,7 @@ use twox_hash::XxHash64;
 use crate::access::{SessionKey, Token};
 use crate::command::{AppPolicy, FIRST_LEVEL, Outcome, OverrideState, ShardSetConfig, Stamp};
 use crate::eviction::{EvictionMode, Scope, SelfPreservation};
+pub use crate::health::State;
 use crate::instance_profile::{PackedProfile, Shapes};
 use crate::limits::{SESSION_ATTACHMENTS_MAX, TTL_MS_MAX, TTL_MS_PERSISTENT};
 use crate::lock::LockRequest;
@@ -148,6 +149,7 @@ const _: () =
 
 /// The machine of the agent that has opened a session. All sessions with its name are one host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Host {
     pub name: HostName,
     pub address: SmolStr,
@@ -410,51 +412,6 @@ pub struct CachedResponse {
     /// The token for whose quotas it counts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<TokenName>,
-}
-
-/// The state of an instance as clients see it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum State {
-    Up,
-    Draining,
-    Maintenance,
-    /// The instance misses heartbeats, but self-preservation delays its eviction. It keeps its
-    /// place on rings, its shards and its locks, as it may still be running.
-    Suspect,
-    /// The instance has not been healthy yet.
-    Starting,
-    Unhealthy,
-}
-
-impl State {
-    pub const ALL: [Self; 6] = [
-        Self::Up,
-        Self::Suspect,
-        Self::Starting,
-        Self::Unhealthy,
-        Self::Draining,
-        Self::Maintenance,
-    ];
-
-    /// Returns true if the instance belongs on rings. An instance that only misses heartbeats stays
-    /// in service.
-    pub fn is_in_service(self) -> bool {
-        match self {
-            Self::Up | Self::Suspect => true,
-            Self::Starting | Self::Unhealthy | Self::Draining | Self::Maintenance => false,
-        }
-    }
-
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Up => "up",
-            Self::Draining => "draining",
-            Self::Maintenance => "maintenance",
-            Self::Suspect => "suspect",
-            Self::Starting => "starting",
-            Self::Unhealthy => "unhealthy",
-        }
-    }
 }
 
 /// Numbers of live instances by state.

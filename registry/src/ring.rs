@@ -12,27 +12,18 @@
 //! and build a [`View`] from it to compute owners locally. `docs/guides/ring.md` specifies the algorithm
 //! bit for bit, for clients in other languages.
 
-pub mod arithmetic;
-mod description;
 mod fingerprint;
 mod state;
-mod table;
 mod vacant_slots;
-mod view;
 
+use roster_types::ring::table::{END, Handle, Table, VACANT, push};
+pub use roster_types::ring::{Description, KIND, Malformed, VERSION, View, arithmetic};
 use serde::{Deserialize, Serialize};
 
-pub use description::{Description, Malformed, VERSION};
-pub use view::View;
-
 use self::state::State;
-use self::table::{END, Handle, Table, VACANT, push};
 use self::vacant_slots::VacantSlots;
 use crate::limits::{RING_REPLICAS_MAX, RING_SEED_MAX, RING_SLOTS_MAX, WEIGHT_MAX};
 use crate::names::{InstanceId, Revision};
-
-/// The name of the algorithm. A client that does not know it must not compute owners.
-pub const KIND: &str = "jump-probe-1";
 
 /// A hash ring: its workers, the holder of each slot, and the order in which slots became vacant.
 ///

@@ -35,6 +35,9 @@
 //! Opening it anyway could lose acknowledged writes or votes, or serve an empty registry (invariant
 //! S8 in ARCHITECTURE.md). Refusing is safe, since the other nodes still have the data.
 //!
+//! What matches its checksums is never damage. If it cannot be read, another version has written it,
+//! and the node stops with [`DiskError::OtherVersion`] (invariant S24).
+//!
 //! A failed write or fsync stops the node and is never retried, since the content of the disk is
 //! then unknown.
 
@@ -58,6 +61,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use roster_registry::binary::OtherVersion;
 use roster_registry::catalog::Restore;
 
 pub use applying::Applied;
@@ -91,16 +95,8 @@ pub enum DiskError {
     Damaged { path: PathBuf, offset: u64, what: String },
     #[error("{} is missing: {what}", path.display())]
     Missing { path: PathBuf, what: String },
-    #[error(
-        "{} has format {found}; this binary reads {known}. Start the version of Roster that wrote it, \
-         or a newer one", path.display()
-    )]
-    Format { path: PathBuf, found: u32, known: u32 },
-    #[error(
-        "{} requires cluster level {found}; this binary supports up to level {known}. Start a \
-         newer version of Roster", path.display()
-    )]
-    Level { path: PathBuf, found: u32, known: u32 },
+    #[error(transparent)]
+    OtherVersion(#[from] OtherVersion),
     #[error("{} was damaged in transfer: {what}; it is deleted", path.display())]
     Transfer { path: PathBuf, what: String },
 }

@@ -56,6 +56,7 @@ use block::{Block, Builder, Checked};
 use folder::Contents;
 use keys::{GapRecord, Key, Mark, Row, after, before};
 use ranges::{Coverage, Lookup};
+use roster_registry::binary::OtherVersion;
 use roster_registry::events::{Change, EventFilter, Kinds};
 use roster_registry::names::Revision;
 use section::Section;
@@ -246,6 +247,21 @@ pub enum HistoryError {
          changes made until then will be missing from this node's history", folder.display()
     )]
     Failed { folder: PathBuf, why: String },
+    #[error(transparent)]
+    OtherVersion(OtherVersion),
+}
+
+impl HistoryError {
+    fn of(folder: &Path, error: StoreError) -> Self {
+        match error {
+            StoreError::OtherVersion(why) => {
+                let why =
+                    format!("{why}. To do without this node's past events, delete the folder");
+                Self::OtherVersion(OtherVersion::new(folder.display(), why))
+            }
+            other => Self::Failed { folder: folder.to_owned(), why: other.to_string() },
+        }
+    }
 }
 
 /// The result of a read: the matching changes, and the revision that the read has reached. No
@@ -864,11 +880,13 @@ impl History {
     ) -> Result<T, keys::Unreadable> {
         let bytes = self.bytes(row).map_err(|e| match e {
             StoreError::Damaged(why) => keys::Unreadable::Lost(why),
-            StoreError::Busy(_) | StoreError::Panicked(_) | StoreError::Io(_) => {
-                keys::Unreadable::Lost(self.fail(e).to_string())
-            }
+            other => keys::Unreadable::Lost(self.fail(other).to_string()),
         })?;
-        block::check(row, &bytes).and_then(|block| read(&block))
+        block::check(row, &bytes).and_then(|block| read(&block)).inspect_err(|why| {
+            if why.is_of_other_version() {
+                self.fail(StoreError::OtherVersion(why.to_string()));
+            }
+        })
     }
 
     fn bytes(&self, row: &Row) -> Result<Vec<u8>, StoreError> {
@@ -895,14 +913,15 @@ impl History {
     /// Disables all histories of the folder. Only the first error is kept.
     fn fail(&self, error: StoreError) -> HistoryError {
         let first = self.store.failed().get_or_init(|| {
-            let mut why = error.to_string();
-            if folder::is_damage(&error) {
-                why += "; the next start sets the folder aside";
+            let error = if folder::is_damage(&error) {
+                let mut why = format!("{error}; the next start sets the folder aside");
                 if let Err(e) = folder::mark_broken(&self.folder, &error.to_string()) {
                     why += &format!(", but recording that failed: {e}");
                 }
-            }
-            let error = HistoryError::Failed { folder: self.folder.clone(), why };
+                HistoryError::Failed { folder: self.folder.clone(), why }
+            } else {
+                HistoryError::of(&self.folder, error)
+            };
             self.note(error.to_string());
             error
         });

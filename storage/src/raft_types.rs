@@ -22,6 +22,7 @@ openraft::declare_raft_types!(
 
 /// A node in the replicated Raft membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct PeerNode {
     /// `host:port` of the peer listener.
     pub peer: String,

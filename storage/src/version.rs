@@ -8,6 +8,7 @@ use arc_swap::ArcSwap;
 use futures::future::BoxFuture;
 
 use crate::raft_types::{LogId, PeerNode, SnapshotMeta, StoredMembership};
+use roster_registry::binary::OtherVersion;
 use roster_registry::catalog::Catalog;
 use roster_registry::events::Change;
 use roster_registry::names::{NodeId, Revision};
@@ -97,6 +98,11 @@ pub trait Observer: Send + Sync + 'static {
     /// Called when a leader's snapshot has replaced the state. The changes between the old and the
     /// new state are unknown.
     fn replaced(&self, version: &Arc<Version>);
+
+    /// Called before Raft fails at an entry, or at a snapshot from the leader, of another version.
+    fn cannot_read(&self, data: &OtherVersion) {
+        let _ = data;
+    }
 
     /// Reports progress while a starting node loads its snapshot. All calls come from one thread.
     fn loading(&self, loaded: LoadProgress) {

@@ -2,9 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use roster_registry::catalog::{App, Catalog, Counts, State};
-use roster_registry::command::AppPolicy;
-use roster_registry::names::{AppName, Revision};
+use roster_types::health::State;
+use roster_types::names::Revision;
 use serde::{Deserialize, Serialize};
 
 use crate::scalar::{Integer, Millis};
@@ -100,33 +99,6 @@ pub struct AppView {
     pub revision: Revision,
 }
 
-impl AppView {
-    pub fn new(
-        app: &AppName,
-        policy: &AppPolicy,
-        counts: Option<Counts>,
-        revision: Revision,
-    ) -> Self {
-        Self {
-            app: app.as_str().into(),
-            dns_label: dns_label(app.as_str()),
-            kind: policy.kind,
-            ttl: policy.ttl_ms.map(Millis),
-            ttl_min: policy.ttl_min_ms.map(Millis),
-            ttl_max: policy.ttl_max_ms.map(Millis),
-            remove_when_empty_after: policy.remove_when_empty_after_ms.map(Millis),
-            metrics: policy.metrics,
-            self_preservation: policy.self_preservation,
-            warm_up: policy.warm_up_ms.map(Millis),
-            settle: policy.settle_ms.map(Millis),
-            own_zone_first: policy.own_zone_first,
-            failover: policy.failover,
-            counts: counts.map(CountsView::from),
-            revision,
-        }
-    }
-}
-
 /// Number of live instances by state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -158,19 +130,6 @@ impl CountsView {
     /// Returns the number of instances in all states.
     pub fn total(self) -> u64 {
         self.by_state().into_iter().fold(0, |sum, (_, count)| sum.saturating_add(count))
-    }
-}
-
-impl From<Counts> for CountsView {
-    fn from(counts: Counts) -> Self {
-        Self {
-            up: counts[State::Up],
-            suspect: counts[State::Suspect],
-            starting: counts[State::Starting],
-            unhealthy: counts[State::Unhealthy],
-            draining: counts[State::Draining],
-            maintenance: counts[State::Maintenance],
-        }
     }
 }
 
@@ -210,17 +169,6 @@ pub struct AppLine {
     pub counts: CountsView,
     #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub revision: Revision,
-}
-
-impl AppLine {
-    pub fn of(catalog: &Catalog, name: &AppName, app: &App) -> Self {
-        Self {
-            app: name.as_str().into(),
-            kind: app.record.policy.kind,
-            counts: catalog.counts(name).into(),
-            revision: app.record.revision,
-        }
-    }
 }
 
 /// The answer to the deletion of an app.

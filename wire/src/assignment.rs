@@ -1,8 +1,6 @@
 //! Assignments in a shard set: its shards, its workers, and the release of shards.
 
-use roster_registry::catalog::{Catalog, Instance, State};
-use roster_registry::names::{InstanceId, InstanceKey, Revision, ShardId};
-use roster_registry::shards::{Shard, ShardTable, Share};
+use roster_types::names::{InstanceId, Revision, ShardId};
 use serde::{Deserialize, Serialize};
 
 use crate::error::{Code, Outcome};
@@ -41,31 +39,6 @@ pub struct SetShardView {
     pub standbys: Option<Vec<InstanceId>>,
 }
 
-impl SetShardView {
-    /// Creates the view. `key` names the instance that the shard stands for, and `instance` is that
-    /// instance's record if it is live.
-    pub fn new(
-        shard: &ShardId,
-        key: Option<&InstanceKey>,
-        instance: Option<&Instance>,
-        record: &Shard,
-    ) -> Self {
-        let profile = instance.filter(|_| !record.deleted).map(|instance| &instance.profile);
-        Self {
-            shard: shard.as_str().into(),
-            app: key.map(|key| key.app.as_str().into()),
-            instance: key.map(|key| key.id.as_str().into()),
-            ip: profile.map(|profile| profile.ip().into()),
-            port: profile.map(|profile| profile.port()),
-            holder: record.holder.as_ref().map(ToString::to_string),
-            fencing_token: record.fencing_token,
-            next: record.next.as_ref().map(ToString::to_string),
-            deleted: record.deleted,
-            standbys: None,
-        }
-    }
-}
-
 /// A worker with the number of its shards.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -85,24 +58,6 @@ pub struct WorkerLine {
     pub revoking: usize,
     /// Number of shards that the worker will hold once all pending moves are complete.
     pub load: usize,
-}
-
-impl WorkerLine {
-    pub fn new(id: &InstanceId, instance: &Instance, state: State, share: Share) -> Self {
-        let profile = &instance.profile;
-        Self {
-            id: id.as_str().into(),
-            ip: profile.ip().into(),
-            port: profile.port(),
-            weight: profile.weight(),
-            zone: profile.zone().into(),
-            state: state.as_str().into(),
-            held: share.held,
-            incoming: share.incoming,
-            revoking: share.revoking,
-            load: share.planned,
-        }
-    }
 }
 
 /// The shards that a worker holds, including those that it has to release.
@@ -134,29 +89,6 @@ pub struct HeldShard {
     pub fencing_token: Revision,
     /// True if the shard is being revoked: the worker has to stop using it and release it.
     pub revoking: bool,
-}
-
-impl WorkerView {
-    pub fn new(worker: &InstanceId, table: &ShardTable, catalog: &Catalog) -> Self {
-        let held = table.of_worker(worker).into_iter().filter_map(|shard| {
-            let record = table.shard(shard)?;
-            let revoking = record.next.is_some() || record.deleted;
-            let key = shard.key();
-            let live = key.as_ref().filter(|_| !record.deleted);
-            let profile = live.and_then(|key| catalog.instance(key)).map(|live| &live.profile);
-            let (app, instance) = key.map(|key| (key.app.to_string(), key.id.to_string())).unzip();
-            Some(HeldShard {
-                shard: shard.as_str().into(),
-                app,
-                instance,
-                ip: profile.map(|profile| profile.ip().into()),
-                port: profile.map(|profile| profile.port()),
-                fencing_token: record.fencing_token,
-                revoking,
-            })
-        });
-        Self { epoch: table.epoch(), worker: worker.as_str().into(), shards: held.collect() }
-    }
 }
 
 /// The shards to release, at most 10,000.

@@ -1,6 +1,6 @@
 //! `POST /v1/instances:batch`: many registrations and deregistrations, each with its own result.
 
-use roster_registry::names::{AppName, InstanceId, Revision};
+use roster_types::names::{AppName, InstanceId, Revision};
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 

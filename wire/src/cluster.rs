@@ -1,6 +1,6 @@
 //! The status of the cluster and its nodes.
 
-use roster_registry::names::Revision;
+use roster_types::names::Revision;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 

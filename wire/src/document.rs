@@ -1,7 +1,6 @@
 //! Documents: JSON values written by clients.
 
-use roster_registry::catalog::Document;
-use roster_registry::names::{AppName, DocumentName, Revision};
+use roster_types::names::{AppName, DocumentName, Revision};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
@@ -20,20 +19,6 @@ pub struct DocumentView {
     pub changed_at: Moment,
     #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub revision: Revision,
-}
-
-impl DocumentView {
-    pub fn new(app: &AppName, name: &DocumentName, document: &Document) -> Self {
-        Self {
-            app: app.as_str().into(),
-            name: name.as_str().into(),
-            // Documents were validated as JSON when they were written.
-            value: serde_json::from_str(&document.value).unwrap_or_default(),
-            by: document.by.as_str().into(),
-            changed_at: Moment(document.changed_at_ms),
-            revision: document.revision,
-        }
-    }
 }
 
 /// The answer to writing or deleting a document.

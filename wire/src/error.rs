@@ -3,7 +3,7 @@
 use std::fmt;
 
 use http::StatusCode;
-use roster_registry::names::{Incarnation, Revision};
+use roster_types::names::{Incarnation, Revision};
 use serde::{Deserialize, Serialize};
 use smol_str::{SmolStr, format_smolstr};
 

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use roster_registry::names::{Incarnation, Revision};
-use roster_registry::ring::Description;
+use roster_types::names::{Incarnation, Revision};
+use roster_types::ring::Description;
 use serde::de::DeserializeOwned;
 use serde::de::value::StrDeserializer;
 use serde::{Deserialize, Serialize};

@@ -1,6 +1,6 @@
 //! The answer to a heartbeat.
 
-use roster_registry::names::Revision;
+use roster_types::names::Revision;
 use serde::{Deserialize, Serialize};
 
 use crate::scalar::Millis;

@@ -2,13 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use roster_registry::catalog::{Catalog, Instance, Override, State};
-use roster_registry::command::OverrideState;
-use roster_registry::health::{Health, HealthStatus};
-use roster_registry::limits::{
+use roster_types::health::{Health, HealthStatus};
+use roster_types::limits::{
     HEARTBEATS_PER_TTL, TAGS_BYTES_MAX, TAGS_MAX, TTL_MS_MAX, TTL_MS_PERSISTENT,
 };
-use roster_registry::names::{AppName, Incarnation, InstanceId, InstanceKey, Revision, SessionId};
+use roster_types::names::{Incarnation, InstanceKey, Revision, SessionId};
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
@@ -248,49 +246,6 @@ pub struct InstanceView {
     pub observed: Option<bool>,
 }
 
-impl InstanceView {
-    pub fn new(catalog: &Catalog, app: &AppName, id: &InstanceId, instance: &Instance) -> Self {
-        let key = InstanceKey::new(app.clone(), id.clone());
-        let ttl_ms = catalog.session(instance.session).map_or(0, |s| s.ttl_ms());
-        let overridden = catalog.override_of(&key).map(SetOverrideView::from);
-        Self { overridden, ..Self::from_parts(app, id, instance, catalog.state_of(&key), ttl_ms) }
-    }
-
-    pub fn from_parts(
-        app: &AppName,
-        id: &InstanceId,
-        instance: &Instance,
-        state: State,
-        ttl_ms: u64,
-    ) -> Self {
-        let profile = &instance.profile;
-        Self {
-            app: app.clone().into(),
-            id: id.clone().into(),
-            incarnation: instance.incarnation,
-            ip: profile.ip().into(),
-            port: profile.port(),
-            hostname: profile.hostname().into(),
-            version: profile.version().into(),
-            zone: profile.zone().into(),
-            weight: profile.weight(),
-            metadata: profile.metadata().collect(),
-            tags: profile.tags().into(),
-            payload: Base64(profile.payload().into()),
-            state: state.as_str().into(),
-            overridden: None,
-            health: profile.reported_health().map(HealthBody::from),
-            persistent: ttl_ms == TTL_MS_PERSISTENT,
-            ttl: Millis(ttl_ms),
-            session: Text(instance.session),
-            registered_at: Moment(instance.registered_at_ms),
-            revision: instance.revision,
-            last_heartbeat: None,
-            observed: None,
-        }
-    }
-}
-
 /// An override, with which an operator sets an instance's state to `draining` or `maintenance`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -324,24 +279,6 @@ impl OutOfServiceState {
     }
 }
 
-impl From<OverrideState> for OutOfServiceState {
-    fn from(value: OverrideState) -> Self {
-        match value {
-            OverrideState::Draining => Self::Draining,
-            OverrideState::Maintenance => Self::Maintenance,
-        }
-    }
-}
-
-impl From<OutOfServiceState> for OverrideState {
-    fn from(value: OutOfServiceState) -> Self {
-        match value {
-            OutOfServiceState::Draining => Self::Draining,
-            OutOfServiceState::Maintenance => Self::Maintenance,
-        }
-    }
-}
-
 /// The reason why an operator has overridden an instance's state, and the override's start and end.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -350,16 +287,6 @@ pub struct SetOverrideView {
     pub since: Moment,
     #[cfg_attr(feature = "openapi", schema(required))]
     pub expires: Option<Moment>,
-}
-
-impl From<&Override> for SetOverrideView {
-    fn from(state_override: &Override) -> Self {
-        Self {
-            reason: state_override.reason.as_str().into(),
-            since: Moment(state_override.since_ms),
-            expires: state_override.expires_wall_ms.map(Moment),
-        }
-    }
 }
 
 /// An override, with which an operator sets an instance's state to `draining` or `maintenance`.
@@ -373,18 +300,6 @@ pub struct OverrideView {
     pub set: SetOverrideView,
     #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub revision: Revision,
-}
-
-impl OverrideView {
-    pub fn new(key: &InstanceKey, state_override: &Override) -> Self {
-        Self {
-            app: key.app.as_str().into(),
-            id: key.id.as_str().into(),
-            state: state_override.state.into(),
-            set: state_override.into(),
-            revision: state_override.revision,
-        }
-    }
 }
 
 /// The answer to setting or removing an instance's override (`draining` or `maintenance`).

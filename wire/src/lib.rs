@@ -7,13 +7,16 @@
 //! of events, states and reasons) as strings. An unknown error code is [`error::Code::Other`].
 //!
 //! The doc comments of the messages and their fields are part of the OpenAPI document, which is
-//! generated with the feature `openapi`.
+//! generated with the feature `openapi`. The feature `registry` adds what needs the state machine,
+//! which a client does without.
 
 pub mod app;
 pub mod assignment;
 pub mod batch;
 pub mod cluster;
+#[cfg(feature = "registry")]
 pub mod consul;
+#[cfg(feature = "registry")]
 pub mod discovery;
 pub mod document;
 pub mod error;
@@ -27,6 +30,8 @@ pub mod list;
 pub mod lock;
 pub mod metadata;
 pub mod query;
+#[cfg(feature = "registry")]
+pub mod registry;
 pub mod ring;
 pub mod scalar;
 #[cfg(feature = "openapi")]

@@ -3,7 +3,7 @@
 //! The items of a page are a `Vec` by default. A node puts a type in its place that makes each item
 //! while the page is encoded, so that it never holds a copy of all of them.
 
-use roster_registry::names::Revision;
+use roster_types::names::Revision;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 

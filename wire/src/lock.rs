@@ -1,7 +1,6 @@
 //! Locks and elections.
 
-use roster_registry::lock::{LockQueue, LockRequest, Mode};
-use roster_registry::names::{LockKind, LockName, Revision, SessionId};
+use roster_types::names::{Revision, SessionId};
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
@@ -11,10 +10,10 @@ use crate::scalar::{Integer, Millis, Text};
 use crate::schemas::{CandidateValue, Name, OwnerText, SessionText};
 
 /// Maximum number of a lock's holders that an answer lists. The rest are only counted.
-const HOLDERS_SHOWN: usize = 100;
+pub const HOLDERS_SHOWN: usize = 100;
 
 /// Maximum number of an election's candidates that an answer lists. The rest are only counted.
-const CANDIDATES_SHOWN: usize = 100;
+pub const CANDIDATES_SHOWN: usize = 100;
 
 /// A request for a lock on behalf of a session.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -51,24 +50,6 @@ impl LockMode {
         match self {
             Self::Exclusive => "exclusive",
             Self::Shared => "shared",
-        }
-    }
-}
-
-impl From<Mode> for LockMode {
-    fn from(value: Mode) -> Self {
-        match value {
-            Mode::Exclusive => Self::Exclusive,
-            Mode::Shared => Self::Shared,
-        }
-    }
-}
-
-impl From<LockMode> for Mode {
-    fn from(value: LockMode) -> Self {
-        match value {
-            LockMode::Exclusive => Self::Exclusive,
-            LockMode::Shared => Self::Shared,
         }
     }
 }
@@ -195,20 +176,6 @@ pub struct LockRequestView {
     pub fencing_token: Option<Revision>,
 }
 
-impl LockRequestView {
-    pub fn new(kind: LockKind, lock_request: &LockRequest) -> Self {
-        let session = Text(lock_request.by.session);
-        let fencing_token = lock_request.fencing_token;
-        let (owner, mode, value) = match kind {
-            LockKind::Lock => {
-                (Some(lock_request.by.owner.to_string()), Some(lock_request.mode.into()), None)
-            }
-            LockKind::Election => (None, None, Some(lock_request.value.to_string())),
-        };
-        Self { session, owner, mode, value, fencing_token }
-    }
-}
-
 /// A lock with its holders and the number of waiters.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -222,21 +189,6 @@ pub struct LockView {
     pub waiting: usize,
     #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub revision: Revision,
-}
-
-impl LockView {
-    pub fn new(name: &LockName, lock: &LockQueue) -> Self {
-        let shown = lock.holders().take(HOLDERS_SHOWN);
-        Self {
-            name: name.as_str().into(),
-            holders: shown
-                .map(|lock_request| LockRequestView::new(LockKind::Lock, lock_request))
-                .collect(),
-            holding: lock.holding(),
-            waiting: lock.waiting(),
-            revision: lock.revision,
-        }
-    }
 }
 
 /// An election with its leader, the value that the leader publishes, and the next candidates.
@@ -265,30 +217,6 @@ pub struct CandidateView {
     #[cfg_attr(feature = "openapi", schema(value_type = SessionText))]
     pub session: Text<SessionId>,
     pub value: String,
-}
-
-impl ElectionView {
-    pub fn new(name: &LockName, lock: &LockQueue) -> Self {
-        let candidates = lock.waiters().take(CANDIDATES_SHOWN).map(|candidate| CandidateView {
-            session: Text(candidate.by.session),
-            value: candidate.value.to_string(),
-        });
-        Self { candidates: candidates.collect(), ..Self::without_candidates(name, lock) }
-    }
-
-    /// Creates the view of an election without its candidates, for the list of elections.
-    pub fn without_candidates(name: &LockName, lock: &LockQueue) -> Self {
-        let leader = lock.holders().next();
-        Self {
-            name: name.as_str().into(),
-            leader: leader.map(|leader| Text(leader.by.session)),
-            value: leader.map(|leader| leader.value.to_string()),
-            fencing_token: leader.and_then(|leader| leader.fencing_token),
-            candidates: Vec::new(),
-            waiting: lock.waiting(),
-            revision: lock.revision,
-        }
-    }
 }
 
 /// A lock that a session holds or waits for.

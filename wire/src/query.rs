@@ -4,7 +4,7 @@
 //! [`ReadParams`], [`PageParams`] and [`ListAppsParams`]. The node refuses a parameter that is in
 //! none of the groups of its operation. A `Vec` stands for a parameter that may be repeated.
 
-use roster_registry::names::{
+use roster_types::names::{
     AppName, Incarnation, InstanceId, LockName, Revision, ShardId, ShardSetName, TokenName,
 };
 use serde::{Deserialize, Deserializer, Serialize};

@@ -1,8 +1,7 @@
 //! Rings and the owners of keys.
 
-use roster_registry::catalog::Instance;
-use roster_registry::names::{Incarnation, InstanceId, Revision};
-use roster_registry::ring::Description;
+use roster_types::names::{Incarnation, InstanceId, Revision};
+use roster_types::ring::Description;
 use serde::{Deserialize, Serialize};
 
 use crate::keys::{KeyView, Keys};
@@ -104,14 +103,6 @@ pub struct OwnerView {
 impl OwnersView {
     pub fn new(epoch: Revision, key: &[u8], owners: Vec<OwnerView>) -> Self {
         Self { epoch, key: KeyView::new(key), owners }
-    }
-}
-
-impl OwnerView {
-    pub fn new(id: &InstanceId, instance: &Instance) -> Self {
-        let profile = &instance.profile;
-        let incarnation = instance.incarnation;
-        Self { id: id.as_str().into(), ip: profile.ip().into(), port: profile.port(), incarnation }
     }
 }
 

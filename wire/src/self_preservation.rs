@@ -1,7 +1,6 @@
 //! Self-preservation: its state, alarms and overrides.
 
-use roster_registry::eviction::{EvictionMode, Scope, SelfPreservation};
-use roster_registry::names::Revision;
+use roster_types::names::Revision;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
@@ -26,18 +25,6 @@ pub struct AlarmView {
     pub missing: u64,
     /// Number of instances that `scope` had before they began to expire.
     pub of: u64,
-}
-
-impl AlarmView {
-    pub fn new(scope: &Scope, self_preservation: &SelfPreservation) -> Self {
-        Self {
-            scope: scope.kind_name().into(),
-            node: scope.node().map(|node| node.to_string()),
-            since: Moment(self_preservation.since_ms),
-            missing: self_preservation.missing,
-            of: self_preservation.of,
-        }
-    }
 }
 
 /// A scope in which self-preservation is active: all instances, one app, or one node's clients.
@@ -161,13 +148,6 @@ pub enum ScopeKind {
     App,
 }
 
-impl ScopeKind {
-    /// Returns the kind of an override's scope, which is never a node.
-    pub fn of(scope: &Scope) -> Self {
-        if scope.app().is_some() { Self::App } else { Self::All }
-    }
-}
-
 /// `allow` evicts expired instances at the normal rate; `suspend` evicts none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -188,24 +168,6 @@ impl OverrideMode {
     }
 }
 
-impl From<EvictionMode> for OverrideMode {
-    fn from(value: EvictionMode) -> Self {
-        match value {
-            EvictionMode::Allow => Self::Allow,
-            EvictionMode::Suspend => Self::Suspend,
-        }
-    }
-}
-
-impl From<OverrideMode> for EvictionMode {
-    fn from(value: OverrideMode) -> Self {
-        match value {
-            OverrideMode::Allow => Self::Allow,
-            OverrideMode::Suspend => Self::Suspend,
-        }
-    }
-}
-
 /// The answer to setting or removing an override, with which an operator allows or suspends
 /// evictions.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -218,11 +180,4 @@ pub struct EvictionOverrideChanged {
     pub mode: Option<OverrideMode>,
     #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub revision: Revision,
-}
-
-impl EvictionOverrideChanged {
-    pub fn new(scope: &Scope, mode: Option<EvictionMode>, revision: Revision) -> Self {
-        let app = scope.app().map(ToString::to_string);
-        Self { scope: ScopeKind::of(scope), app, mode: mode.map(Into::into), revision }
-    }
 }

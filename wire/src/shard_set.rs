@@ -2,11 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use roster_registry::catalog::ShardSet;
-use roster_registry::command::{CoveredApps, StaticShards};
-use roster_registry::names::{AppName, InstanceId, Revision, ShardSetName};
-use roster_registry::shards::scaling::ScalingPolicy;
-use roster_registry::shards::{Counts, Simulation};
+use roster_types::names::{AppName, InstanceId, Revision};
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
@@ -19,7 +15,7 @@ use crate::schemas::{Copies, Count, Name, ShortText, Weight};
 pub const ALL: &str = "*";
 
 /// Maximum number of shard moves that a dry run lists. The rest are only counted.
-const MOVES_MAX: usize = 10_000;
+pub const MOVES_MAX: usize = 10_000;
 
 /// The configuration of a shard set. Fields that are left out get their default values.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -61,17 +57,6 @@ pub enum Shards {
     Count(Integer<u32>),
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<Name>))]
     Names(Vec<SmolStr>),
-}
-
-impl From<&StaticShards> for Shards {
-    fn from(shards: &StaticShards) -> Self {
-        match shards {
-            StaticShards::Count(count) => Self::Count(Integer(*count)),
-            StaticShards::Names(names) => {
-                Self::Names(names.iter().map(|name| name.as_str().into()).collect())
-            }
-        }
-    }
 }
 
 /// The policy from which the desired number of workers is computed.
@@ -166,66 +151,6 @@ pub struct CountsView {
     pub suspect_workers: usize,
 }
 
-impl ShardSetView {
-    pub fn new(name: &ShardSetName, set: &ShardSet) -> Self {
-        let config = &set.record.config;
-        Self {
-            set: name.as_str().into(),
-            workers: config.workers.as_str().into(),
-            apps: match &config.apps {
-                CoveredApps::All => vec![ALL.into()],
-                CoveredApps::Apps(apps) => apps.iter().map(ToString::to_string).collect(),
-            },
-            shards: config.shards.as_ref().map(Shards::from),
-            copies: config.copies,
-            scaling: config.scaling.as_ref().map(PolicyView::from),
-            metadata: config.metadata.clone(),
-            counts: set.table.counts().into(),
-            imbalance: set.table.imbalance(),
-            epoch: set.table.epoch(),
-            revision: set.record.revision,
-        }
-    }
-}
-
-impl From<&ScalingPolicy> for PolicyView {
-    fn from(policy: &ScalingPolicy) -> Self {
-        Self {
-            shards_per_worker: policy.shards_per_worker,
-            min: policy.min,
-            max: policy.max,
-            cooldown: Millis(policy.cooldown_ms),
-        }
-    }
-}
-
-impl From<Counts> for CountsView {
-    fn from(counts: Counts) -> Self {
-        let Counts {
-            shards,
-            assigned,
-            pending,
-            unassigned,
-            suspect,
-            deleted,
-            workers,
-            available_workers,
-            suspect_workers,
-        } = counts;
-        Self {
-            shards,
-            assigned,
-            pending,
-            unassigned,
-            suspect,
-            deleted,
-            workers,
-            available_workers,
-            suspect_workers,
-        }
-    }
-}
-
 /// The desired number of workers, with an explanation. An autoscaler only needs to read `desired`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -317,34 +242,4 @@ pub struct LoadView {
     pub worker: String,
     pub before: usize,
     pub after: usize,
-}
-
-impl PlanView {
-    pub fn new(epoch: Revision, simulation: &Simulation) -> Self {
-        let id = |worker: &Option<InstanceId>| worker.as_ref().map(ToString::to_string);
-        let Simulation { moves, voluntary, fewest, loads } = simulation;
-        Self {
-            epoch,
-            moves: moves
-                .iter()
-                .take(MOVES_MAX)
-                .map(|m| MoveView {
-                    shard: m.shard.as_str().into(),
-                    from: id(&m.from),
-                    to: id(&m.to),
-                })
-                .collect(),
-            moves_left_off: moves.len().saturating_sub(MOVES_MAX),
-            voluntary: *voluntary,
-            fewest: *fewest,
-            loads: loads
-                .iter()
-                .map(|load| LoadView {
-                    worker: load.worker.as_str().into(),
-                    before: load.before,
-                    after: load.after,
-                })
-                .collect(),
-        }
-    }
 }

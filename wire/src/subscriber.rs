@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use roster_registry::names::Revision;
+use roster_types::names::Revision;
 use serde::{Deserialize, Serialize};
 
 use crate::scalar::{Integer, Millis};

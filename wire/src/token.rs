@@ -2,9 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use roster_registry::access::{Grants, Secret, Token};
-use roster_registry::names::{Revision, TokenName};
-use roster_registry::quota::{Quota, Quotas};
+use roster_types::names::{Revision, TokenName};
+use roster_types::quota::{Quota, Quotas};
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
@@ -106,28 +105,6 @@ pub struct SecretView {
     pub expires_at: Option<Moment>,
 }
 
-impl TokenView {
-    pub fn new(name: &TokenName, token: &Token, usage: Vec<UsageView>) -> Self {
-        let secret = |secret: &Secret| SecretView {
-            created_at: Moment(secret.created_at_ms),
-            expires_at: secret.expires_wall_ms.map(Moment),
-        };
-        Self {
-            name: name.as_str().into(),
-            grants: texts(&token.grants),
-            quotas: token.quotas.clone(),
-            usage,
-            note: token.note.as_str().into(),
-            secrets: token.secrets.iter().map(secret).collect(),
-            revision: token.revision,
-        }
-    }
-}
-
-fn texts(grants: &Grants) -> Vec<String> {
-    grants.0.iter().map(ToString::to_string).collect()
-}
-
 /// All tokens, in the order of their names.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -165,10 +142,4 @@ pub struct WhoamiView {
     /// The quotas of the caller's token. Absent if there is no token.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub usage: Vec<UsageView>,
-}
-
-impl WhoamiView {
-    pub fn new(name: Option<TokenName>, grants: &Grants, usage: Vec<UsageView>) -> Self {
-        Self { name: name.map(|name| name.to_string()), grants: texts(grants), usage }
-    }
 }

@@ -1,6 +1,8 @@
 //! `cargo xtask`: runs the checks and chores of this repository, the same way on a laptop and in CI.
 
 #[cfg(test)]
+mod formats;
+#[cfg(test)]
 mod rooms;
 mod run;
 mod tasks;

@@ -146,10 +146,16 @@ pub const CHORES: &[Task] = &[
         r#"cluster-tests/browser/run-tests "$roster" --screenshots"#,
     ),
     task(
-        "upgrade",
-        "Test the upgrade from the program that ROSTER_OLD_BINARY names",
-        "cargo test --workspace --test scenarios -- --ignored --nocapture upgraded",
+        "formats",
+        "Pin what nodes store and send, after LEVEL was raised",
+        "WRITE_FORMATS=1 cargo test --package xtask formats::",
     ),
+    task(
+        "keep-data",
+        "Keep a data folder, an agent's folder and a backup of this version for the tests",
+        r#"cluster-tests/releases/keep "$roster""#,
+    ),
+    task("upgrade", "Test an upgrade under load from COMMIT, and the way back", "xtask/upgrade"),
     task(
         "bench",
         "Measure a million instances (scale), or compare two builds (versus FILE)",

@@ -509,7 +509,7 @@ impl GuardedRegistry {
     /// Writes an audit log line for an action of the caller that the event history does not record.
     pub fn log_audit(&self, what: &str) {
         let by = self.caller.name();
-        tracing::info!(target: AUDIT, by = by.as_ref().map(TokenName::as_str), "{what}");
+        tracing::info!(target: AUDIT, audit = true, by = by.as_ref().map(TokenName::as_str), "{what}");
     }
 
     /// See [`crate::registry::Store::propose`].

@@ -62,6 +62,7 @@ impl FailureLog {
         let code = error.code().as_str();
         tracing::warn!(
             target: AUDIT,
+            audit = true,
             request_id,
             client,
             method,

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use axum::extract::State;
 use axum::response::{IntoResponse, Response};
 use roster_registry::access::Level;
-use roster_registry::command::{LEVEL, RaiseLevel};
+use roster_registry::binary::Binary;
+use roster_registry::command::RaiseLevel;
 use roster_registry::names::Revision;
 use roster_wire::cluster::{DiagnosticsView, NodeView, SampleView, SamplesView, UpgradedView};
 use roster_wire::query::{ReadParams, ReadinessParams};
@@ -123,7 +124,7 @@ async fn upgrade(api: Api, _: Query<()>) -> HandlerResult {
         );
         return Err(ApiError::needs_upgrade(detail));
     }
-    let (revision, level) = api.propose(RaiseLevel { level: LEVEL }).await?;
+    let (revision, level) = api.propose(RaiseLevel { level: Binary::this().level }).await?;
     Ok(Answer::json(&UpgradedView { level, revision }).at(revision))
 }
 
@@ -133,7 +134,7 @@ fn outdated(node: &ClusterNode) -> Option<String> {
     let ClusterNode { id, answer, .. } = node;
     match answer {
         None => Some(format!("node {id} does not answer")),
-        Some(answer) if answer.level < LEVEL => {
+        Some(answer) if answer.level < Binary::this().level => {
             Some(format!("node {id} runs version {} of level {}", answer.version, answer.level))
         }
         Some(_) => None,

@@ -9,8 +9,9 @@ use roster_registry::names::{Revision, SessionId};
 use roster_registry::version::Version;
 use roster_wire::list::SessionList;
 use roster_wire::query::{PageParams, PollParams, ReadParams};
+use roster_wire::registry::session::instances;
 use roster_wire::scalar::Text;
-use roster_wire::session::{SessionBody, SessionClosed, SessionOpened, SessionView, instances};
+use roster_wire::session::{SessionBody, SessionClosed, SessionOpened, SessionView};
 
 use crate::convert::session::open_session;
 use crate::error::Invalid;

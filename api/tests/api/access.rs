@@ -631,6 +631,33 @@ async fn administrative_events_are_not_read_from_the_history_that_anybody_can_fl
 }
 
 #[tokio::test(start_paused = true)]
+async fn changes_of_documents_are_among_the_audit_events() {
+    let server = secured();
+    let admin = server.token("ops", "1", &["admin *"]).await;
+    for (line, body) in [
+        ("PUT /v1/apps/pay/documents/rules", "{}"),
+        ("DELETE /v1/apps/pay/documents/rules", ""),
+        ("PUT /v1/apps/pay/documents/limits", "[1]"),
+        ("DELETE /v1/apps/pay?cascade=true", ""),
+    ] {
+        assert!(server.call_as(&admin, line, body).await.status.is_success(), "{line}");
+    }
+    let events = server.call_as(&admin, "GET /v1/events?kind=audit", "").await.json();
+    let told = |it: &Value| format!("{} {} {}", it["by"], it["id"], it["detail"]).replace('"', "");
+    let mut told = Vec::from_iter(events["events"].as_array().expect("a list").iter().map(told));
+    told.sort();
+    assert_eq!(
+        told,
+        [
+            "ops pay deleted this app with its documents",
+            "ops pay/limits wrote this document, 3 bytes",
+            "ops pay/rules deleted this document",
+            "ops pay/rules wrote this document, 2 bytes",
+        ]
+    );
+}
+
+#[tokio::test(start_paused = true)]
 async fn settings_and_log_lines_are_for_administrators() {
     let server = secured();
     let reader = server.token("reader", "1", &["operate *"]).await;

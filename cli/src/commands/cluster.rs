@@ -23,7 +23,8 @@ enum ClusterCommand {
     /// Query all nodes and show their roles, the leader, and any problems
     ///
     /// Problems include full disks, unreachable nodes, and nodes that disagree about the leader or
-    /// the data. The exit code is 0 if the cluster accepts writes, and 5 if it does not.
+    /// the data. The exit code is 0 if the cluster accepts writes, and 5 if it does not. It is 1 if
+    /// so many voters are missing that writes fail as soon as one more stops.
     #[command(visible_alias = "status", after_help = "Example: roster cluster show -o wide")]
     Show(Target),
     /// Finish an upgrade: enable the features of the Roster version that all nodes now run
@@ -65,7 +66,11 @@ async fn show(target: &Target) -> Result<(), CommandError> {
             print(&text)?;
         }
     }
-    writable.map_err(CommandError::AlreadyPrinted)
+    writable.map_err(CommandError::AlreadyPrinted)?;
+    match cluster.alarms.iter().find(|alarm| alarm.code == "quorum-at-risk") {
+        Some(alarm) => Err(CommandError::Failed(alarm.detail.clone())),
+        None => Ok(()),
+    }
 }
 
 async fn upgrade(target: &Target) -> Result<(), CommandError> {

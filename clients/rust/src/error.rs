@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use http::StatusCode;
 use hyper_util::client::legacy;
-use roster_registry::names::{Incarnation, Revision};
+use roster_types::names::{Incarnation, Revision};
 pub(super) use roster_wire::error::Outcome;
 use roster_wire::error::{CheckName, Code, ProblemDocument};
 use rustls::CertificateError;

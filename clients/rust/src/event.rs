@@ -2,7 +2,7 @@
 
 use std::ops::Deref;
 
-use roster_registry::names::Revision;
+use roster_types::names::Revision;
 use roster_wire::event::{AssignmentView, EventView, MarkKind, MarkView, WatchLine};
 
 /// The reason why a line is no event.
@@ -154,7 +154,7 @@ impl Message {
 
 #[cfg(test)]
 mod tests {
-    use roster_registry::names::Incarnation;
+    use roster_types::names::Incarnation;
     use roster_wire::event::HeldView;
 
     use super::*;

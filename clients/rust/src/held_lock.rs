@@ -5,7 +5,7 @@ use std::fmt;
 use std::future::pending;
 use std::time::Duration;
 
-use roster_registry::names::Revision;
+use roster_types::names::Revision;
 use roster_wire::event::Action;
 use roster_wire::lock::{LockMode, LockRequestView};
 

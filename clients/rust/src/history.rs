@@ -1,6 +1,6 @@
 //! Past events, read page by page.
 
-use roster_registry::names::Revision;
+use roster_types::names::Revision;
 use roster_wire::event::EventList;
 use roster_wire::query::{HistoryParams, Order, PageParams};
 use serde_json::value::RawValue;

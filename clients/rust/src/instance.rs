@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use roster_registry::health::Health;
-use roster_registry::names::{Incarnation, Revision};
+use roster_types::health::Health;
+use roster_types::names::{Incarnation, Revision};
 use roster_wire::error::Code;
 use roster_wire::heartbeat::RenewedView;
 use roster_wire::instance::{HealthBody, InstanceBody};

@@ -13,7 +13,7 @@
 
 use std::time::Duration;
 
-use roster_registry::names::Incarnation;
+use roster_types::names::Incarnation;
 use tokio::sync::watch;
 use tokio::time::sleep;
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use roster_registry::names::Revision;
+use roster_types::names::Revision;
 use roster_wire::lock::{AcquireBody, CampaignBody, CampaignView, LockMode};
 use roster_wire::scalar::WAIT_MAX;
 

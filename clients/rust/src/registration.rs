@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use roster_registry::names::{Incarnation, Revision};
+use roster_types::names::{Incarnation, Revision};
 use roster_wire::error::Code;
 use roster_wire::heartbeat::RenewedView;
 use tokio::sync::watch;

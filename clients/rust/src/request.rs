@@ -15,7 +15,7 @@ use http::{Method, StatusCode};
 use http_body_util::Full;
 use parking_lot::Mutex;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
-use roster_registry::names::{InvalidName, Revision};
+use roster_types::names::{InvalidName, Revision};
 use roster_wire::error::Code;
 use roster_wire::headers::{IDEMPOTENCY_KEY, REVISION};
 use roster_wire::query::{Consistency, EventFilterParams, ReadParams};

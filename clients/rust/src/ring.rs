@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use roster_registry::names::Revision;
-use roster_registry::ring::{Description, View};
+use roster_types::names::Revision;
+use roster_types::ring::{Description, View};
 use roster_wire::query::PollParams;
 use tokio::sync::watch;
 use tokio::time::sleep;

@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use roster_registry::names::Incarnation;
+use roster_types::names::Incarnation;
 use roster_wire::error::Code;
 use roster_wire::heartbeat::RenewedView;
 use roster_wire::host::HostBody;

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use roster_registry::names::Revision;
+use roster_types::names::Revision;
 use roster_wire::assignment::WorkerView;
 
 use crate::shards::ShardToken;

@@ -1,7 +1,7 @@
 //! Shards that are assigned to a worker of a shard set, and their release.
 
-use roster_registry::limits::RELEASES_MAX;
-use roster_registry::names::{Incarnation, Revision};
+use roster_types::limits::RELEASES_MAX;
+use roster_types::names::{Incarnation, Revision};
 use roster_wire::assignment::{
     HeldShard, ReleaseBody, ReleaseView, ReleasedView, Releasing, WorkerView,
 };

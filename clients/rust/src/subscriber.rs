@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use roster_registry::health::{Health, HealthStatus};
-use roster_registry::names::{Incarnation, Revision};
+use roster_types::health::{Health, HealthStatus};
+use roster_types::names::{Incarnation, Revision};
 use roster_wire::instance::{ChangedView, HealthBody};
 use roster_wire::query::{DrainWaitParams, IncarnationParams};
 use roster_wire::scalar::{Integer, Millis};

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::stream::{BoxStream, StreamExt, unfold};
 use http::header::CONTENT_TYPE;
-use roster_registry::names::Revision;
+use roster_types::names::Revision;
 use roster_wire::error::Code;
 use roster_wire::query::{Restart, SubscriberParams, WatchParams};
 use roster_wire::scalar::Millis;

@@ -7,7 +7,7 @@
 
 use std::collections::VecDeque;
 
-use roster_registry::names::Revision;
+use roster_types::names::Revision;
 
 use crate::event::{Event, Message};
 use crate::watch::Item;

@@ -53,6 +53,8 @@ struct Seen {
     applied: BTreeMap<Host, u64>,
     /// The nodes that have stopped because they cannot heal their disk.
     unfit: BTreeSet<Host>,
+    /// The nodes that have stopped because the cluster has a higher level than they.
+    too_old: BTreeSet<Host>,
     /// By term: its leader, and the time at which that began to count TTLs.
     leaders: BTreeMap<u64, Host>,
     leases_opened: BTreeMap<u64, Duration>,
@@ -203,6 +205,10 @@ impl Checker {
     /// Returns whether a node has stopped because no leader lets it heal its disk.
     pub fn is_unfit(&self, node: Host) -> bool {
         self.0.lock().unfit.contains(&node)
+    }
+
+    pub fn is_too_old(&self, node: Host) -> bool {
+        self.0.lock().too_old.contains(&node)
     }
 
     /// Returns the number of restores that came before the cluster with this revision.

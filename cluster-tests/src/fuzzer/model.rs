@@ -396,6 +396,7 @@ impl Model {
 
     fn is_restored(&self, instance: &Instance) -> bool {
         instance.incarnation == self.began_after
+            && self.sessions[&instance.session].ttl_ms != TTL_MS_PERSISTENT
     }
 
     fn live(&self, key: &Key, incarnation: Option<u64>) -> Result<&Instance, Code> {

@@ -10,12 +10,16 @@ use roster_storage::disk::Backup;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use simulator::log;
+use tokio::time::sleep;
 
 use super::setup::{self, RESTORE_GRACE, Security};
 use super::{Fuzzer, any, one_in};
 
 /// Nodes join only while the cluster has fewer than these.
 const MEMBERS_MAX: usize = 6;
+
+/// The time after an upgrade in which the operator asks for the new level.
+const RAISES_WITHIN: Duration = Duration::from_secs(3);
 
 const TOKEN_PATH: &str = "/v1/tokens/clients";
 
@@ -33,6 +37,7 @@ pub enum Action {
     Lead,
     Restore,
     RotateToken,
+    Upgrade,
     Nothing,
 }
 
@@ -54,6 +59,8 @@ impl Action {
         Self::Lead,
         Self::Restore,
         Self::RotateToken,
+        Self::Upgrade,
+        Self::Upgrade,
         Self::Nothing,
         Self::Nothing,
     ];
@@ -78,6 +85,9 @@ pub enum Operation {
         revision: u64,
     },
     RotateToken(String),
+    /// Restarts these nodes with a new release, and asks for its level. After the faults, one of them
+    /// goes back to the earlier release.
+    Upgrade(Vec<u64>),
 }
 
 impl Operation {
@@ -136,6 +146,11 @@ impl Fuzzer {
             Action::DamageLog => Operation::DamageLog(node),
             Action::PutBack => return Some(self.stop_to_put_back(node).await),
             Action::Restore => self.back_up().await,
+            Action::Upgrade => {
+                let left_out = one_in(3).then_some(node);
+                let nodes = self.members.keys().copied().filter(|id| Some(*id) != left_out);
+                Operation::Upgrade(nodes.collect())
+            }
             Action::Join | Action::RotateToken | Action::Nothing => return None,
         };
         // No cluster survives the loss of a second disk before the first is replaced.
@@ -195,6 +210,19 @@ impl Fuzzer {
             Operation::RotateToken(ref token) => {
                 self.ask(Method::PUT, TOKEN_PATH.into(), Some(token_body(token)));
             }
+            Operation::Upgrade(ref nodes) => {
+                self.probe.release_beside(self.members.keys().copied().collect());
+                nodes.iter().for_each(|id| self.restart_with_release(*id, false));
+                for _ in 0..3 {
+                    let path = "/v1/cluster/upgrade".into();
+                    self.ask_after(
+                        RAISES_WITHIN.mul_f64(fastrand::f64()),
+                        Method::POST,
+                        path,
+                        None,
+                    );
+                }
+            }
             Operation::Restore { .. } => {}
         }
         match *operation {
@@ -202,17 +230,32 @@ impl Fuzzer {
             | Operation::DamageLog(id)
             | Operation::PutBack(id)
             | Operation::Lead(id) => Some(id),
-            Operation::Join | Operation::Remove(_) | Operation::Voters(_) => Some(self.leader),
+            Operation::Join
+            | Operation::Remove(_)
+            | Operation::Voters(_)
+            | Operation::Upgrade(_) => Some(self.leader),
             _ => None,
         }
         .filter(|id| self.members.contains_key(id))
     }
 
+    fn restart_with_release(&mut self, id: u64, is_outdated: bool) {
+        self.cut_power(id);
+        self.probe.set_outdated(id, is_outdated);
+        self.gone_back.extend(is_outdated.then_some(id));
+        self.cluster.start(id, &[]);
+    }
+
     /// Sends a request once, and does not wait for the answer. The cluster may refuse it.
     fn ask(&self, method: Method, path: String, body: Option<Value>) {
+        self.ask_after(Duration::ZERO, method, path, body);
+    }
+
+    fn ask_after(&self, delay: Duration, method: Method, path: String, body: Option<Value>) {
         let (client, node) =
             (self.cluster.client().with_token(self.setup.operator_token()), self.any_member());
         tokio::spawn(async move {
+            sleep(delay).await;
             let at = client.at(node);
             let request = body.iter().fold(at.request(method, &path), |it, body| it.json(body));
             log(format!(
@@ -233,6 +276,11 @@ impl Fuzzer {
                 self.restore(&file, revision, Some(RESTORE_GRACE)).await;
             }
             Operation::RotateToken(token) => self.end_rotation(&token).await,
+            Operation::Upgrade(nodes) => {
+                self.pass(RAISES_WITHIN).await;
+                let id = fastrand::choice(nodes).filter(|id| self.members.contains_key(id));
+                id.into_iter().for_each(|id| self.restart_with_release(id, true));
+            }
             _ => {}
         }
         self.settle().await;
@@ -256,6 +304,7 @@ impl Fuzzer {
         log("all nodes are lost, and the cluster is restored");
         self.cluster.kill_all();
         self.checker.restored(revision, grace);
+        self.cluster.ids().into_iter().for_each(|id| self.probe.set_outdated(id, false));
         self.cluster = self.setup.plan(self.setup.voters).prepare();
         self.members = self.cluster.ids().into_iter().map(|id| (id, Vec::new())).collect();
         let grace = grace.map(|it| format!("--restore-grace={}", format_duration(it)));

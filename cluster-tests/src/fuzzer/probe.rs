@@ -41,6 +41,10 @@ struct State {
     limits: BTreeMap<&'static str, Option<u8>>,
     stalls: Vec<Stalls>,
     hiccups: Option<Hiccups>,
+    /// The number of releases that have come out in this run, each with a level of its own.
+    releases: u32,
+    /// The nodes that have the release before the newest.
+    outdated: BTreeSet<Host>,
 }
 
 /// Holds up tasks at a fifth of the places, every third time, so that other tasks overtake them.
@@ -128,6 +132,21 @@ impl Probe {
         })
     }
 
+    /// Brings out a release, which all but these nodes have, unless one of them lacks the last one.
+    pub fn release_beside(&self, nodes: BTreeSet<Host>) {
+        let mut state = self.0.lock();
+        if state.outdated.is_disjoint(&nodes) {
+            (state.releases, state.outdated) = (state.releases + 1, nodes);
+        }
+    }
+
+    /// Gives a node that does not run the newest release, or the one before.
+    pub fn set_outdated(&self, node: Host, is_outdated: bool) {
+        let outdated = &mut self.0.lock().outdated;
+        outdated.remove(&node);
+        outdated.extend(is_outdated.then_some(node));
+    }
+
     pub fn parts(&self) -> Vec<String> {
         self.0.lock().parts.clone()
     }
@@ -211,6 +230,11 @@ impl simulation::Probe for Installed {
         let mut state = (simulator::host() != FAR).then(|| self.0.0.lock())?;
         let span = state.stall(simulator::host(), place).or_else(|| state.hiccup(place))?;
         Some(Box::pin(tokio::time::sleep(span)))
+    }
+
+    fn levels_ahead(&self) -> u32 {
+        let state = self.0.0.lock();
+        state.releases - u32::from(state.outdated.contains(&simulator::host()))
     }
 
     fn observe(&self, event: &dyn Any) {

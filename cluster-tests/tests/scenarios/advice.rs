@@ -248,3 +248,40 @@ async fn instances_that_are_really_gone_are_evicted_on_request() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn a_cluster_that_has_lost_two_of_five_nodes_says_so_until_they_are_removed() {
+    let mut cluster = three_nodes().start().await;
+    let added = [cluster.join(1), cluster.join(1)];
+    cluster.ready().await;
+    assert!(cluster.run(&["node", "voters", "5"]).await.status.success());
+    for id in added {
+        wait_until_voter(&cluster.client(), 1, id).await;
+    }
+    let ends_with = async |cluster: &Cluster, code: i32| {
+        until("`roster cluster show` has its exit code", READY_WITHIN, async || {
+            let shown = cluster.run(&["cluster", "show"]).await;
+            let error = String::from_utf8_lossy(&shown.stderr).into_owned();
+            if shown.status.code() == Some(code) { Ok(error) } else { Err(format!("{shown:?}")) }
+        })
+        .await
+    };
+    cluster.stop(5).await;
+    ends_with(&cluster, 0).await;
+    cluster.stop(4).await;
+    let error = ends_with(&cluster, 1).await;
+    assert!(error.contains("nodes 4 and 5") && error.contains("roster node remove"), "{error}");
+
+    for id in ["5", "4"] {
+        let removed = cluster.run(&["node", "remove", id, "--yes"]).await;
+        assert!(removed.status.success(), "{removed:?}");
+    }
+    ends_with(&cluster, 0).await;
+
+    cluster.start(4, &[]);
+    let (_, log) = cluster.ends(4, READY_WITHIN).await;
+    assert!(log.trim_end().ends_with("start it with an empty one"), "{log}");
+    cluster.wipe(4);
+    cluster.start(4, &[]);
+    cluster.ready().await;
+}

@@ -559,3 +559,23 @@ async fn a_node_sends_one_backup_at_a_time() {
     })
     .await;
 }
+
+#[apply(simulated)]
+async fn a_restored_persistent_instance_is_there_without_registering_again() {
+    let mut cluster = three_nodes().start().await;
+    let (client, path) = (cluster.client(), instance("pay", "database"));
+    let body = json!({"ip": "192.0.2.1", "persistent": true});
+    client.at(1).put(&path, &body).await.expect("registered");
+    let backup = download_backup(&cluster, cluster.folder()).await;
+    restore(&mut cluster, &backup).await;
+
+    let (client, incarnation) = (cluster.client(), async |client: &Client| {
+        client.at(1).list("pay").await.expect("listed").1[0].incarnation
+    });
+    let (at, restored) = (client.at(1), incarnation(&client).await);
+    let create = at.request(Method::PUT, &path).header("if-none-match", "*").json(&body);
+    assert_eq!(at.send(create).await.expect_err("it exists").status(), Some(412));
+    at.heartbeat("pay", "database", restored).await.expect("it is known");
+    at.put(&path, &body).await.expect("updated");
+    assert_eq!(incarnation(&client).await, restored);
+}

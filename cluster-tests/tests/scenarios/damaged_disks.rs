@@ -11,9 +11,11 @@ use cluster_tests::faults::{copy_folder, files_in, newest_log_file, zero_a_secto
 use cluster_tests::history::{History, Sent};
 use cluster_tests::wait::{holds_throughout, until};
 use cluster_tests::{apply, simulated};
+use roster_wire::cluster::ClusterView;
 use serde_json::json;
+use tokio::time::{sleep, timeout};
 
-use crate::{three_nodes, wait_for_reason, wait_until_voter};
+use crate::{newest_snapshot_file, three_nodes, wait_for_reason, wait_until_voter};
 
 async fn register(client: &Client, at: u64, history: &History, app: &str) {
     for i in 0..50 {
@@ -287,4 +289,37 @@ async fn a_follower_that_gets_no_entries_is_not_ready_and_the_other_one_may_not_
     drop(attempts);
     cluster.ready().await;
     may_stop(followers[1], true).await;
+}
+
+#[apply(simulated)]
+async fn a_healed_node_is_ready_only_once_it_votes_and_raises_an_alarm() {
+    let mut cluster = three_nodes().start().await;
+    let (client, (leader, followers)) = (cluster.client(), cluster.leader_and_followers().await);
+    let (healed, next) = (followers[0], followers[1]);
+    register(&client, leader, &History::new(), "pay").await;
+    cluster.kill(healed);
+    fs::write(newest_snapshot_file(&cluster.data_dir(healed).join("snapshots")).expect("one"), "")
+        .expect("it is emptied");
+    cluster.start(healed, &[]);
+    let is_ready = async {
+        while client.at(healed).ready().await.is_err() {
+            sleep(Duration::from_millis(1)).await;
+        }
+    };
+    timeout(READY_WITHIN, is_ready).await.expect("it heals itself");
+    cluster.kill(next);
+    client.at(leader).register("pay", "later", "1m").await.expect("two of three nodes vote");
+
+    let alarm = async || {
+        let view: ClusterView = client.at(leader).get("/v1/cluster").await.expect("read").parse();
+        view.alarms.into_iter().find(|alarm| alarm.code == "disk-healed").map(|alarm| alarm.detail)
+    };
+    cluster.start(next, &[]);
+    cluster.stop(healed).await;
+    cluster.start(healed, &[]);
+    cluster.ready().await;
+    let detail = alarm().await.expect("it outlasts a restart");
+    assert!(detail.contains(&format!("node {healed} has healed")) && detail.contains("is damaged"));
+    fs::remove_dir_all(cluster.data_dir(healed).join("set-aside")).expect("it is deleted");
+    assert_eq!(alarm().await, None);
 }

@@ -90,10 +90,8 @@ async fn a_bootstrap_node_that_lost_its_disk_before_the_first_entry_reports_what
 /// Resets a node's data folder to the moment when the node had recorded the cluster id but had no
 /// log entry yet.
 fn without_log(cluster: &Cluster, id: u64) {
-    let mut identity = identity(cluster, id).expect("it has one");
-    identity["log_begun"] = false.into();
+    cluster.change_identity(id, |identity| identity.log_begun = false);
     let folder = cluster.data_dir(id);
-    fs::write(folder.join("identity.json"), identity.to_string()).expect("it is written");
     for part in ["log", "snapshots"] {
         fs::remove_dir_all(folder.join(part)).expect("it goes");
     }

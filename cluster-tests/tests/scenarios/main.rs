@@ -32,6 +32,7 @@ mod partitions;
 mod pauses;
 mod priorities;
 mod reads;
+mod releases;
 mod replaced_disks;
 mod restarts;
 mod rings;

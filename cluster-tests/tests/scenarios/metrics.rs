@@ -272,7 +272,8 @@ async fn alerts_dashboard_and_documentation_name_existing_metrics() {
         assert!(unknown.is_empty(), "{file} names unknown metrics: {unknown:?}");
     }
 
-    let text = fs::read_to_string(repository().join("docs/operating/metrics.md")).expect("docs/operating/metrics.md");
+    let text = fs::read_to_string(repository().join("docs/operating/metrics.md"))
+        .expect("docs/operating/metrics.md");
     // Columns: | `name` | type | labels | meaning |
     let rows = text.lines().filter(|line| line.starts_with("| `"));
     let listed: BTreeSet<String> = rows

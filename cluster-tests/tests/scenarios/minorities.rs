@@ -10,7 +10,7 @@ use cluster_tests::wait::until;
 use cluster_tests::{apply, simulated};
 use roster_client::Incarnation;
 use roster_storage::disk::{LOG_DIR, SNAPSHOTS_DIR};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::three_nodes;
 
@@ -78,11 +78,7 @@ async fn a_node_that_has_not_got_the_state_yet_gives_readers_no_empty_lists() {
     for part in [LOG_DIR, SNAPSHOTS_DIR, "history"] {
         fs::remove_dir_all(folder.join(part)).expect("it is removed");
     }
-    let file = folder.join("identity.json");
-    let mut identity: Value =
-        serde_json::from_slice(&fs::read(&file).expect("a file")).expect("JSON");
-    identity["log_begun"] = false.into();
-    fs::write(&file, identity.to_string()).expect("it is written");
+    cluster.change_identity(2, |identity| identity.log_begun = false);
     cluster.start(2, &[]);
     until("Raft runs", WITHIN, async || {
         let log = cluster.last_log(2);

@@ -1,28 +1,144 @@
-//! Nodes of two versions in one cluster. Run this test before each release, with a build of the
-//! previous release's tag or commit:
-//!
-//! ```text
-//! git worktree add /tmp/last-release TAG && cargo build --manifest-path /tmp/last-release/Cargo.toml
-//! ROSTER_OLD_BINARY=/tmp/last-release/target/debug/roster cargo xtask upgrade
-//! ```
+//! Nodes of two versions in one cluster (invariant S24). In the simulation, the other version is this
+//! code with a higher level. `cargo xtask upgrade COMMIT` runs real processes of an earlier commit.
 
+use std::fs;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use cluster_tests::cluster::{Cluster, Plan};
+use cluster_tests::client::CallResult;
+use cluster_tests::cluster::{Cluster, Plan, Program, READY_WITHIN};
 use cluster_tests::history::History;
 use cluster_tests::load::{Load, Shape};
 use cluster_tests::seed::Seed;
-use roster_client::{Call, Client, Error, LockSettings, Registration};
+use cluster_tests::simulation::NextRelease;
+use cluster_tests::wait::until;
+use cluster_tests::{apply, simulated};
+use reqwest::Method;
+use roster_client::{Call, Client, Error, Incarnation, LockSettings, Registration};
+use roster_registry::command::LEVEL;
+use roster_wire::cluster::ClusterView;
 use serde_json::json;
 
+use crate::{newest_snapshot, three_nodes, wait_for_reason};
+
+async fn view(cluster: &Cluster, at: u64) -> ClusterView {
+    cluster.client().at(at).get("/v1/cluster").await.expect("answered").parse()
+}
+
+async fn raise_level(cluster: &Cluster, at: u64) -> CallResult {
+    let client = cluster.client();
+    client.at(at).send(client.at(at).request(Method::POST, "/v1/cluster/upgrade")).await
+}
+
+async fn restart(cluster: &mut Cluster, next: &NextRelease, id: u64, has_next: bool) {
+    cluster.stop(id).await;
+    next.set(id, has_next);
+    cluster.start(id, &[]);
+}
+
+/// Waits until a node stops because it is too old, and checks that it then works with the next
+/// release, on the same disk.
+async fn needs_next_release(cluster: &mut Cluster, next: &NextRelease, id: u64, data: &str) {
+    let (status, log) = cluster.ends(id, READY_WITHIN).await;
+    assert_eq!(status.code(), Some(2), "a service manager should not restart it:\n{log}");
+    let error = log.lines().last().unwrap_or_default();
+    let writer = format!("(level {}) wrote it", LEVEL + 1);
+    for part in [data, &writer, &format!("(level {LEVEL}), which cannot"), "use the version"] {
+        assert!(error.contains(part), "{part:?} is not in: {error}");
+    }
+    next.set(id, true);
+    cluster.start(id, &[]);
+    cluster.ready().await;
+    assert!(!cluster.data_dir(id).join("set-aside").exists());
+}
+
+/// Writes until a node has a new snapshot, and has had the time to shorten its log.
+async fn write_past_a_snapshot(cluster: &Cluster, at: u64) {
+    let newest = || newest_snapshot(&cluster.data_dir(at).join("snapshots"));
+    for _ in 0..2 {
+        let before = newest();
+        while newest() == before {
+            cluster.client().at(at).put("/v1/apps/pay", &json!({})).await.expect("written");
+        }
+    }
+}
+
+#[apply(simulated)]
+async fn the_level_is_raised_once_all_nodes_have_it_and_until_then_there_is_a_way_back() {
+    let next = NextRelease::on([]);
+    let mut cluster = three_nodes().start().await;
+    for (id, has_next) in [(1, true), (2, true), (1, false), (3, true)] {
+        restart(&mut cluster, &next, id, has_next).await;
+        cluster.ready().await;
+        let written = format!("{id}-{has_next}");
+        cluster.client().at(id).register("pay", &written, "1h").await.expect("registered");
+    }
+    let refused = raise_level(&cluster, 3).await.expect_err("node 1 has gone back");
+    assert!(refused.problem().detail.contains("node 1 runs version"), "{refused}");
+    assert!(!view(&cluster, 3).await.can_upgrade);
+
+    restart(&mut cluster, &next, 1, true).await;
+    cluster.ready().await;
+    assert!(view(&cluster, 3).await.can_upgrade);
+    raise_level(&cluster, 3).await.expect("all nodes have it");
+    cluster.converged().await;
+    assert_eq!(view(&cluster, 1).await.level, LEVEL + 1);
+    assert_eq!(cluster.client().at(1).list("pay").await.expect("listed").1.len(), 4);
+}
+
+#[apply(simulated)]
+async fn a_node_that_goes_back_too_late_stops_at_its_log_or_its_snapshot_and_keeps_its_data() {
+    let next = NextRelease::on([2, 3]);
+    let mut cluster = three_nodes().snapshot_every(100).start().await;
+    assert_eq!(view(&cluster, 2).await.level, LEVEL, "a new cluster has the lowest level");
+    restart(&mut cluster, &next, 1, true).await;
+    cluster.ready().await;
+    raise_level(&cluster, 1).await.expect("all nodes have it");
+    cluster.converged().await;
+
+    restart(&mut cluster, &next, 2, false).await;
+    needs_next_release(&mut cluster, &next, 2, "log entry").await;
+    write_past_a_snapshot(&cluster, 2).await;
+    restart(&mut cluster, &next, 2, false).await;
+    needs_next_release(&mut cluster, &next, 2, ".roster is intact").await;
+}
+
+#[apply(simulated)]
+async fn a_node_that_has_missed_the_new_level_and_goes_back_stops_at_the_leaders_snapshot() {
+    let next = NextRelease::on([2, 3]);
+    let mut cluster = three_nodes().snapshot_every(100).start().await;
+    restart(&mut cluster, &next, 1, true).await;
+    cluster.ready().await;
+    let (leader, followers) = cluster.leader_and_followers().await;
+    let (asked, behind) = (followers[0], followers[1]);
+    cluster.network().cut([(leader, behind)]);
+    raise_level(&cluster, asked).await.expect("all nodes answer that one");
+    cluster.kill(behind);
+    write_past_a_snapshot(&cluster, leader).await;
+    cluster.network().cut([]);
+    next.set(behind, false);
+    cluster.start(behind, &[]);
+    needs_next_release(&mut cluster, &next, behind, "the leader's snapshot").await;
+}
+
+#[apply(simulated)]
+async fn a_node_of_a_lower_level_cannot_join() {
+    NextRelease::on([1, 2, 3]);
+    let mut cluster = three_nodes().start().await;
+    let old = cluster.join(1);
+    wait_for_reason(&cluster.client(), old, &["start the version of the other nodes"]).await;
+    assert_eq!(view(&cluster, 1).await.nodes.len(), 3);
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs another version: ROSTER_OLD_BINARY=target/debug/roster of the last release"]
-async fn nodes_are_upgraded_and_downgraded_one_by_one_without_a_failed_call() {
-    let old = std::env::var("ROSTER_OLD_BINARY").expect("ROSTER_OLD_BINARY is a program");
-    let (old, new) = (Path::new(&old), Path::new(env!("CARGO_BIN_EXE_roster-under-test")));
+async fn nodes_and_an_agent_are_upgraded_and_downgraded_one_by_one_without_a_failed_call() {
+    let new = Path::new(env!("CARGO_BIN_EXE_roster-under-test"));
+    let old = std::env::var_os("ROSTER_OLD_BINARY").unwrap_or_else(|| new.into());
+    let old = Path::new(&old);
     let mut cluster = Plan::new(old).start().await;
+    let mut agent = start_agent(&cluster, "first");
+    let incarnation = incarnation_of(&cluster, "web").await;
     let history = History::new();
     let shape = Shape {
         app: "pay".into(),
@@ -37,8 +153,12 @@ async fn nodes_are_upgraded_and_downgraded_one_by_one_without_a_failed_call() {
     let ends = AtomicBool::new(false);
     let calls = calls(Client::new(&cluster.endpoints(0)).expect("a client"), &ends);
     let rolls = async {
-        for binary in [new, old, new] {
+        for (binary, added) in [(new, "second"), (old, "third"), (new, "fourth")] {
             roll(&mut cluster, binary, &history).await;
+            drop(agent);
+            agent = start_agent(&cluster, added);
+            incarnation_of(&cluster, added).await;
+            assert_eq!(incarnation_of(&cluster, "web").await, incarnation, "{}", agent.log());
         }
         ends.store(true, Ordering::Relaxed);
     };
@@ -46,12 +166,30 @@ async fn nodes_are_upgraded_and_downgraded_one_by_one_without_a_failed_call() {
     println!("{} calls succeeded", calls.expect("no call fails"));
     load.stop().await;
 
-    let before = cluster.client().at(1).get("/v1/cluster").await.expect("answered").json();
     let upgraded = cluster.run(&["cluster", "upgrade"]).await;
     assert!(upgraded.status.success(), "{upgraded:?}");
-    let after = cluster.client().at(1).get("/v1/cluster").await.expect("answered").json();
-    assert!(after["level"].as_u64() >= before["level"].as_u64() && after["can_upgrade"] == false);
+    cluster.converged().await;
+    assert_eq!(view(&cluster, 1).await.level, LEVEL);
     history.check(&cluster).await;
+}
+
+/// Starts an agent of the version that the nodes were last started with. Its services are `web`
+/// and `other`.
+fn start_agent(cluster: &Cluster, other: &str) -> Program {
+    let [file, data] = ["agent.toml", "agent"].map(|name| cluster.folder().join(name));
+    let services = ["web", other].map(|name| format!("[[service]]\nname = '{name}'\n"));
+    fs::write(&file, services.concat()).expect("it is written");
+    let [file, data] = [&file, &data].map(|path| path.to_str().expect("UTF-8"));
+    cluster.spawn(&["agent", "--no-listen", "--ttl", "1m", "--file", file, "--data-dir", data])
+}
+
+async fn incarnation_of(cluster: &Cluster, app: &str) -> Incarnation {
+    until("the agent's service is up", READY_WITHIN, async || {
+        let (_, listed) = cluster.client().at(1).list(app).await.map_err(|e| e.to_string())?;
+        let up = listed.iter().find(|it| it.state == "up");
+        up.map(|it| it.incarnation).ok_or_else(|| format!("{listed:?}"))
+    })
+    .await
 }
 
 /// Restarts all nodes with another version, one after the other, the leader last.

@@ -1,5 +1,6 @@
 //! Events for the commands of operators that change nothing that watchers see. Without them, the
-//! history could not show who sent such a command.
+//! history could not show who sent such a command. Changes of documents get one beside their own
+//! events, which anybody who may register instances can push out of the history.
 
 use smol_str::{SmolStr, ToSmolStr, format_smolstr};
 
@@ -9,10 +10,20 @@ use crate::events::Event;
 use crate::eviction::Scope;
 
 impl Catalog {
-    /// Returns the event to add if `command` succeeds; `None` if it has events of its own.
+    /// Returns the event to add if `command` succeeds; `None` if its own events are enough.
     pub(super) fn audit_event(&self, command: &Command) -> Option<Event> {
         let apps = |scope: &Scope| scope.app().map_or_else(|| "*".into(), ToSmolStr::to_smolstr);
         let (name, what): (SmolStr, SmolStr) = match command {
+            Command::PutDocument(c) => (
+                format_smolstr!("{}/{}", c.app, c.name),
+                format_smolstr!("wrote this document, {} bytes", c.value.len()),
+            ),
+            Command::DeleteDocument(c) => {
+                (format_smolstr!("{}/{}", c.app, c.name), "deleted this document".into())
+            }
+            Command::DeleteApp(c) if self.app(&c.app)?.document_bytes > 0 => {
+                (c.app.to_smolstr(), "deleted this app with its documents".into())
+            }
             Command::PutShardSet(c) => (c.set.to_smolstr(), "set this shard set".into()),
             Command::DeleteShardSet(c) => (c.set.to_smolstr(), "deleted this shard set".into()),
             Command::PutOverride(c) if self.instance(&c.key).is_none() => {

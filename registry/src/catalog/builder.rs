@@ -6,7 +6,6 @@ use std::sync::Arc;
 use imbl::OrdSet;
 
 use super::{App, Catalog, Clock, Inconsistent, Instance, Record, Session, StateHash};
-use crate::command::{LEVEL, newer_level};
 use crate::names::{AppName, InstanceId, InstanceKey, SessionId};
 use crate::quota::Usage;
 
@@ -65,13 +64,6 @@ impl CatalogBuilder {
 
     /// Adds the next records, as [`Self::add`] does.
     pub fn add_all(&mut self, hashed: HashedRecords) -> Result<(), Inconsistent> {
-        let newer = hashed.records.iter().find_map(|record| match record {
-            Record::Clock(clock) => Some(clock.level).filter(|level| *level > LEVEL),
-            _ => None,
-        });
-        if let Some(level) = newer {
-            return Err(Inconsistent(newer_level(level).to_string()));
-        }
         for record in hashed.records {
             if !self.insert_record(record) {
                 let why = "a record is repeated, out of order, or refers to a missing one";

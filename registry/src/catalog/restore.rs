@@ -35,9 +35,10 @@ impl Catalog {
     }
 
     /// Returns whether an instance comes from a backup and has not registered again since the
-    /// restore.
+    /// restore. A persistent one does not count: it has no process that would.
     pub fn is_restored(&self, instance: &Instance) -> bool {
         instance.incarnation == Incarnation::from(self.clock.began_after)
+            && !self.session(instance.session).is_some_and(Session::is_persistent)
     }
 
     /// Returns the milliseconds that the grace period after a restore still lasts, as of the last
@@ -127,7 +128,7 @@ impl Restorer {
     /// Returns the restored state. To detect missing records, call [`Catalog::verify_records`].
     ///
     /// # Errors
-    /// Fails if the backup's level is newer than this binary supports.
+    /// Fails if the backup's sessions are out of order.
     pub fn finish(mut self) -> Result<Catalog, Inconsistent> {
         let Restore { began_after, session_key, grace_ms, .. } = self.restore;
         let last_session = began_after.0 + self.sessions.len() as u64;

@@ -1,7 +1,7 @@
 //! Serialization of a [`PackedProfile`], the compact form of an instance's address, metadata and
 //! other data. The encoding is a tuple of the profile's two packed strings and its payload, exactly
 //! as in memory, then its health, aliases and tags unless they are the default. Decoding validates the
-//! strings, and ignores extra tuple elements that a newer version of Roster may add.
+//! strings, and refuses extra tuple elements that a newer version of Roster may add.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -59,7 +59,9 @@ impl<'de> Visitor<'de> for Parts {
         let health = parts.next_element()?.unwrap_or_default();
         let aliases = parts.next_element()?.unwrap_or_default();
         let tags = parts.next_element()?.unwrap_or_default();
-        while parts.next_element::<IgnoredAny>()?.is_some() {}
+        if parts.next_element::<IgnoredAny>()?.is_some() {
+            return Err(A::Error::custom("a profile has more parts than are known"));
+        }
         check(&shape.0, &own).ok_or_else(|| A::Error::custom("not a packed profile"))?;
         Ok(PackedProfile::of(
             shape,
@@ -156,10 +158,10 @@ mod tests {
     }
 
     #[test]
-    fn elements_that_a_later_version_appends_are_ignored() {
-        let read =
-            read((SHAPE, OWN, Bytes::new(b"p"), ("starting", ""), ["A"], ["t"], "more", [1, 2]))
-                .expect("decodes");
+    fn elements_that_a_later_version_appends_are_refused() {
+        let (payload, health) = (Bytes::new(b"p"), ("starting", ""));
+        read((SHAPE, OWN, payload, health, ["A"], ["t"], "more")).expect_err("it has a part more");
+        let read = read((SHAPE, OWN, payload, health, ["A"], ["t"])).expect("decodes");
         assert_eq!((read.port(), read.weight(), read.ip(), read.version()), (80, 1, "i", "2"));
         assert_eq!(read.metadata().collect::<Vec<_>>(), [("a", "3"), ("b", "4")]);
         assert_eq!(read.payload(), b"p");

@@ -1,8 +1,8 @@
 //! The form of a ring in snapshots.
 
+use roster_types::ring::table::VACANT;
 use serde::{Deserialize, Serialize};
 
-use super::table::VACANT;
 use super::{Description, Malformed, Ring};
 use crate::names::InstanceId;
 

@@ -12,6 +12,7 @@ const HEADROOM_PERCENT: u64 = 10;
 
 /// An operator's settings for computing the desired number of workers of a shard set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct ScalingPolicy {
     /// The number of shards that one worker can handle. 0 counts as 1.
     pub shards_per_worker: u32,

@@ -1,5 +1,5 @@
-//! Pins the bytes of log entries and snapshots. If these bytes change so that old binaries cannot
-//! read them, increase `FORMAT` (for commands) or `HASH_SCHEMA` (for state records).
+//! Pins the bytes of log entries and snapshots. Releases have written these bytes, so they never
+//! change: see docs/internals/formats.md.
 
 use std::sync::Arc;
 
@@ -88,6 +88,21 @@ fn a_command_with_an_unknown_format_is_refused_with_an_explanation() {
         let expected = format!("it has format {format}; this binary reads 1");
         assert!(error.contains(&expected), "{error}");
     }
+}
+
+#[test]
+fn a_command_that_is_only_partly_understood_is_refused() {
+    let register = EncodedCommand::new(&Command::Register(register())).expect("small");
+    let bytes = register.as_bytes().to_vec();
+    // The header of the command's map, and that of the key in it.
+    for header in [b"\x86\xa3key", b"\x82\xa3app"] {
+        let at = bytes.windows(5).position(|it| it == header).expect("it is there");
+        let with_field = [&bytes[..at], &[header[0] + 1], b"\xa3new\x01", &bytes[at + 1..]];
+        let error = encoded(with_field.concat()).decode().expect_err("it has a field more");
+        assert!(error.to_string().contains("unknown field `new`"), "{error}");
+    }
+    let error = encoded([&bytes[..], &[0xc0]].concat()).decode().expect_err("it goes on");
+    assert!(error.to_string().contains("follows its end"), "{error}");
 }
 
 fn encoded(bytes: Vec<u8>) -> EncodedCommand {

@@ -2,30 +2,39 @@
 //! anything else. It binds the folder to a node id, a disk id and, once the cluster is created, a
 //! cluster id. So a node detects the folder of another node, an emptied disk and the data of
 //! another cluster (invariant S14).
+//!
+//! Every version keeps three fields of the file: `checksum`, `format` and `written_by`.
 
 use std::ffi::OsStr;
 use std::fs::{self, File, OpenOptions, Permissions};
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
+use roster_registry::binary::{Binary, OtherVersion};
 use roster_registry::names::NodeId;
 use roster_storage::disk::{LOG_DIR, SNAPSHOTS_DIR};
 use roster_storage::raft_types::PeerNode;
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+use twox_hash::XxHash64;
 
 use crate::config::ClusterList;
 
 const FILE: &str = "identity.json";
 const LOCK: &str = "lock";
+const CHECKSUM: &str = "checksum";
+const WRITTEN_BY: &str = "written_by";
+
+/// The format of the whole folder. A version that reads another one touches nothing in it.
 const FORMAT: u32 = 1;
 
 /// Name of the folder for the event history, within the data folder.
 pub const HISTORY_DIR: &str = "history";
 
 /// Name of the folder for the files of the last unfit disk, within the data folder.
-const SET_ASIDE_DIR: &str = "set-aside";
+pub const SET_ASIDE_DIR: &str = "set-aside";
 
 /// The folders with the data of the present disk.
 const DISK_DIRS: [&str; 3] = [LOG_DIR, SNAPSHOTS_DIR, HISTORY_DIR];
@@ -33,6 +42,9 @@ const DISK_DIRS: [&str; 3] = [LOG_DIR, SNAPSHOTS_DIR, HISTORY_DIR];
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
     format: u32,
+    /// The newest binary that has run with this folder.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub written_by: Option<Binary>,
     pub node_id: NodeId,
     /// Random id, created with the folder. Distinguishes this disk from others used under the same
     /// node id.
@@ -62,6 +74,11 @@ pub struct Identity {
 pub struct FormerCluster {
     pub id: String,
     pub members: ClusterList,
+    /// When the node set the unfit disk aside, in milliseconds since 1970, and why.
+    #[serde(default)]
+    pub left_at_ms: u64,
+    #[serde(default)]
+    pub problem: String,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -89,6 +106,7 @@ impl Identity {
     fn of_new_disk(node_id: NodeId) -> io::Result<Self> {
         Ok(Self {
             format: FORMAT,
+            written_by: Some(Binary::this()),
             node_id,
             disk_id: random_id()?,
             cluster: None,
@@ -100,18 +118,58 @@ impl Identity {
         })
     }
 
-    /// Reads the identity of a folder that another process may be using. `None` if it is missing or
-    /// unreadable, or is a link.
-    pub fn read_unlocked(folder: &Path) -> Option<Self> {
-        let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits() as i32;
-        let file = File::options().read(true).custom_flags(flags).open(folder.join(FILE)).ok()?;
-        serde_json::from_reader(io::BufReader::new(file)).ok()
+    /// Reads the identity of a folder that another process may be using. `None` if the file cannot
+    /// be opened, or is a link.
+    pub fn read_unlocked(folder: &Path) -> Option<Result<Self, IdentityError>> {
+        let (path, flags) = (folder.join(FILE), (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits());
+        let mut file = File::options().read(true).custom_flags(flags as i32).open(&path).ok()?;
+        let mut bytes = Vec::new();
+        file.read_to_end(&mut bytes).ok()?;
+        Some(Self::parse(&path, &bytes))
+    }
+
+    fn parse(path: &Path, bytes: &[u8]) -> Result<Self, IdentityError> {
+        let path = path.display().to_string();
+        let damaged = |problem: String| IdentityError::Damaged { path: path.clone(), problem };
+        let mut fields: Map<_, _> =
+            serde_json::from_slice(bytes).map_err(|e| damaged(e.to_string()))?;
+        let stored = fields.remove(CHECKSUM);
+        let is_intact = stored == Some(checksum(&fields));
+        // Builds from before the first release wrote neither of the two fields.
+        if !is_intact && (stored.is_some() || fields.contains_key(WRITTEN_BY)) {
+            return Err(damaged("it has the wrong checksum".into()));
+        }
+        let fields = Value::Object(fields);
+        let identity = match &fields["format"] {
+            format if *format == FORMAT => Self::deserialize(&fields).map_err(|e| e.to_string()),
+            format => Err(format!("it has format {format}, not {FORMAT}")),
+        };
+        match identity {
+            Err(why) if is_intact => {
+                let writer = Binary::deserialize(&fields[WRITTEN_BY]).ok();
+                Err(OtherVersion::new(&path, why).written_by(writer).into())
+            }
+            other => other.map_err(damaged),
+        }
+    }
+
+    fn to_bytes(&self) -> serde_json::Result<Vec<u8>> {
+        let mut fields: Map<_, _> = serde_json::from_value(serde_json::to_value(self)?)?;
+        fields.insert(CHECKSUM.into(), checksum(&fields));
+        serde_json::to_vec_pretty(&fields)
     }
 
     /// Returns the cluster id, or an empty text before the cluster is created.
     pub fn cluster_id(&self) -> &str {
         self.cluster.as_ref().map_or("", |cluster| &cluster.id)
     }
+}
+
+/// Returns the XXH64 of the fields as JSON without spaces and with sorted keys, in hexadecimal.
+fn checksum(fields: &Map<String, Value>) -> Value {
+    let mut sorted = Value::Object(fields.clone());
+    sorted.sort_all_objects();
+    format!("{:016x}", XxHash64::oneshot(0, sorted.to_string().as_bytes())).into()
 }
 
 /// Data folder, locked by this process.
@@ -149,6 +207,8 @@ pub enum IdentityError {
          folder away and start with an empty one and --replace-disk: the other nodes have the data"
     )]
     Missing { path: String },
+    #[error(transparent)]
+    OtherVersion(#[from] OtherVersion),
 }
 
 impl DataDir {
@@ -185,15 +245,7 @@ impl DataDir {
             Err(e) if e.kind() == io::ErrorKind::NotFound => return self.make_identity(node_id),
             Err(source) => return Err(IdentityError::Unusable { path, source }),
         };
-        let damaged = |problem: String| IdentityError::Damaged {
-            path: self.path.join(FILE).display().to_string(),
-            problem,
-        };
-        let identity: Identity =
-            serde_json::from_slice(&bytes).map_err(|e| damaged(e.to_string()))?;
-        if identity.format != FORMAT {
-            return Err(damaged(format!("its format is {}, not {FORMAT}", identity.format)));
-        }
+        let identity = Identity::parse(&self.path.join(FILE), &bytes)?;
         if identity.node_id != node_id {
             return Err(IdentityError::OtherNode {
                 path,
@@ -259,7 +311,7 @@ impl DataDir {
     }
 
     pub fn save(&self, identity: &Identity) -> io::Result<()> {
-        self.replace(FILE, &serde_json::to_vec_pretty(identity)?)
+        self.replace(FILE, &identity.to_bytes()?)
     }
 
     /// Replaces a file atomically: temporary file, fsync, rename, fsync of the folder. Only the
@@ -337,7 +389,7 @@ mod tests {
         DataDir::open(other.path()).expect("opens").identity(1).expect("is made");
         std::os::unix::fs::symlink(other.path().join(FILE), own.path().join(FILE)).expect("a link");
         assert!(Identity::read_unlocked(other.path()).is_some());
-        assert_eq!(Identity::read_unlocked(own.path()), None);
+        assert!(Identity::read_unlocked(own.path()).is_none());
     }
 
     #[test]
@@ -362,6 +414,32 @@ mod tests {
         fs::write(dir.path().join(FILE), b"{").expect("written");
         let error = data.identity(1).expect_err("is refused").to_string();
         assert!(error.contains("identity.json") && error.contains("--replace-disk"), "{error}");
+    }
+
+    #[test]
+    fn any_flipped_bit_of_an_identity_is_damage_or_changes_nothing() {
+        let identity = Identity::of_new_disk(1).expect("is made");
+        let bytes = identity.to_bytes().expect("is encoded");
+        for bit in 0..8 * bytes.len() {
+            let mut flipped = bytes.clone();
+            flipped[bit / 8] ^= 1 << (bit % 8);
+            match Identity::parse(Path::new(FILE), &flipped) {
+                Ok(read) => assert_eq!(read, identity, "bit {bit}"),
+                Err(e) => assert!(matches!(e, IdentityError::Damaged { .. }), "bit {bit}: {e}"),
+            }
+        }
+    }
+
+    #[test]
+    fn an_identity_of_another_format_is_not_damaged_and_names_both_versions() {
+        let written_by = Some(Binary { version: "7.1.0".into(), level: 9 });
+        let later =
+            Identity { format: 2, written_by, ..Identity::of_new_disk(1).expect("is made") };
+        let read = Identity::parse(Path::new(FILE), &later.to_bytes().expect("is encoded"));
+        let Err(IdentityError::OtherVersion(error)) = read else { panic!("{read:?}") };
+        for part in ["Roster 7.1.0 (level 9) wrote it", &Binary::this().to_string(), "format 2"] {
+            assert!(error.to_string().contains(part), "{error}");
+        }
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! The data folder of a node: whose it is, how much space it has, and how fast it is. The Raft log,
 //! the snapshots and the history in it belong to `roster-storage`.
 
-pub(crate) mod identity;
+pub mod identity;
 pub mod owner;
 pub(crate) mod slow_writes;
 pub(crate) mod space;

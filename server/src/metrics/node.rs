@@ -57,6 +57,15 @@ fn service(source: &MetricsSource, to: &mut Families<'_>) -> Result<(), Error> {
         .seconds(),
         source.certificate_alarm_at.map(|seconds| seconds as f64),
     )?;
+    let status = source.running.as_ref().map(|running| &running.status);
+    to.gauge(
+        family("disk_healed", "1 while this node raises the alarm disk-healed."),
+        status.map(|status| flag(status.healed_alarm().is_some())),
+    )?;
+    to.gauge(
+        family("raft_voters_silent", "Voters that do not answer. Only the leader has a value."),
+        status.and_then(|status| status.silent_voters()).map(|silent| silent.len() as f64),
+    )?;
     let version = source.running.as_ref().map(|running| running.replica.published.load());
     to.gauge(
         family("tokens_expiring", "Tokens that raise the alarm token-expires."),

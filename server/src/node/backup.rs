@@ -11,10 +11,10 @@ use std::path::Path;
 use roster_registry::catalog::{Catalog, Restore};
 use roster_registry::names::Revision;
 use roster_registry::version::Version;
-use roster_storage::disk::{self, Backup, BackupError};
+use roster_storage::disk::{self, Backup, BackupError, DiskError};
 
 use crate::config::{Config, ConfigError};
-use crate::disk::identity::{DataDir, Identity};
+use crate::disk::identity::{DataDir, Identity, IdentityError};
 use crate::disk::owner::require_owner;
 use crate::node::start_error::StartError;
 use crate::runtime::process::make_files_private;
@@ -22,7 +22,7 @@ use crate::runtime::process::make_files_private;
 /// Opens and verifies the backup from which this node will create a cluster. Returns `None` if this
 /// node will not create a cluster from a backup. Writes nothing.
 pub fn read(config: &Config) -> Result<Option<Backup>, StartError> {
-    let identity = Identity::read_unlocked(&config.data_dir);
+    let identity = Identity::read_unlocked(&config.data_dir).and_then(Result::ok);
     let has_begun = identity.as_ref().is_some_and(|identity| identity.log_begun);
     let returns = identity.as_ref().is_some_and(|identity| identity.returns_to.is_some());
     let cluster = identity.and_then(|identity| identity.cluster);
@@ -63,10 +63,13 @@ fn refused(problem: String) -> StartError {
     StartError::Config(ConfigError { setting: "--restore".into(), problem })
 }
 
-/// Returns the error for a backup that is damaged, which lasts, or cannot be read, which may pass.
+/// Returns the error for a backup that is damaged or of another version, which lasts, or cannot be
+/// opened, which may pass.
 fn unusable(cause: &BackupError, problem: String) -> StartError {
     match cause {
-        BackupError::Damaged { .. } => refused(problem),
+        BackupError::Damaged { .. } | BackupError::Unreadable(DiskError::OtherVersion(_)) => {
+            refused(problem)
+        }
         BackupError::Unreadable(_) => {
             StartError::File(ConfigError { setting: "--restore".into(), problem })
         }
@@ -81,12 +84,21 @@ fn unusable(cause: &BackupError, problem: String) -> StartError {
 pub fn read_stopped_node(folder: &Path, before: Option<Revision>) -> Result<Version, StartError> {
     make_files_private();
     require_owner(folder)?;
-    if !Identity::read_unlocked(folder).is_some_and(|identity| identity.log_begun) {
-        let problem = format!("{} has no data of a node", folder.display());
-        return Err(ConfigError { setting: "--data-dir".into(), problem }.into());
-    }
+    let writer = match Identity::read_unlocked(folder) {
+        Some(Ok(identity)) if identity.log_begun => identity.written_by,
+        // The state does not depend on it, and this may be the last disk.
+        Some(Err(IdentityError::Damaged { .. })) if folder.join(disk::LOG_DIR).exists() => None,
+        Some(Err(other)) => return Err(other.into()),
+        Some(Ok(_)) | None => {
+            let problem = format!("{} has no data of a node", folder.display());
+            return Err(ConfigError { setting: "--data-dir".into(), problem }.into());
+        }
+    };
     let _locked = DataDir::open(folder)?;
-    disk::read_stopped_node(folder, before).map_err(StartError::Disk)
+    disk::read_stopped_node(folder, before).map_err(|error| match error {
+        DiskError::OtherVersion(data) => StartError::OtherVersion(data.written_by(writer)),
+        other => StartError::Disk(other),
+    })
 }
 
 /// Returns the state with which a new cluster begins, and logs which data was restored.

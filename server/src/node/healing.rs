@@ -20,6 +20,7 @@ use roster_probes::sometimes;
 use roster_registry::names::NodeId;
 use roster_storage::disk::LogStore;
 use roster_storage::raft_types::{PeerNode, Vote};
+use roster_world::wall_ms;
 use tokio::time::{Instant, sleep};
 
 use super::start_error::StartError;
@@ -77,10 +78,13 @@ pub async fn heal(node: &LocalNode, loaded: Members, problem: String) -> Result<
         if let Some(leader) = answers.leader(silent_since) {
             if !knows_address(leader, node) {
                 let why = format!("{problem}. And the cluster has removed or moved this node");
-                return Err(StartError::Removed(why));
+                let joins =
+                    !config.join.is_empty() && !leader.members.contains_key(&config.node_id);
+                return Err(StartError::Removed { why, joins });
             }
             let id = node.identity().cluster_id().to_owned();
-            let former = FormerCluster { id, members: addresses(&leader.members) };
+            let (members, left_at_ms) = (addresses(&leader.members), wall_ms());
+            let former = FormerCluster { id, members, left_at_ms, problem: problem.clone() };
             sometimes!("a node set its damaged disk aside");
             node.record_unfit(&problem)?;
             let folder = node.data.set_aside(&node.identity(), former)?;

@@ -8,6 +8,7 @@ use futures::future::BoxFuture;
 use openraft::storage::RaftLogStorage;
 use roster_api::traffic::Traffic;
 use roster_registry::access::SessionKey;
+use roster_registry::binary::OtherVersion;
 use roster_registry::catalog::{Catalog, Restore};
 use roster_registry::events::Change;
 use roster_registry::names::Revision;
@@ -35,6 +36,7 @@ use crate::raft::bootstrap::{BootstrapError, NewCluster, form_cluster};
 use crate::raft::local_node::LocalNode;
 use crate::raft::network::{Network, ReportedCommit};
 use crate::raft::peers::Peers;
+use crate::raft::removal::{Dismissal, Removal};
 use crate::raft::steering::candidacy::Candidacy;
 use crate::raft::steering::timing::raft_config;
 use crate::replica::Replica;
@@ -84,6 +86,7 @@ struct ApplyObservers {
     eviction_log: Arc<EvictionLog>,
     watches: Arc<Watches>,
     loading: Arc<StartupProgress>,
+    removal: Arc<Removal>,
 }
 
 impl Observer for ApplyObservers {
@@ -103,6 +106,10 @@ impl Observer for ApplyObservers {
     fn replaced(&self, version: &Arc<Version>) {
         self.watches.replaced(version);
         self.leases.replaced(version);
+    }
+
+    fn cannot_read(&self, data: &OtherVersion) {
+        self.removal.report(Dismissal::OtherVersion(data.clone()));
     }
 
     fn before_snapshot(&self, upto: Revision) -> BoxFuture<'_, ()> {
@@ -143,6 +150,7 @@ pub async fn open_disk(
         eviction_log: eviction_log.clone(),
         watches: watches.clone(),
         loading: loading.clone(),
+        removal: node.removal.clone(),
     });
     let files = volume.clone();
     let open = move || Disk::open(&*files, &folder, LogOptions::default(), observer, first);
@@ -179,7 +187,7 @@ pub async fn open_disk(
                 folder.display()
             );
         }
-        watches.keep_history(&volume, node.data.path(), limits);
+        watches.keep_history(&volume, node.data.path(), limits, node.removal.clone());
     }
     Ok(OpenedDisk { disk, leases, watches, volume })
 }

@@ -20,8 +20,9 @@ use openraft::raft::StreamAppendError;
 use openraft::storage::Snapshot;
 use roster_api::registry::Heartbeat;
 use roster_probes::{observe, sometimes};
+use roster_registry::binary::OtherVersion;
 use roster_registry::names::NodeId;
-use roster_storage::disk::{Incoming, SNAPSHOTS_DIR};
+use roster_storage::disk::{DiskError, Incoming, SNAPSHOTS_DIR};
 use roster_storage::raft_types::{LogId, Vote};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -393,8 +394,15 @@ async fn snapshot(State(peer): State<Peer>, request: Request) -> Answer {
     let (head, incoming) = receive(&peer.node.local, free_bytes, request.into_body()).await?;
     let snapshot = roster_world::blocking(move || incoming.finish(head.bytes, head.checksum))
         .await
-        .map_err(fatal)?
-        .map_err(|e| Refused(StatusCode::BAD_REQUEST, e.to_string()))?;
+        .map_err(fatal)?;
+    if let Err(DiskError::OtherVersion(it)) = &snapshot {
+        let data = "the leader's snapshot".into();
+        peer.node
+            .local
+            .removal
+            .report(Dismissal::OtherVersion(OtherVersion { data, ..it.clone() }));
+    }
+    let snapshot = snapshot.map_err(|e| Refused(StatusCode::BAD_REQUEST, e.to_string()))?;
     let index = head.meta.last_log_id.map_or(0, |id| id.index);
     let (term, applied) = (running.replica.term(), running.replica.applied());
     tracing::info!(

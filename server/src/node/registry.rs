@@ -1,5 +1,6 @@
 //! Answers the API's requests: implements the traits of [`roster_api::registry`] for a node.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,11 +24,13 @@ use roster_registry::names::{NodeId, Revision, SessionId, ShardSetName, TokenNam
 use roster_registry::version::Version;
 use roster_storage::disk::send_backup;
 use roster_storage::raft_types::PeerNode;
+use roster_world::wall_ms;
 use tokio::sync::mpsc;
 use tokio::task::yield_now;
 
 use super::Node;
 use crate::VERSION;
+use crate::leader::named;
 use crate::metrics::MetricsSource;
 use crate::raft::known_leader;
 use crate::raft::rpc::StatusAnswer;
@@ -125,10 +128,14 @@ impl Node {
         } else {
             Ok(())
         };
+        let mut caught_up = running.replica.caught_up();
+        if self.local.replaces_disk() {
+            caught_up = caught_up.and_then(|()| running.replica.has_due_vote());
+        }
         vec![
             Check::new(CheckName::Cluster, cluster),
             Check::new(CheckName::Leader, leader),
-            Check::new(CheckName::CaughtUp, running.replica.caught_up()),
+            Check::new(CheckName::CaughtUp, caught_up),
             Check::new(CheckName::Disk, running.replica.disk.committable()),
             Check::new(CheckName::InService, in_service),
         ]
@@ -435,6 +442,7 @@ impl Monitoring for Node {
         let mut alarms =
             Vec::from_iter(running.replica.leader_status.alarm(answered, voters().count()));
         alarms.extend(running.replica.disk.full().majority.map(|full| full.alarm("read-only")));
+        alarms.extend(quorum_alarm(&nodes, &answers));
         alarms.extend(reported_alarms(&answers).chain(of_datacenters));
         alarms.extend(running.replica.leader_status.elections.alarm());
         ClusterStatus {
@@ -448,6 +456,25 @@ impl Monitoring for Node {
             heartbeats_per_second: answers.iter().find_map(|answer| answer.heartbeats_per_second),
         }
     }
+}
+
+/// Returns an alarm if so many voters do not answer that the next one to stop takes the majority with
+/// it.
+fn quorum_alarm(nodes: &[ClusterNode], answers: &[StatusAnswer]) -> Option<Alarm> {
+    let voters = || nodes.iter().filter(|node| node.votes);
+    let silent = BTreeSet::from_iter(voters().filter(|it| it.answer.is_none()).map(|it| it.id));
+    let (all, left) = (voters().count(), voters().count() - silent.len());
+    if silent.is_empty() || left != all / 2 + 1 {
+        return None;
+    }
+    let since_ms = answers.iter().flat_map(|answer| &answer.silent_since_ms);
+    let since_ms = since_ms.filter(|(id, _)| silent.contains(id)).map(|(_, ms)| *ms).max();
+    let detail = format!(
+        "only {left} of the {all} nodes that vote answer, so writes fail if one more stops or \
+         restarts. Start {} again, or remove what is gone for good with `roster node remove ID`",
+        named(&silent)
+    );
+    Some(Alarm::new("quorum-at-risk", since_ms.unwrap_or_else(wall_ms), detail))
 }
 
 /// Returns an alarm if the nodes have different names for their datacentre.

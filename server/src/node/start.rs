@@ -9,7 +9,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use openraft::async_runtime::WatchReceiver;
 use roster_api::Authentication;
-use roster_probes::{may_stall, observe};
+use roster_probes::{may_stall, observe, sometimes};
 use roster_storage::disk::Backup;
 use roster_storage::volume::Volume;
 use roster_world as world;
@@ -157,10 +157,13 @@ async fn run_to_end(
     let _reloader =
         certificates.map(|certs| AbortOnDropHandle::new(tokio::spawn(certs.reload_on_change())));
     let ended = tokio::select! {
-        ended = join_cluster(&node, backup, volume, &runtimes, &stop) => ended.map(drop),
+        // Raft fails after a dismissal, and tells less about the cause.
+        biased;
         why = local.removal.reported() => Err(dismissed(&local, why)),
+        ended = join_cluster(&node, backup, volume, &runtimes, &stop) => ended.map(drop),
         () = stop.cancelled() => Ok(()),
     };
+    let ended = ended.map_err(|error| with_writer(&local, error));
     stop.cancel();
     let running = node.running();
     let ports = Ports { clients: tasks, peers: peer_port, peers_stop };
@@ -178,12 +181,20 @@ async fn run_to_end(
 fn dismissed(node: &LocalNode, why: Dismissal) -> StartError {
     observe!(Observed::IsDismissed { is_outdated: matches!(why, Dismissal::Outdated(_)) });
     match why {
-        Dismissal::Removed(why) => StartError::Removed(why),
+        Dismissal::Removed(why) => StartError::Removed { why, joins: !node.config.join.is_empty() },
+        Dismissal::OtherVersion(data) => StartError::OtherVersion(data),
         Dismissal::Outdated(problem) => match node.record_unfit(&problem) {
             Ok(()) => StartError::Unfit(problem),
             Err(e) => e.into(),
         },
     }
+}
+
+/// Adds the newest binary that has used the data folder, since not all data names its writer.
+fn with_writer(node: &LocalNode, error: StartError) -> StartError {
+    let StartError::OtherVersion(data) = error else { return error };
+    sometimes!("a node stopped at data of another version");
+    StartError::OtherVersion(data.written_by(node.identity().written_by))
 }
 
 /// Returns the maximum number of client connections, and the response to further ones.
@@ -255,6 +266,7 @@ async fn join_cluster(
         abstains_until,
     )
     .await?;
+    local.record_binary()?;
     let replica = &running.replica;
     if running.storage.log.is_in_doubt() {
         node.enter(Phase::InDoubt(replica.raft.clone()));

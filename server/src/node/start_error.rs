@@ -1,5 +1,6 @@
 //! The errors that keep a node from starting, or stop it.
 
+use roster_registry::binary::OtherVersion;
 use roster_storage::disk::DiskError;
 
 use crate::config::ConfigError;
@@ -34,12 +35,15 @@ pub enum StartError {
          are left for that, {RESTORE_ADVICE}"
     )]
     Unfit(String),
-    /// The node was removed from the cluster, and can return only as a new node.
+    /// The node was removed from the cluster, and can return only as a new node. One that `joins` by
+    /// `--join` needs no flag for that.
     #[error(
-        "{0}. To add this node again, move its data folder away and start it with an empty one and \
-         --replace-disk"
+        "{why}. To add this node again, move its data folder away and start it with an empty one{}",
+        if *joins { "" } else { " and --replace-disk" }
     )]
-    Removed(String),
+    Removed { why: String, joins: bool },
+    #[error(transparent)]
+    OtherVersion(OtherVersion),
     #[error("cannot write to the data folder: {0}")]
     Io(#[from] std::io::Error),
     #[error(
@@ -51,7 +55,13 @@ pub enum StartError {
 impl StartError {
     /// Returns whether a restart would fail in the same way.
     pub fn outlasts_restart(&self) -> bool {
-        matches!(self, Self::Config(_) | Self::Removed(_))
+        matches!(
+            self,
+            Self::Config(_)
+                | Self::Removed { .. }
+                | Self::OtherVersion(_)
+                | Self::Identity(IdentityError::OtherVersion(_))
+        )
     }
 }
 
@@ -59,6 +69,7 @@ impl From<DiskError> for StartError {
     fn from(error: DiskError) -> Self {
         match error {
             DiskError::Damaged { .. } | DiskError::Missing { .. } => Self::Unfit(error.to_string()),
+            DiskError::OtherVersion(data) => Self::OtherVersion(data),
             other => Self::Disk(other),
         }
     }

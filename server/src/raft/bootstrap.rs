@@ -25,7 +25,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use roster_probes::sometimes;
-use roster_registry::command::LEVEL;
+use roster_registry::binary::Binary;
 use roster_registry::names::{NodeId, Revision};
 use roster_storage::disk::Summary;
 use roster_storage::raft_types::PeerNode;
@@ -347,7 +347,8 @@ pub async fn form_cluster(node: &LocalNode, backup: Summary) -> Result<NewCluste
         } else if all_answered(node, &answers) {
             let began_after =
                 began_after(answers.values().map(|answer| answer.wall_ms), backup_end);
-            let level = answers.values().map(|answer| answer.level).fold(LEVEL, u32::min);
+            let level =
+                answers.values().map(|answer| answer.level).fold(Binary::this().level, u32::min);
             let mut members = BTreeMap::from([(node.config.node_id, node.member())]);
             members.extend(answers.into_iter().map(|(id, answer)| (id, answer.member)));
             if send_cluster_id(node, &members).await {
@@ -492,8 +493,12 @@ async fn request_membership(node: &LocalNode, cluster_id: &str, answers: &Answer
         ));
     };
     let link: Link = Link::new(leader, member.clone(), Arc::new(node.link_context()));
-    let question =
-        AddMember { cluster_id: cluster_id.into(), node: own, member: node.member(), level: LEVEL };
+    let question = AddMember {
+        cluster_id: cluster_id.into(),
+        node: own,
+        member: node.member(),
+        level: Binary::this().level,
+    };
     node.report_waiting(match link.call::<_, ()>(path::ADD, &question, ADD_TIMEOUT).await {
         Ok(()) => format!("node {leader}, the leader, has added this node"),
         Err(e) => format!("node {leader}, the leader, cannot add this node yet: {e}"),

@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use roster_registry::command::LEVEL;
+use roster_registry::binary::Binary;
 use roster_registry::names::NodeId;
 use roster_storage::raft_types::PeerNode;
 use roster_world::wall_ms;
@@ -221,6 +221,15 @@ impl LocalNode {
         })
     }
 
+    /// Records on disk that this binary uses the folder, unless a newer one has.
+    pub fn record_binary(&self) -> std::io::Result<()> {
+        self.change_identity(|identity| {
+            let newer = identity.written_by.take().filter(|it| it.is_newer_than(&Binary::this()));
+            identity.written_by = Some(newer.unwrap_or_else(Binary::this));
+            Ok(())
+        })
+    }
+
     /// Records on disk the present members, for a start without the state.
     pub fn record_members(&self, members: ClusterList) -> std::io::Result<()> {
         self.change_identity(|identity| {
@@ -275,7 +284,7 @@ impl LocalNode {
             are_members_committed: false,
             leader: None,
             wall_ms: wall_ms(),
-            level: LEVEL,
+            level: Binary::this().level,
             restores: self.config.restore.is_some(),
             log_end: None,
             acked_ago: None,

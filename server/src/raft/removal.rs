@@ -1,6 +1,7 @@
-//! The news that this node cannot go on as a member. It comes with a call from another node, or with
-//! the answer to a call, and ends the node.
+//! The news that this node cannot go on as a member. It comes with a call from another node, with
+//! the answer to a call, or with data of another version, and ends the node.
 
+use roster_registry::binary::OtherVersion;
 use tokio::sync::watch;
 
 /// The reason why this node cannot go on as a member, with a text for the operator.
@@ -11,6 +12,8 @@ pub enum Dismissal {
     Removed(String),
     /// The node's disk has gone back to an earlier state.
     Outdated(String),
+    /// The node's binary cannot read its data, or that of the leader.
+    OtherVersion(OtherVersion),
 }
 
 /// Holds the reason why this node cannot go on as a member, if it has learned of one.

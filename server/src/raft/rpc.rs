@@ -349,6 +349,9 @@ pub struct StatusAnswer {
     /// The members that acknowledge this leader and have nearly all its entries; empty if this node
     /// is not the leader.
     pub followers_up: BTreeSet<NodeId>,
+    /// The members that do not answer this leader, and since when, in milliseconds since 1970.
+    #[serde(default)]
+    pub silent_since_ms: BTreeMap<NodeId, u64>,
     /// Set while the disk of this node is full.
     pub disk_full: Option<Full>,
     /// Heartbeats per second that the leader processes; `None` if this node is not the leader.
@@ -369,4 +372,39 @@ pub struct SnapshotHead {
     pub meta: SnapshotMeta,
     pub bytes: u64,
     pub checksum: u64,
+}
+
+#[cfg(test)]
+mod tests {
+    use openraft::raft::{
+        SnapshotResponse, StreamAppendError, TransferLeaderRequest, VoteRequest, VoteResponse,
+    };
+    use roster_storage::raft_types::{Entry, EntryPayload};
+    use serde_json::json;
+
+    use super::*;
+
+    /// `xtask/formats` pins our own messages. These would change with a new version of openraft.
+    #[test]
+    fn the_messages_of_openraft_change_only_with_a_level() {
+        let (vote, id) = (Vote::new_committed(2, 3), LogId::new_term_index(2, 7));
+        let entries = vec![Entry { log_id: id, payload: EntryPayload::Blank }];
+        let append = AppendEntriesRequest::<TypeConfig> {
+            vote,
+            prev_log_id: None,
+            entries,
+            leader_commit: None,
+        };
+        let messages = json!([
+            append,
+            StreamAppendError::<TypeConfig>::Conflict(id),
+            StreamAppendError::<TypeConfig>::HigherVote(vote),
+            VoteRequest::<TypeConfig>::new(vote, None),
+            VoteResponse::<TypeConfig>::new(vote, None, true),
+            TransferLeaderRequest::<TypeConfig>::new(vote, 1, None),
+            SnapshotResponse::<TypeConfig>::new(vote),
+        ]);
+        let shown = messages.to_string().replace(&json!(vote).to_string(), "VOTE").replace('"', "");
+        assert_eq!(format!("{} {shown}", json!(vote)).replace('"', ""), "PINNED");
+    }
 }

@@ -265,7 +265,7 @@ impl MemberChanges {
         }
         // Before the change, which goes on if the node closes its connection.
         self.admissions.fetch_add(1, Ordering::Relaxed);
-        tracing::info!(target: AUDIT, "admitting node {id} at {} with disk {}", new.peer, new.disk_id);
+        tracing::info!(target: AUDIT, audit = true, "admitting node {id} at {} with disk {}", new.peer, new.disk_id);
         let entry = self.see_members().entry;
         Ok(self.change_members(entry, ChangeMembers::AddNodes([(id, new)].into()), true).await?)
     }

@@ -34,7 +34,7 @@ use crate::replica::leader_status::LeaderStatus;
 /// under load always lags a little.
 pub const CAUGHT_UP_WITHIN: u64 = 10_000;
 
-/// The reason why a node lacks entries that are committed.
+/// The reason why a node lacks entries that are committed, or has not caught up otherwise.
 #[derive(Debug, thiserror::Error)]
 pub enum Behind {
     #[error("the leader has not sent the state yet")]
@@ -50,6 +50,8 @@ pub enum Behind {
     /// Like `Stuck`, without the cause, which the readiness check `disk` reports.
     #[error("full disks keep this node from applying revision {0}")]
     FullDisks(u64),
+    #[error("this node has a new disk, and has not got its vote back yet")]
+    NoVote,
 }
 
 impl From<Behind> for Unavailable {
@@ -116,6 +118,15 @@ impl Replica {
             let voters = config.membership().get_joint_config();
             !voters.is_empty() && voters.iter().all(|voters| voters.contains(&id))
         })
+    }
+
+    /// Checks that the cluster does not wait for this node's vote. Until it has that, it tolerates one
+    /// failure less than its nodes suggest.
+    pub fn has_due_vote(&self) -> Result<(), Behind> {
+        let members = self.members();
+        let voters = members.keys().filter(|id| self.votes(**id)).count();
+        let is_due = voters < self.wanted_voters(members.len()) && voters.is_multiple_of(2);
+        if is_due && !self.votes(self.id()) { Err(Behind::NoVote) } else { Ok(()) }
     }
 
     /// Returns the number of nodes that should vote.

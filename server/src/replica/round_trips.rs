@@ -39,9 +39,9 @@ pub struct RoundTrips {
 struct State {
     /// Recent response times of each node.
     answers: BTreeMap<NodeId, Answers>,
-    /// Number of consecutive status requests that each node has failed to answer. Only the leader
-    /// counts them.
-    missed: BTreeMap<NodeId, u32>,
+    /// Number of consecutive status requests that each node has failed to answer, and the time of the
+    /// first, in milliseconds since 1970. Only the leader counts them.
+    missed: BTreeMap<NodeId, (u32, u64)>,
     /// Time at which the `slow-network` alarm was raised, in milliseconds since 1970; `None` while
     /// it is not raised.
     too_long_since_ms: Option<u64>,
@@ -89,12 +89,12 @@ impl RoundTrips {
     /// becomes unreachable and when it is back.
     pub fn record_answer(&self, node: NodeId, answered: bool) {
         let mut state = self.state.lock();
-        let missed = state.missed.entry(node).or_default();
         if answered {
-            if std::mem::take(missed) >= LOST_AFTER {
+            if state.missed.remove(&node).is_some_and(|(missed, _)| missed >= LOST_AFTER) {
                 tracing::info!(node, "a node answers the leader again");
             }
         } else {
+            let (missed, _) = state.missed.entry(node).or_insert_with(|| (0, wall_ms()));
             *missed += 1;
             if *missed == LOST_AFTER {
                 tracing::warn!(
@@ -103,6 +103,11 @@ impl RoundTrips {
                 );
             }
         }
+    }
+
+    /// Returns the nodes that did not answer the leader's last request, and since when.
+    pub fn silent_since_ms(&self) -> BTreeMap<NodeId, u64> {
+        self.state.lock().missed.iter().map(|(id, (_, since_ms))| (*id, *since_ms)).collect()
     }
 
     pub fn alarm(&self) -> Option<Alarm> {

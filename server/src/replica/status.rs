@@ -1,5 +1,7 @@
 //! The status that the members of a cluster ask each other for.
 
+use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -8,7 +10,7 @@ use futures::future::join_all;
 use roster_api::registry::{Alarm, ClusterNodeAnswer};
 use roster_api::subscribers::Question;
 use roster_api::traffic::Traffic;
-use roster_registry::command::LEVEL;
+use roster_registry::binary::Binary;
 use roster_registry::names::NodeId;
 use roster_storage::raft_types::PeerNode;
 use roster_world::wall_ms;
@@ -18,6 +20,7 @@ use super::members::{followers_up, voter_limits};
 use super::round_trips::RoundTrips;
 use super::{CAUGHT_UP_WITHIN, Replica};
 use crate::VERSION;
+use crate::disk::identity::{FormerCluster, SET_ASIDE_DIR};
 use crate::disk::space::Full;
 use crate::leader::heartbeat_alarm::HeartbeatAlarm;
 use crate::leases::Leases;
@@ -30,6 +33,10 @@ use crate::tls::Certificates;
 
 /// Time limit for another node's answer to a status request.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Time after which the alarm `disk-healed` ends by itself, since a container may have no way to delete
+/// a folder.
+const HEALED_ALARM_LASTS: Duration = Duration::from_hours(7 * 24);
 
 /// Reports this node's status, and asks the other members for theirs.
 pub struct Status {
@@ -45,6 +52,8 @@ pub struct Status {
     round_trips: RoundTrips,
     voter_limits: VoterLimits,
     datacenter: (String, u64),
+    /// Set if this node has healed itself: how it left, and where the files of its old disk are.
+    healed: Option<(FormerCluster, PathBuf)>,
     stopping: AtomicBool,
 }
 
@@ -68,6 +77,7 @@ impl Status {
             round_trips: RoundTrips::new(node.config.node_id, node.config.election_timeout),
             voter_limits: voter_limits(&node.config),
             datacenter: (node.config.datacenter.clone(), wall_ms()),
+            healed: node.identity().returns_to.zip(Some(node.data.path().join(SET_ASIDE_DIR))),
             stopping: AtomicBool::new(false),
         }
     }
@@ -97,6 +107,7 @@ impl Status {
                 && !self.stopping.load(Ordering::Relaxed),
             is_caught_up: disk_full.is_none() && self.replica.caught_up().is_ok(),
             followers_up: followers_up(&self.replica, self.voter_limits),
+            silent_since_ms: self.silent_voters().unwrap_or_default(),
             disk_full,
             heartbeats_per_second: self
                 .replica
@@ -117,12 +128,34 @@ impl Status {
     /// Returns the problems that only this node knows of. A full disk is reported separately.
     fn own_alarms(&self) -> Vec<Alarm> {
         let mut alarms = Vec::from_iter(self.round_trips.alarm());
-        alarms.extend(self.heartbeat_alarm.alarm());
+        alarms.extend(self.heartbeat_alarm.alarm().into_iter().chain(self.healed_alarm()));
         for (since_ms, detail) in self.leases.shared_ids.describe(self.leases.clock.now()) {
             alarms.push(Alarm::new("shared-id", since_ms, detail));
         }
         alarms.extend(self.certificates.iter().flat_map(|it| it.alarms(self.replica.id())));
         alarms
+    }
+
+    /// Returns an alarm if this node has healed itself lately, until an operator deletes its old files.
+    pub fn healed_alarm(&self) -> Option<Alarm> {
+        let (FormerCluster { left_at_ms, problem, .. }, folder) = self.healed.as_ref()?;
+        let ago = Duration::from_millis(wall_ms().saturating_sub(*left_at_ms));
+        (ago < HEALED_ALARM_LASTS && folder.exists()).then(|| {
+            let detail = format!(
+                "node {} has healed itself from the others, because {problem}. Its disk may be \
+                 failing: check it, then delete {} to end this alarm",
+                self.replica.id(),
+                folder.display()
+            );
+            Alarm::new("disk-healed", *left_at_ms, detail)
+        })
+    }
+
+    /// Returns the voters that do not answer, and since when; `None` unless this node leads.
+    pub fn silent_voters(&self) -> Option<BTreeMap<NodeId, u64>> {
+        let mut silent = self.round_trips.silent_since_ms();
+        silent.retain(|id, _| self.replica.votes(*id));
+        self.replica.leader_status.is_self().then_some(silent)
     }
 
     fn own_answer(&self) -> ClusterNodeAnswer {
@@ -133,7 +166,7 @@ impl Status {
             applied: version.revision().0,
             state_hash: version.catalog.state_hash(),
             version: VERSION.into(),
-            level: LEVEL,
+            level: Binary::this().level,
             is_drained: self.candidacy.is_drained(),
             backup_served_at_ms: self.traffic.backup_served_at_ms(),
         }

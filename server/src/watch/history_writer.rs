@@ -22,6 +22,8 @@ use tokio::sync::{Notify, watch};
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::raft::removal::{Dismissal, Removal};
+
 /// Maximum time until a change is written to the on-disk event history. If a crash loses unwritten
 /// changes, replaying the Raft log produces them again.
 const WRITTEN_WITHIN: Duration = Duration::from_secs(1);
@@ -70,6 +72,7 @@ pub fn start(
     volume: Arc<dyn Volume>,
     folder: PathBuf,
     sources: Vec<(SharedWatchCache, HistoryLimits)>,
+    removal: Arc<Removal>,
 ) -> Vec<HistoryHandle> {
     let (caches, limits): (Vec<_>, Vec<_>) = sources.into_iter().unzip();
     let writers: Vec<_> = caches.into_iter().map(Writer::new).collect();
@@ -80,6 +83,7 @@ pub fn start(
             Ok(histories) => {
                 join_all(writers.into_iter().zip(histories).map(|(it, of)| it.run(of))).await;
             }
+            Err(HistoryError::OtherVersion(data)) => removal.report(Dismissal::OtherVersion(data)),
             Err(error) => tracing::error!("{error}"),
         }
     });
@@ -432,7 +436,7 @@ mod tests {
     const LIMITS: HistoryLimits = HistoryLimits { bytes_max: u64::MAX, age_max_ms: u64::MAX };
 
     fn start_one(folder: PathBuf, cache: SharedWatchCache) -> HistoryHandle {
-        start(Arc::new(FileSystem), folder, vec![(cache, LIMITS)]).remove(0)
+        start(Arc::new(FileSystem), folder, vec![(cache, LIMITS)], Arc::default()).remove(0)
     }
 
     fn new_cache(after: u64, changes_max: usize) -> SharedWatchCache {

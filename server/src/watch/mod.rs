@@ -46,6 +46,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::config::WatchLimits;
 use crate::disk::identity::HISTORY_DIR;
+use crate::raft::removal::Removal;
 use crate::watch::cursor::{Cursor, STEP, Step};
 use crate::watch::history_writer::HistoryHandle;
 use crate::watch::trail::Trail;
@@ -301,13 +302,20 @@ impl Watches {
         self.all.cache()
     }
 
-    /// Starts writing the on-disk event history, in the node's data folder.
-    pub fn keep_history(&self, volume: &Arc<dyn Volume>, data: &Path, limits: HistoryLimits) {
+    /// Starts writing the on-disk event history, in the node's data folder. A history of another
+    /// version is reported to `removal`.
+    pub fn keep_history(
+        &self,
+        volume: &Arc<dyn Volume>,
+        data: &Path,
+        limits: HistoryLimits,
+        removal: Arc<Removal>,
+    ) {
         let small = HistoryLimits { bytes_max: ADMINISTRATIVE_DISK_BYTES, ..limits };
         let [tokens, audit] = &self.administrative;
         // The order is part of the format on disk.
         let trails = [(&self.all, limits), (tokens, small), (audit, small)];
-        Trail::keep_histories(volume.clone(), data.join(HISTORY_DIR), &trails);
+        Trail::keep_histories(volume.clone(), data.join(HISTORY_DIR), &trails, removal);
     }
 
     /// Returns the trail from which past events of these kinds are read.

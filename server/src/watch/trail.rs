@@ -16,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::HISTORY_PAUSE;
 use super::history_writer::{self, HistoryHandle, SharedWatchCache};
+use crate::raft::removal::Removal;
 
 /// Maximum number of concurrent reads of the on-disk event history.
 const HISTORY_READERS_MAX: usize = 4;
@@ -52,10 +53,11 @@ impl Trail {
         volume: Arc<dyn Volume>,
         folder: PathBuf,
         trails: &[(&Self, HistoryLimits)],
+        removal: Arc<Removal>,
     ) {
         let sources = trails.iter().map(|(trail, limits)| (trail.cache.clone(), *limits)).collect();
         for ((trail, _), handle) in
-            trails.iter().zip(history_writer::start(volume, folder, sources))
+            trails.iter().zip(history_writer::start(volume, folder, sources, removal))
         {
             // Cannot fail, since this function is called only once, at startup.
             drop(trail.history.set(handle));

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use openraft::storage::{ApplyResponder, EntryResponder};
 use roster_probes::{limit, observe, sometimes};
 use roster_registry::access::Author;
+use roster_registry::binary::OtherVersion;
 use roster_registry::catalog::At;
 use roster_registry::command::{Command, EncodedCommand, Outcome, Reply};
 use roster_registry::events::Change;
@@ -64,8 +65,11 @@ impl Applier {
     ) -> io::Result<()> {
         let (count, small) = (entries.len(), limit!(SMALL_WORK_MAX));
         let decoder = Decoder::of(entries.iter().flatten().filter_map(|(it, _)| command_of(it)));
+        let observer = self.observer.clone();
         let decoded = entries.into_iter().map(move |next| {
-            next.and_then(|(entry, responder)| Ok((Decoded::new(entry, &decoder)?, responder)))
+            let (entry, responder) = next?;
+            let decoded = Decoded::new(entry, &decoder).inspect_err(|it| observer.cannot_read(it));
+            Ok((decoded.map_err(io::Error::other)?, responder))
         });
         let mut rest: Entries =
             (Box::new(decoded) as Box<dyn Iterator<Item = _> + Send>).peekable();
@@ -116,7 +120,7 @@ impl Applier {
 
     /// Applies `entries` to a copy of the current state and returns the copy. The first entry must
     /// directly follow the last applied one.
-    pub fn replay(&self, entries: Vec<Entry>) -> io::Result<AppliedState> {
+    pub fn replay(&self, entries: Vec<Entry>) -> Result<AppliedState, OtherVersion> {
         let mut state = AppliedState::clone(&self.published.state());
         for entry in entries {
             Decoded::new(entry, &Decoder::Inline)?.apply(&mut state);
@@ -140,16 +144,16 @@ fn command_of(entry: &Entry) -> Option<&EncodedCommand> {
 impl Decoded {
     /// Fails if this binary cannot decode the command, which stops the node. Skipping it would make
     /// this node's state differ from that of the nodes that applied it.
-    fn new(entry: Entry, decoder: &Decoder) -> io::Result<Self> {
+    fn new(entry: Entry, decoder: &Decoder) -> Result<Self, OtherVersion> {
         let id = entry.log_id;
         let decode = |it: &EncodedCommand| decoder.decode(it).and_then(|c| Ok((c, it.author()?)));
         let command = command_of(&entry).map(decode).transpose().map_err(|e| {
             let why = format!(
-                "entry {id}: {e}. If no version of Roster can read it, stop all nodes, run `roster \
-                 backup BACKUPS --data-dir DATA --before {}`, and restore that backup",
-                id.index
+                "{}. If no version of Roster can, stop all nodes, run `roster backup BACKUPS \
+                 --data-dir DATA --before {}`, and restore that backup",
+                e.0, id.index
             );
-            io::Error::new(io::ErrorKind::InvalidData, why)
+            OtherVersion::new(format!("log entry {}", id.index), why)
         })?;
         Ok(Self { entry, command })
     }

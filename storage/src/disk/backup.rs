@@ -124,7 +124,7 @@ pub fn read_stopped_node(folder: &Path, before: Option<Revision>) -> Result<Vers
             "its snapshot has revision {applied} already; name a later one with --before"
         ))),
     };
-    let replayed = entries.and_then(|entries| disk.state_machine.replay(entries));
-    let state = replayed.map_err(DiskError::io("apply the log in", folder))?;
+    let entries = entries.map_err(DiskError::io("apply the log in", folder))?;
+    let state = disk.state_machine.replay(entries)?;
     Ok(Arc::unwrap_or_clone(state.version))
 }

@@ -53,8 +53,10 @@ impl Decoder {
     pub fn decode(&self, next: &EncodedCommand) -> Decoded {
         match self {
             Self::Inline => next.decode(),
-            // If the thread has ended early, the remaining commands are decoded here.
-            Self::Threaded(ahead) => ahead.recv().unwrap_or_else(|_| next.decode()),
+            // If the thread has failed or ended early, the command is decoded here.
+            Self::Threaded(ahead) => {
+                ahead.recv().ok().filter(Result::is_ok).unwrap_or_else(|| next.decode())
+            }
         }
     }
 }

@@ -4,7 +4,9 @@
 //! A power failure can tear the end of the newest chunk. If the file is cut short, the record was
 //! never acknowledged, since an fsync makes the file's length durable, too. Any other unreadable
 //! record proves nothing: a sector that was never written looks like one that a failing disk lost.
+//! But one that matches its checksum is neither: another version has written it.
 
+use std::hash::Hasher;
 use std::io;
 
 use raft_log::RaftLogRecord;
@@ -32,6 +34,8 @@ pub(super) struct Failure {
     pub offset: usize,
     /// True if the file ends within the record.
     pub is_cut_short: bool,
+    /// True if the record matches its checksum.
+    pub is_intact: bool,
     pub error: io::Error,
 }
 
@@ -45,7 +49,8 @@ pub(super) fn scan(bytes: &[u8]) -> Option<Failure> {
             Err(error) => {
                 let is_cut_short =
                     error.kind() == io::ErrorKind::UnexpectedEof && is_cut_short(&bytes[offset..]);
-                return Some(Failure { offset, is_cut_short, error });
+                let is_intact = is_intact(&bytes[offset..]);
+                return Some(Failure { offset, is_cut_short, is_intact, error });
             }
         }
     }
@@ -55,6 +60,18 @@ pub(super) fn scan(bytes: &[u8]) -> Option<Failure> {
 /// Reads one record and advances `rest` past the bytes read, even if it fails.
 fn read_record(rest: &mut &[u8]) -> io::Result<()> {
     RaftLogRecord::<LogTypes>::decode(rest).map(|_| ())
+}
+
+/// Returns whether `rest` begins with a record of any length that matches its checksum. Zeros do not
+/// count as a checksum, since a torn write may have millions of them.
+fn is_intact(rest: &[u8]) -> bool {
+    let (mut hasher, mut hashed) = (<Crc32fast as CodeqConfig>::Hasher::default(), 0);
+    let stored = rest.array_windows().map(|bytes| u64::from_be_bytes(*bytes));
+    stored.enumerate().filter(|(_, sum)| (1..=u32::MAX.into()).contains(sum)).any(|(end, sum)| {
+        hasher.write(&rest[hashed..end]);
+        hashed = end;
+        hasher.finish() == sum
+    })
 }
 
 /// Returns whether `rest`, the end of a file, is really one truncated record. A flipped bit in the

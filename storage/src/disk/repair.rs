@@ -16,6 +16,7 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 
+use roster_registry::binary::OtherVersion;
 use rustix::fs::{Advice, fadvise};
 
 use super::log_scan::{self, Failure};
@@ -47,6 +48,7 @@ pub(super) fn prepare(folder: &Path) -> Result<Vec<Repair>, DiskError> {
     while let Some(chunk) = chunks.pop() {
         let bytes = read_from_disk(&chunk).map_err(DiskError::io("read", &chunk))?;
         let tail = torn_tail(&bytes);
+        tail.as_ref().map_or(Ok(()), |tail| ensure_own_version(&chunk, tail))?;
         let whole = tail.as_ref().map_or(bytes.len(), |tail| tail.offset);
         let begin = position_of(&chunk).unwrap_or(0);
         torn.extend(tail.map(|tail| (chunk, bytes, tail)));
@@ -86,9 +88,14 @@ fn read_from_disk(path: &Path) -> io::Result<Vec<u8>> {
 /// Returns the first unreadable record of a log file. An empty file counts as cut short: the node
 /// crashed before it wrote the first record.
 fn torn_tail(bytes: &[u8]) -> Option<Failure> {
-    let empty =
-        || Failure { offset: 0, is_cut_short: true, error: io::Error::other("it is empty") };
+    let error = io::Error::other("it is empty");
+    let empty = || Failure { offset: 0, is_cut_short: true, is_intact: false, error };
     log_scan::scan(bytes).or_else(|| bytes.is_empty().then(empty))
+}
+
+fn ensure_own_version(chunk: &Path, failure: &Failure) -> Result<(), OtherVersion> {
+    let Failure { offset, is_intact: true, error, .. } = failure else { return Ok(()) };
+    Err(OtherVersion::new(chunk.display(), format!("at byte {offset}, {error}")))
 }
 
 /// Finds the first unreadable record in any log file, to explain why the log cannot be opened.
@@ -96,6 +103,7 @@ pub(super) fn find_damage(folder: &Path) -> Result<(), DiskError> {
     for chunk in chunks(folder)? {
         let bytes = std::fs::read(&chunk).map_err(DiskError::io("read", &chunk))?;
         if let Some(failure) = log_scan::scan(&bytes) {
+            ensure_own_version(&chunk, &failure)?;
             return Err(DiskError::damaged(&chunk, failure.offset as u64, failure.error));
         }
     }

@@ -442,7 +442,7 @@ impl Spare {
         let inode = |file: &File| {
             let known =
                 file.metadata().map_err(DiskError::io("read the metadata of", &spare.path))?;
-            Ok((known.dev(), known.ino()))
+            Ok::<_, DiskError>((known.dev(), known.ino()))
         };
         let is_free = match retired.and_then(|file| Arc::try_unwrap(file).ok()) {
             Some(own) => inode(&own)? == inode(&spare.file)?,

@@ -3,7 +3,7 @@
 //! ```text
 //! "ROSTSNAP" | format u32
 //! block: the header, msgpack with field names: log id, membership, state hash, level, a summary,
-//!        whether the following blocks are compressed, and the parameters of a restore
+//!        whether the following blocks are compressed, the parameters of a restore, and the writer
 //! block: records, msgpack, one after the other; sessions and instances have no field names
 //! ...
 //! 0 u32 | number of records u64 | XXH64 of all before u64
@@ -14,6 +14,9 @@
 //! A reader verifies the checksum of each block before it decodes the block. At the end it verifies
 //! the checksum of the whole file, that no data follows, and that the state has the same hash as
 //! when it was written.
+//!
+//! Every format must keep three things, by which any version tells a file of another version from
+//! a damaged one: the first two lines, `written_by` in the header, and the checksum at the end.
 //!
 //! The first snapshot of a restored cluster contains the backup's blocks unchanged, with the
 //! parameters of the restore in its header. Every node that loads the file repeats the restore.
@@ -34,10 +37,10 @@ use twox_hash::XxHash64;
 use super::DiskError;
 use crate::raft_types::{LogId, SnapshotMeta, StoredMembership};
 use crate::version::{AppliedState, LoadProgress};
+use roster_registry::binary::{Binary, OtherVersion, ensure_level};
 use roster_registry::catalog::{
     Catalog, CatalogBuilder, HashedRecords, Inconsistent, Record, Restore, Restorer,
 };
-use roster_registry::command::LEVEL;
 use roster_registry::msgpack;
 use roster_registry::names::Revision;
 use roster_registry::version::Version;
@@ -72,9 +75,16 @@ struct Header {
     /// Set in the first snapshot of a restored cluster. Its records are an unchanged copy of the
     /// backup's, so the reader must convert them again, with these restore parameters.
     restored: Option<Restored>,
-    /// The cluster's level. A binary with a lower [`LEVEL`] cannot read the records and rejects the
-    /// file.
+    /// The cluster's level. A binary with a lower one cannot read the records and rejects the file.
     level: u32,
+    #[serde(default)]
+    written_by: Option<Binary>,
+}
+
+/// The part of the header that every format has.
+#[derive(Deserialize)]
+struct Signature {
+    written_by: Binary,
 }
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
@@ -95,6 +105,7 @@ impl Header {
             summary: Summary::of(&state.version),
             restored: None,
             level: state.version.catalog.clock().level,
+            written_by: Some(Binary::this()),
         }
     }
 
@@ -347,38 +358,56 @@ struct Checked<'a> {
 /// A callback for the progress of reading, called after each block.
 pub(super) type OnProgress<'a> = &'a dyn Fn(LoadProgress);
 
+/// Runs `read` on the file. What looks like damage is another version's work if the whole file matches
+/// its checksum.
+fn reading<T>(
+    path: &Path,
+    file: &File,
+    read: impl FnOnce(Checked<'_>) -> Result<T, DiskError>,
+) -> Result<T, DiskError> {
+    match read(Checked::new(path, file)) {
+        Err(DiskError::Damaged { what, .. }) if Checked::new(path, file).is_intact()? => {
+            let writer = Checked::new(path, file).writer();
+            Err(OtherVersion::new(path.display(), what).written_by(writer).into())
+        }
+        other => other,
+    }
+}
+
 /// Reads and verifies a whole snapshot.
 pub(super) fn read(
     path: &Path,
     file: &File,
     on_progress: OnProgress<'_>,
 ) -> Result<(AppliedState, FileChecksum), DiskError> {
-    let mut input = Checked::new(path, file);
-    let header = input.header()?;
-    let (catalog, sum) = match header.restored {
-        None => read_catalog(input, &header, on_progress)?,
-        Some(Restored { restore, .. }) => {
-            let (mut catalog, sum) = read_restored(input, &header, restore, on_progress)?;
-            catalog.set_voters(header.membership.voter_ids().count() as u32);
-            (catalog, sum)
+    reading(path, file, |mut input| {
+        let header = input.header()?;
+        let (catalog, sum) = match header.restored {
+            None => read_catalog(input, &header, on_progress)?,
+            Some(Restored { restore, .. }) => {
+                let (mut catalog, sum) = read_restored(input, &header, restore, on_progress)?;
+                catalog.set_voters(header.membership.voter_ids().count() as u32);
+                (catalog, sum)
+            }
+        };
+        if catalog.state_hash() != header.state_hash {
+            return Err(DiskError::damaged(path, sum.bytes, WRONG_HASH));
         }
-    };
-    if catalog.state_hash() != header.state_hash {
-        return Err(DiskError::damaged(path, sum.bytes, WRONG_HASH));
-    }
-    catalog.verify_records().map_err(|e| DiskError::damaged(path, sum.bytes, e))?;
-    Ok((AppliedState::new(catalog, header.applied, header.membership), sum))
+        catalog.verify_records().map_err(|e| DiskError::damaged(path, sum.bytes, e))?;
+        Ok((AppliedState::new(catalog, header.applied, header.membership), sum))
+    })
 }
 
 /// Reads and verifies a whole backup, and converts it into the state of a new cluster with the
 /// parameters `restore`.
 pub(super) fn restore(path: &Path, file: &File, restore: Restore) -> Result<Catalog, DiskError> {
-    let mut input = Checked::new(path, file);
-    let header = input.header()?;
-    let (catalog, sum) =
-        read_restored(input, &header, header.without_dropped_tokens(restore), &|_| {})?;
-    catalog.verify_records().map_err(|e| DiskError::damaged(path, sum.bytes, e))?;
-    Ok(catalog)
+    reading(path, file, |mut input| {
+        let header = input.header()?;
+        let (catalog, sum) =
+            read_restored(input, &header, header.without_dropped_tokens(restore), &|_| {})?;
+        catalog.verify_records().map_err(|e| DiskError::damaged(path, sum.bytes, e))?;
+        Ok(catalog)
+    })
 }
 
 /// Reads the records that follow the header, and builds the replicated state from them.
@@ -410,13 +439,14 @@ fn read_restored(
 
 /// Verifies every byte of a backup by its checksums, without decoding the records.
 pub(super) fn verify(path: &Path, file: &File) -> Result<Summary, DiskError> {
-    let mut input = Checked::new(path, file);
-    let header = input.header()?;
-    while let Some(block) = input.block()? {
-        block.verify(path)?;
-    }
-    input.footer()?;
-    Ok(header.summary)
+    reading(path, file, |mut input| {
+        let header = input.header()?;
+        while let Some(block) = input.block()? {
+            block.verify(path)?;
+        }
+        input.footer()?;
+        Ok(header.summary)
+    })
 }
 
 /// Reads and verifies only the header of a file, and returns its summary.
@@ -526,7 +556,7 @@ struct Footer {
 
 /// Reads only the metadata of a snapshot.
 pub(super) fn read_meta(path: &Path, file: &File) -> Result<SnapshotMeta, DiskError> {
-    let header = Checked::new(path, file).header()?;
+    let header = reading(path, file, |mut input| input.header())?;
     Ok(SnapshotMeta { last_log_id: header.applied, last_membership: header.membership })
 }
 
@@ -555,26 +585,42 @@ impl<'a> Checked<'a> {
         }
     }
 
-    fn header(&mut self) -> Result<Header, DiskError> {
+    /// Reads the format and the bytes of the header.
+    fn beginning(&mut self) -> Result<(u32, Vec<u8>), DiskError> {
         if self.array()? != MAGIC {
             return Err(self.damaged("it is not a snapshot file"));
         }
         let format = u32::from_be_bytes(self.array()?);
-        if format != FORMAT {
-            let path = self.path.to_owned();
-            return Err(DiskError::Format { path, found: format, known: FORMAT });
-        }
         let block = self.block()?.ok_or_else(|| self.damaged("it has no header"))?;
         if XxHash64::oneshot(0, &block.bytes) != block.checksum {
             return Err(self.damaged("its header has the wrong checksum"));
         }
-        let header: Header = rmp_serde::from_slice(&block.bytes).map_err(|e| self.damaged(e))?;
-        match header.level {
-            found if found > LEVEL => {
-                Err(DiskError::Level { path: self.path.to_owned(), found, known: LEVEL })
-            }
-            _ => Ok(header),
+        Ok((format, block.bytes))
+    }
+
+    fn header(&mut self) -> Result<Header, DiskError> {
+        let (format, bytes) = self.beginning()?;
+        if format != FORMAT {
+            return Err(self.damaged(format!("it has format {format}, not {FORMAT}")));
         }
+        let header: Header = rmp_serde::from_slice(&bytes).map_err(|e| self.damaged(e))?;
+        ensure_level(header.level).map_err(|why| self.damaged(why))?;
+        Ok(header)
+    }
+
+    fn writer(mut self) -> Option<Binary> {
+        let (_, header) = self.beginning().ok()?;
+        rmp_serde::from_slice(&header).ok().map(|it: Signature| it.written_by)
+    }
+
+    /// Returns whether the file ends with the checksum of all its other bytes.
+    fn is_intact(&mut self) -> Result<bool, DiskError> {
+        let failed = || DiskError::io("read", self.path);
+        let Some(content) = self.file.metadata().map_err(failed())?.len().checked_sub(8) else {
+            return Ok(false);
+        };
+        io::copy(&mut self.input.by_ref().take(content), &mut io::sink()).map_err(failed())?;
+        Ok(self.input.sum().checksum == u64::from_be_bytes(self.array()?))
     }
 
     /// Reads the next block, or returns `None` at the zero length that follows the last block. Does

@@ -9,6 +9,7 @@ use futures::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine, Snapshot};
 use parking_lot::Mutex;
 use roster_probes::{limit, may_stall};
+use roster_registry::binary::OtherVersion;
 use roster_world as world;
 
 use super::applying::Applier;
@@ -158,7 +159,7 @@ impl StateMachine {
     }
 
     /// See [`Applier::replay`].
-    pub(super) fn replay(&self, entries: Vec<Entry>) -> io::Result<AppliedState> {
+    pub(super) fn replay(&self, entries: Vec<Entry>) -> Result<AppliedState, OtherVersion> {
         self.applier.replay(entries)
     }
 }
@@ -214,7 +215,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let Applier { published, observer, .. } = self.applier.clone();
         self.loading = Some(world::thread("snapshot", INSTALLING_NICE, async move {
             may_stall!("the loading of a received snapshot stood still");
-            let state = installed.read()?;
+            let state = installed.read().inspect_err(|error| {
+                if let DiskError::OtherVersion(snapshot) = error {
+                    observer.cannot_read(snapshot);
+                }
+            })?;
             let version = state.version.clone();
             let before = published.swap(state);
             observer.replaced(&version);

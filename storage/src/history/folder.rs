@@ -57,7 +57,7 @@ pub(super) fn open(
             opened(volume, folder, sizes, histories, notes).map_err(|e| failed(e.to_string()))
         }
         Err(StoreError::Busy(why)) => Err(HistoryError::Busy { folder: folder.to_owned(), why }),
-        Err(e) => Err(failed(e.to_string())),
+        Err(e) => Err(HistoryError::of(folder, e)),
     }
 }
 
@@ -65,7 +65,7 @@ pub(super) fn open(
 pub(super) fn is_damage(e: &StoreError) -> bool {
     match e {
         StoreError::Damaged(_) | StoreError::Panicked(_) => true,
-        StoreError::Busy(_) | StoreError::Io(_) => false,
+        StoreError::Busy(_) | StoreError::Io(_) | StoreError::OtherVersion(_) => false,
     }
 }
 
@@ -107,9 +107,9 @@ fn read(folder: &Path, store: Section, notes: &mut Vec<String>) -> Result<Conten
     for (key, value) in store.all(&Key::all_rows())? {
         match Row::read(&key, &value) {
             Ok(row) => rows.push(row),
-            // Another version of Roster wrote this row. Reporting damage sets the whole folder
-            // aside unchanged, so that this other version can still use it.
-            Err(why @ Unreadable::Format(_)) => return Err(StoreError::Damaged(why.to_string())),
+            Err(why) if why.is_of_other_version() => {
+                return Err(StoreError::OtherVersion(why.to_string()));
+            }
             Err(why) => {
                 unreadable("the block at", &key, why);
                 lost.extend(first_of(&key));

@@ -256,8 +256,7 @@ fn checksum(key: &[u8], value: &[u8]) -> u64 {
 /// The reason why a record or a block cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Unreadable {
-    /// Another version of Roster wrote it. It is not damaged.
-    #[error("it has a format that this version of Roster does not know: {0}, not {FORMAT}")]
+    #[error("it has format {0}, not {FORMAT}")]
     Format(u8),
     #[error("its checksum is wrong")]
     Checksum,
@@ -282,6 +281,13 @@ pub(super) enum Unreadable {
     /// The store does not return it.
     #[error("{0}")]
     Lost(String),
+}
+
+impl Unreadable {
+    /// Returns whether it is not damaged: these faults are found only behind a right checksum.
+    pub fn is_of_other_version(&self) -> bool {
+        matches!(self, Self::Format(_) | Self::Change(_))
+    }
 }
 
 /// The unread remainder of a value.

@@ -11,6 +11,9 @@ pub enum StoreError {
     /// Data on the disk is unreadable.
     #[error("damaged: {0}")]
     Damaged(String),
+    /// Data matches its checksum, and is unreadable all the same.
+    #[error("{0}")]
+    OtherVersion(String),
     /// sled panicked and must not be called again.
     #[error("sled panicked: {0}")]
     Panicked(String),

@@ -8,6 +8,7 @@ use std::thread;
 use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
 use proptest::prelude::*;
+use raft_log::codeq::config::{CodeqConfig, Crc32fast};
 use roster_registry::command::{Command, EncodedCommand, OpenSession, Proposal, Stamp};
 use roster_storage::disk::{DiskError, LogOptions, LogStore, Repair};
 use roster_storage::raft_types::{Entry, EntryPayload, LogId, TypeConfig, Vote};
@@ -445,5 +446,20 @@ proptest! {
             bytes.truncate(at);
         }
         let _ = rmp_serde::from_slice::<Entry>(&bytes);
+    }
+}
+
+#[tokio::test]
+async fn an_unknown_record_with_a_right_checksum_is_neither_damage_nor_a_torn_write() {
+    let entry_of_new_kind = [&[0, 0, 0, 1][..], &[7; 16], &[9, 0, 0, 0, 1, 7]].concat();
+    let record_of_new_type = vec![0, 0, 0, 9, 7, 7];
+    for record in [entry_of_new_kind, record_of_new_type] {
+        let folder = written(3, LogOptions::default()).await;
+        let (chunk, checksum) = (newest(folder.path()), Crc32fast::hash(&record).to_be_bytes());
+        let bytes = [fs::read(&chunk).expect("a file"), record, checksum.into()].concat();
+        fs::write(&chunk, &bytes).expect("it is written");
+        let error = open(folder.path(), LogOptions::default()).err();
+        assert!(matches!(error, Some(DiskError::OtherVersion(_))), "{error:?}");
+        assert_eq!(fs::read(&chunk).expect("it stays"), bytes);
     }
 }

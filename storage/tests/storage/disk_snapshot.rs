@@ -13,6 +13,7 @@ use openraft::storage::{RaftSnapshotBuilder, RaftStateMachine};
 use openraft::type_config::TypeConfigExt;
 use parking_lot::Mutex;
 use roster_registry::access::SessionKey;
+use roster_registry::binary::Binary;
 use roster_registry::catalog::{Record, Restore, recomputed_hash};
 use roster_registry::command::{
     Command, Condition, CoveredApps, Deregister, EncodedCommand, Profile, Proposal, PutRing,
@@ -275,11 +276,11 @@ async fn damage_in_any_block_of_a_large_snapshot_is_refused() {
         (&swapped, "two blocks are swapped"),
         (&shortened, "a record ends too early"),
     ] {
-        assert_refused(folder.path(), &path, &joined(&head, blocks, records), what);
+        assert_not_damaged(folder.path(), &path, &joined(&head, blocks, records), what);
     }
     // Drop a block and lower the record count to match. The state hash still reveals the loss.
     let bytes = joined(&head, &less, records - records_missing(&blocks, &less));
-    assert_refused(folder.path(), &path, &bytes, "a block is missing and not counted");
+    assert_not_damaged(folder.path(), &path, &bytes, "a block is missing and not counted");
     fs::write(&path, joined(&head, &blocks, records)).expect("it is written");
     StateMachine::open(folder.path(), Arc::new(())).expect("the whole one opens");
 }
@@ -320,19 +321,30 @@ async fn the_first_snapshot_of_a_restored_cluster_has_its_state_and_can_be_resto
 }
 
 #[tokio::test]
-async fn a_backup_of_a_newer_level_is_refused_with_the_reason() {
+async fn a_backup_of_a_later_version_is_refused_with_both_versions() {
     let folder = tempfile::tempdir().expect("a folder");
     let path = snapshot(&mut filled(folder.path(), 5).await).await.path;
-    let whole = fs::read(&path).expect("a file");
-    let (mut head, blocks) = parted(&whole);
-    // Set the level (the version of the record format) to 99: it is the header's last byte. Then
-    // update the header's checksum, which precedes the header.
-    *head.last_mut().expect("a header") = 99;
-    let checksum = XxHash64::oneshot(0, &head[24..]);
-    head[16..24].copy_from_slice(&checksum.to_be_bytes());
-    fs::write(&path, joined(&head, &blocks, 0)).expect("it is written");
-    let refused = Backup::open(&path).expect_err("it is refused").to_string();
-    assert!(refused.contains("level 99") && refused.contains("newer version"), "{refused}");
+    let (head, blocks) = parted(&fs::read(&path).expect("a file"));
+    // The header ends with the cluster's level and the writer.
+    let level =
+        head.windows(17).rposition(|it| it[..6] == *b"\xa5level" && it.ends_with(b"written_b"));
+    let fields = &head[24..level.expect("it is there")];
+    let writer = rmp_serde::to_vec_named(&Binary { version: "7.1.0".into(), level: 99 });
+    let end = [b"\xa5level\x63\xaawritten_by", &writer.expect("it is encoded")[..]].concat();
+    for (format, header, why) in [
+        (1_u32, [fields, &end].concat(), "the cluster has level 99"),
+        (1, [b"\x82", &end[..]].concat(), "missing field"),
+        (2, [b"\x82", &end[..]].concat(), "it has format 2"),
+    ] {
+        let (length, checksum) = (header.len() as u32, XxHash64::oneshot(0, &header));
+        let numbers = [&format.to_be_bytes()[..], &length.to_be_bytes(), &checksum.to_be_bytes()];
+        let head = [&head[..8], &numbers.concat(), &header].concat();
+        fs::write(&path, joined(&head, &blocks, 0)).expect("it is written");
+        let refused = Backup::open(&path).expect_err("it is refused").to_string();
+        for part in [why, "Roster 7.1.0 (level 99) wrote it", &Binary::this().to_string()] {
+            assert!(refused.contains(part) && !refused.contains("damaged"), "{refused}");
+        }
+    }
 }
 
 /// The number of records in the missing block.
@@ -379,12 +391,18 @@ fn joined(head: &[u8], blocks: &[Vec<u8>], records: u64) -> Vec<u8> {
     file
 }
 
+/// Checks that a file with right checksums is refused as that of another version.
+fn assert_not_damaged(folder: &Path, path: &Path, bytes: &[u8], what: &str) {
+    fs::write(path, bytes).expect("it is written");
+    let error = StateMachine::open(folder, Arc::new(())).err();
+    assert!(matches!(error, Some(DiskError::OtherVersion(_))), "{what}: {error:?}");
+    assert_eq!(fs::read(path).expect("it stays"), bytes, "{what}");
+}
+
 fn assert_refused(folder: &Path, path: &PathBuf, bytes: &[u8], what: &str) {
     fs::write(path, bytes).expect("it is written");
     match StateMachine::open(folder, Arc::new(())).err() {
-        Some(DiskError::Damaged { path: named, .. } | DiskError::Format { path: named, .. }) => {
-            assert_eq!(named, *path, "{what}");
-        }
+        Some(DiskError::Damaged { path: named, .. }) => assert_eq!(named, *path, "{what}"),
         other => panic!("{what}: {other:?}"),
     }
     assert_eq!(fs::read(path).expect("it stays"), bytes, "{what}");

@@ -8,7 +8,10 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::Index;
 use roster_registry::names::Revision;
-use roster_storage::history::{GapReason, History, HistoryLimits, OPENINGS_MAX, SET_ASIDE_MAX};
+use roster_storage::history::{
+    GapReason, History, HistoryError, HistoryLimits, OPENINGS_MAX, SET_ASIDE_MAX,
+};
+use roster_storage::volume::FileSystem;
 use tempfile::TempDir;
 
 use crate::model::{SMALL, UNLIMITED, assert_right, changes, covered, open};
@@ -168,7 +171,7 @@ fn an_invalid_folder_is_set_aside_and_only_the_newest_are_kept() {
 /// A history folder in an unknown format is renamed but not changed, so that the Roster version
 /// that wrote it can still read it.
 #[test]
-fn a_history_with_another_format_is_set_aside_unchanged() {
+fn a_history_with_another_format_is_refused_and_left_alone() {
     let (temp_dir, folder) = temp_folder();
     let sled = open_sled(&folder);
     let (key, format) = ([b"R".as_slice(), &7_u64.to_be_bytes()].concat(), [3]);
@@ -177,11 +180,9 @@ fn a_history_with_another_format_is_set_aside_unchanged() {
         .expect("it works");
     sled.flush().expect("it works");
     drop(sled);
-    let history = open(&folder, UNLIMITED, SMALL);
-    let notes = history.take_log_messages().join(" ");
-    assert!(notes.contains("has a format that this version of Roster does not know"), "{notes}");
-    assert!(temp_dir.path().join("history.damaged-1").join("db").exists());
-    assert_eq!(covered(&history), []);
+    let refused = History::open(&FileSystem, &folder, &[UNLIMITED], SMALL).err();
+    assert!(matches!(refused, Some(HistoryError::OtherVersion(_))), "{refused:?}");
+    assert_eq!(fs::read_dir(temp_dir.path()).expect("a folder").count(), 1);
 }
 
 /// Only the revisions of the block are lost, and its other parts do not stay on the disk.

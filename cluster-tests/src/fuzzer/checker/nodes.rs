@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use roster_probes::limit;
+use roster_registry::binary::Binary;
 use roster_registry::catalog::{Catalog, State};
 use roster_registry::command::Command;
 use roster_registry::limits::{
@@ -21,7 +22,7 @@ use simulator::{Host, log, now};
 
 use super::{Checker, Seen, Step, shortest, translate};
 use crate::fuzzer::model::{Entry, Limits, Model, Reply, Write, difference};
-use crate::simulation::{Disk, Unfit, voting_disks};
+use crate::simulation::{Disk, TooOld, Unfit, voting_disks};
 
 /// The longest time between two answers of a node that a leader is in contact with.
 const CONTACT_GAP_MAX: Duration = Duration::from_millis(400);
@@ -40,10 +41,13 @@ impl Checker {
         } else if let Some(disk) = event.downcast_ref::<Disk>() {
             seen.disks.insert(node, disk.clone());
             seen.unfit.remove(&node);
+            seen.too_old.remove(&node);
             seen.applied.remove(&node);
             seen.contacts.retain(|(_, called), _| *called != node);
         } else if event.is::<Unfit>() {
             seen.unfit.insert(node);
+        } else if event.is::<TooOld>() {
+            seen.too_old.insert(node);
         }
     }
 }
@@ -99,6 +103,8 @@ impl Seen {
 
     fn applied(&mut self, node: Host, applied: &Applied) {
         let (id, catalog) = (applied.entry.log_id, &applied.state.version.catalog);
+        let (level, binary) = (catalog.clock().level, Binary::this());
+        assert!(level <= binary.level, "S24: node {node} applies level {level} with {binary}");
         // A node that has the same state as another one, and applies the same entry, adds nothing.
         let follows = self.applied.insert(node, id.index) == Some(id.index - 1);
         let is_new = !follows || !self.log.contains_key(&id.index);

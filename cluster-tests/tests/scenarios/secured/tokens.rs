@@ -268,3 +268,21 @@ async fn last_revision(mut watch: Stream) -> u64 {
         last = line["revision"].as_u64().expect("a revision");
     }
 }
+
+#[apply(simulated)]
+async fn audit_lines_in_the_log_have_a_field_that_others_lack() {
+    let plan = three_nodes().nodes(1).set("--certs", certificates());
+    let mut cluster = plan.set("--allow-unauthenticated", true).start().await;
+    cluster.use_token().await;
+    cluster.join(1);
+    cluster.ready().await;
+    cluster.client().at(1).get("/v1/backup").await.expect("it is sent");
+    let wrong = cluster.client().with_token(Some(TOKEN.replace('A', "B")));
+    wrong.at(1).get("/v1/apps").await.expect_err("it is refused");
+
+    let log = cluster.last_log(1);
+    let marked = Vec::from_iter(log.lines().filter(|line| line.contains(r#""audit":true"#)));
+    let expected = ["admitting node 2", "for a backup", "request refused"];
+    assert_eq!(marked.len(), expected.len(), "{marked:#?}");
+    assert!(marked.iter().zip(expected).all(|(line, text)| line.contains(text)), "{marked:#?}");
+}

@@ -71,7 +71,7 @@ pub enum Malformed {
 impl Description {
     /// Validates the description and builds the look-up table, with the workers in the order of
     /// their ids.
-    pub(super) fn table(&self) -> Result<Table, Malformed> {
+    pub fn table(&self) -> Result<Table, Malformed> {
         if self.v != VERSION {
             return Err(Malformed::Version(self.v));
         }

@@ -9,17 +9,17 @@ use crate::names::InstanceId;
 const PROBES: u64 = 8;
 
 /// An index into [`Table::workers`]. It may change when any worker is removed.
-pub(super) type Handle = u32;
+pub type Handle = u32;
 
 /// The value in [`Table::slots`] for a slot that no worker holds.
-pub(super) const VACANT: Handle = Handle::MAX;
+pub const VACANT: Handle = Handle::MAX;
 
 /// The end marker of a worker's linked list of slots.
-pub(super) const END: u32 = u32::MAX;
+pub const END: u32 = u32::MAX;
 
 /// The part of a ring that determines the owner of a key.
 #[derive(Clone, Debug)]
-pub(super) struct Table {
+pub struct Table {
     /// The seed for the hashes of keys and ids.
     pub seed: u64,
     /// The slots to which keys are hashed. Each has the worker that owns its keys, or [`VACANT`].
@@ -34,14 +34,14 @@ pub(super) struct Table {
 
 /// A worker on the ring. It holds one slot of [`Table::slots`] per unit of its weight.
 #[derive(Clone, Debug)]
-pub(super) struct Worker {
+pub struct Worker {
     pub id: InstanceId,
     /// XXH64 of the id with the ring's seed.
     pub id_hash: u64,
     /// The number of slots that the worker holds.
     pub weight: u16,
     /// The first slot in the linked list of this worker's slots, or [`END`] if it holds none. Only
-    /// [`super::Ring`] keeps these lists, so in a [`super::View`] the value is always [`END`].
+    /// a node's `Ring` keeps these lists, so in a [`super::View`] the value is always [`END`].
     pub any_slot: u32,
 }
 
@@ -164,7 +164,7 @@ impl Table {
 
 /// Pushes an item, growing the capacity by a sixteenth instead of doubling it. A ring is copied
 /// with exact capacity before most changes, so doubling would leave half of each copy unused.
-pub(super) fn push<T>(list: &mut Vec<T>, item: T) {
+pub fn push<T>(list: &mut Vec<T>, item: T) {
     if list.len() == list.capacity() {
         list.reserve_exact(list.len() / 16 + 4);
     }

@@ -1,13 +1,13 @@
-//! What an instance says about its own ability to serve, usually from a health check.
+//! What an instance says about its own ability to serve, usually from a health check, and the state
+//! in which clients see it.
 
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
-use crate::records::State;
-
 /// The health of an instance. It is part of the instance's record, so it ends with the
 /// incarnation, unlike the override of an operator. The default is healthy, without a text.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Health {
     pub status: HealthStatus,
     /// The result of the check, for people. At most `HEALTH_DETAIL_BYTES_MAX`, checked by the API.
@@ -56,6 +56,51 @@ impl HealthStatus {
             Self::Unhealthy => State::Unhealthy,
             Self::Draining => State::Draining,
             Self::Maintenance => State::Maintenance,
+        }
+    }
+}
+
+/// The state of an instance as clients see it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum State {
+    Up,
+    Draining,
+    Maintenance,
+    /// The instance misses heartbeats, but self-preservation delays its eviction. It keeps its
+    /// place on rings, its shards and its locks, as it may still be running.
+    Suspect,
+    /// The instance has not been healthy yet.
+    Starting,
+    Unhealthy,
+}
+
+impl State {
+    pub const ALL: [Self; 6] = [
+        Self::Up,
+        Self::Suspect,
+        Self::Starting,
+        Self::Unhealthy,
+        Self::Draining,
+        Self::Maintenance,
+    ];
+
+    /// Returns true if the instance belongs on rings. An instance that only misses heartbeats stays
+    /// in service.
+    pub fn is_in_service(self) -> bool {
+        match self {
+            Self::Up | Self::Suspect => true,
+            Self::Starting | Self::Unhealthy | Self::Draining | Self::Maintenance => false,
+        }
+    }
+
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Up => "up",
+            Self::Draining => "draining",
+            Self::Maintenance => "maintenance",
+            Self::Suspect => "suspect",
+            Self::Starting => "starting",
+            Self::Unhealthy => "unhealthy",
         }
     }
 }

@@ -322,6 +322,7 @@ pub type NodeId = u64;
 
 /// Identifies an instance by its app and id.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct InstanceKey {
     pub app: AppName,
     pub id: InstanceId,
@@ -375,6 +376,7 @@ impl fmt::Display for LockKind {
 
 /// Identifies a lock or an election.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct LockKey {
     pub kind: LockKind,
     pub name: LockName,

@@ -1,0 +1,33 @@
+use roster_registry::access::{Grants, Secret, Token};
+use roster_types::names::TokenName;
+
+use crate::scalar::Moment;
+use crate::token::{SecretView, TokenView, UsageView, WhoamiView};
+
+impl TokenView {
+    pub fn new(name: &TokenName, token: &Token, usage: Vec<UsageView>) -> Self {
+        let secret = |secret: &Secret| SecretView {
+            created_at: Moment(secret.created_at_ms),
+            expires_at: secret.expires_wall_ms.map(Moment),
+        };
+        Self {
+            name: name.as_str().into(),
+            grants: texts(&token.grants),
+            quotas: token.quotas.clone(),
+            usage,
+            note: token.note.as_str().into(),
+            secrets: token.secrets.iter().map(secret).collect(),
+            revision: token.revision,
+        }
+    }
+}
+
+fn texts(grants: &Grants) -> Vec<String> {
+    grants.0.iter().map(ToString::to_string).collect()
+}
+
+impl WhoamiView {
+    pub fn new(name: Option<TokenName>, grants: &Grants, usage: Vec<UsageView>) -> Self {
+        Self { name: name.map(|name| name.to_string()), grants: texts(grants), usage }
+    }
+}

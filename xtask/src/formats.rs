@@ -1,0 +1,191 @@
+//! Checks that nothing that nodes store or send each other changes without a level
+//! (docs/internals/formats.md).
+//!
+//! `xtask/formats/level-N.txt` has the definitions of those types, one in each line, as they were when
+//! the level began. They are read from the source, so no field escapes for lack of an example.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::{env, fs};
+
+use crate::run::root;
+
+/// All that can be encoded in these files and folders is stored or sent.
+const STORED_OR_SENT: [&str; 13] = [
+    "types/src/health.rs",
+    "types/src/names.rs",
+    "registry/src",
+    "storage/src",
+    "server/src/disk",
+    "server/src/leader",
+    "server/src/leases",
+    "server/src/listen",
+    "server/src/node",
+    "server/src/raft",
+    "server/src/replica",
+    "api/src/registry.rs",
+    "api/src/subscribers.rs",
+];
+
+/// The types in these count if others refer to them by name.
+const MAY_BE_PARTS: [&str; 5] =
+    ["types/src", "wire/src", "api/src/subscribers", "server/src/config", "server/src/watch"];
+
+/// What belongs to a format beside the types that derive their encoding.
+const BEGINNINGS: [&str; 7] = [
+    "commands! {",
+    "impl Serialize for ",
+    "mod path {",
+    "mod header {",
+    "mod kind {",
+    "const FORMAT",
+    "const HASH_SCHEMA",
+];
+
+/// A definition, on one line and without what does not affect its encoding.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Item {
+    name: String,
+    text: String,
+}
+
+#[test]
+fn what_nodes_store_and_send_changes_only_with_a_level() {
+    let commands = fs::read_to_string(root().join("registry/src/command.rs")).expect("a file");
+    let level = commands.lines().find_map(|it| it.strip_prefix("pub const LEVEL: u32 = "));
+    let level = level.expect("LEVEL is defined").trim_end_matches(';');
+    let file = format!("xtask/formats/level-{level}.txt");
+    let (aliases, roots) = read(&STORED_OR_SENT).into_iter().partition(Item::is_alias);
+    let now = with_parts(roots, [aliases, read(&MAY_BE_PARTS)].concat());
+    let now = BTreeSet::from_iter(now.iter().map(|item| item.text.as_str()));
+    if env::var_os("WRITE_FORMATS").is_some() && !root().join(&file).exists() {
+        let lines: String = now.iter().map(|line| format!("{line}\n")).collect();
+        fs::write(root().join(&file), lines).expect("it is written");
+    }
+    let pinned = fs::read_to_string(root().join(&file));
+    let pinned = pinned.unwrap_or_else(|e| panic!("{file}: {e}; `cargo xtask formats` writes it"));
+    let pinned = BTreeSet::from_iter(pinned.lines());
+    let gone = pinned.difference(&now).map(|line| format!("- {line}\n"));
+    let changes: String =
+        gone.chain(now.difference(&pinned).map(|line| format!("+ {line}\n"))).collect();
+    assert!(
+        changes.is_empty(),
+        "nodes of level {level} would not understand this, so it needs a new level: see \
+         docs/internals/formats.md\n{changes}"
+    );
+}
+
+#[test]
+fn every_part_of_a_command_refuses_unknown_fields() {
+    let all = read(&["registry/src", "types/src"]);
+    let list = all.iter().find(|item| item.text.starts_with("commands!")).expect("the commands");
+    let commands = list.text.split(" -> ").filter_map(|before| before.rsplit(' ').next());
+    let commands = BTreeSet::from_iter(commands);
+    let (commands, others): (Vec<_>, _) =
+        all.iter().cloned().partition(|item| commands.contains(item.name.as_str()));
+    assert!(commands.len() > 30, "only {} commands were found", commands.len());
+    for Item { name, text } in with_parts(commands, others) {
+        let has_fields =
+            text.contains(": ") && !text.starts_with("impl") && !text.contains("try_from");
+        assert!(
+            !has_fields || text.contains("deny_unknown_fields"),
+            "S24: {name} needs #[serde(deny_unknown_fields)]"
+        );
+    }
+}
+
+impl Item {
+    fn is_alias(&self) -> bool {
+        self.text.starts_with("type ") && !self.name.ends_with("Head")
+    }
+}
+
+/// Adds those of `others` that `items` refer to, directly or not.
+fn with_parts(mut items: Vec<Item>, mut others: Vec<Item>) -> Vec<Item> {
+    let mut next = 0;
+    while let Some(Item { text, .. }) = items.get(next).cloned() {
+        let mut named = mentioned(&text);
+        named.retain(|name| items.iter().all(|item| item.name != *name));
+        items.extend(others.extract_if(.., |other| named.contains(other.name.as_str())));
+        next += 1;
+    }
+    items
+}
+
+/// Returns the words of a definition, without those that begin a field or a variant.
+fn mentioned(text: &str) -> BTreeSet<&str> {
+    let (mut found, mut depth, mut begins) = (BTreeSet::new(), 0, false);
+    for piece in text.split(' ') {
+        found.extend(words(piece).skip(usize::from(begins && depth == 0)));
+        depth += piece.matches(['(', '<']).count();
+        depth = depth.saturating_sub(piece.matches([')', '>']).count());
+        begins = piece.ends_with(['{', ',']);
+    }
+    found
+}
+
+fn words(text: &str) -> impl Iterator<Item = &str> {
+    text.split(|c: char| !c.is_alphanumeric() && c != '_').filter(|word| !word.is_empty())
+}
+
+fn read(paths: &[&str]) -> Vec<Item> {
+    fn items_in(path: &Path) -> Vec<Item> {
+        match fs::read_dir(path) {
+            Ok(entries) => entries.flatten().flat_map(|entry| items_in(&entry.path())).collect(),
+            Err(_) => items(&fs::read_to_string(path).expect("a file or a folder")),
+        }
+    }
+    paths.iter().flat_map(|path| items_in(&root().join(path))).collect()
+}
+
+/// Finds the definitions in a file that rustfmt has formatted.
+fn items(source: &str) -> Vec<Item> {
+    let code = source.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
+    let lines = code
+        .lines()
+        .filter(|line| !line.contains("  type "))
+        .map(|line| line.split(" //").next().unwrap_or_default().trim());
+    let mut lines = lines.filter(|line| !line.is_empty() && !line.starts_with("//")).map(|line| {
+        ["pub(crate) ", "pub(super) ", "pub "]
+            .iter()
+            .fold(line.into(), |it: String, visible| it.replace(visible, ""))
+    });
+    let mut found = Vec::new();
+    while let Some(line) = lines.next() {
+        let derives = line.starts_with("#[derive(") && line.contains("erialize");
+        let begins = |with: &&str| line.starts_with(*with);
+        if !derives && !BEGINNINGS.iter().any(begins) && !line.starts_with("type ") {
+            continue;
+        }
+        let (mut text, mut part) = (String::new(), if derives { String::new() } else { line });
+        // Attributes are taken as a whole, and only those of serde are kept.
+        while !is_closed(&text) || !text.ends_with(['}', ';']) {
+            while part.is_empty() || (part.starts_with("#[") && !is_closed(&part)) {
+                part += &lines.next().expect("the definition ends");
+            }
+            if !part.starts_with("#[") || part.starts_with("#[serde") {
+                text = format!("{text} {part}");
+            }
+            part.clear();
+        }
+        let text = text.trim().replace(", }", " }");
+        let mut words = words(&text);
+        words.find(|word| ["struct", "enum", "type", "for"].contains(word));
+        let name = words.next().unwrap_or_default().to_owned();
+        found.push(Item { name, text: text.clone() });
+    }
+    found
+}
+
+fn is_closed(text: &str) -> bool {
+    text.matches(['{', '[']).count() == text.matches(['}', ']']).count()
+}
+
+#[test]
+fn comments_visibility_and_other_attributes_are_no_part_of_a_format() {
+    let source = "/// A.\n#[derive(Debug, Deserialize)]\n#[serde(deny_unknown_fields)]\npub enum A {\n\
+        #[error(\n\"{x} fails\"\n)]\nB {\n/// X.\npub x: u8, // small\n},\n}\n\n\
+        #[derive(Debug)]\nstruct Plain;\n";
+    let [Item { name, text }] = &items(source)[..] else { panic!("not one item") };
+    assert_eq!([name, text], ["A", "#[serde(deny_unknown_fields)] enum A { B { x: u8 } }"]);
+}
