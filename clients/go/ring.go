@@ -14,7 +14,7 @@ import (
 
 const gamma = 0x9e3779b97f4a7c15
 
-// Ring maps keys to the instances of an app, as docs/guides/ring.md specifies. It never changes.
+// Ring maps keys to the instances of an app, as docs/reference/ring.md specifies. It never changes.
 type Ring struct {
 	// Epoch is the revision of the ring's last change.
 	Epoch uint64

@@ -9,7 +9,7 @@
 //! or gains.
 //!
 //! [`Ring`] is the replicated state, which nodes use for look-ups. Clients fetch a [`Description`]
-//! and build a [`View`] from it to compute owners locally. `docs/guides/ring.md` specifies the algorithm
+//! and build a [`View`] from it to compute owners locally. `docs/reference/ring.md` specifies the algorithm
 //! bit for bit, for clients in other languages.
 
 mod fingerprint;

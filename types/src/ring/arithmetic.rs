@@ -1,5 +1,5 @@
 //! The hash functions of rings. Every implementation must compute exactly the same bits;
-//! `docs/guides/ring.md` lists the usual sources of differences.
+//! `docs/reference/ring.md` lists the usual sources of differences.
 
 use twox_hash::XxHash64;
 

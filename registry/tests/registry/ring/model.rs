@@ -1,4 +1,4 @@
-//! A slow and simple reference model of the hash ring that follows docs/guides/ring.md line by line.
+//! A slow and simple reference model of the hash ring that follows docs/reference/ring.md line by line.
 
 use std::collections::BTreeMap;
 

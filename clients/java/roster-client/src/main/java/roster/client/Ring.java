@@ -9,7 +9,7 @@ import java.util.List;
 import java.util.stream.IntStream;
 import net.jpountz.xxhash.XXHashFactory;
 
-/** Maps keys to the instances of an app, as docs/guides/ring.md specifies. It never changes. */
+/** Maps keys to the instances of an app, as docs/reference/ring.md specifies. It never changes. */
 public final class Ring {
     private static final long GAMMA = 0x9e3779b97f4a7c15L;
     private static final int PROBES = 8;
