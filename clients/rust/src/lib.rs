@@ -118,6 +118,10 @@ use crate::endpoints::Endpoints;
 use crate::learned_nodes::MemberRefreshTimer;
 use crate::timeouts::Timeouts;
 
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;
+
 /// Credentials, timeouts and backoff of a [`Client`].
 #[derive(Clone, Debug)]
 pub struct Options {
