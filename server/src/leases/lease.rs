@@ -7,7 +7,7 @@
 //! compare-exchange, which expects the value of the word that was found expired. If a heartbeat has
 //! changed the word since, the session is not marked.
 //!
-//! Touches (see the terms in ARCHITECTURE.md) are rarer than heartbeats and change more than the
+//! Touches (see docs/concepts/glossary.md) are rarer than heartbeats and change more than the
 //! word: the lease also stores the revision of the last touch, which goes into the eviction
 //! command. So a lock keeps a touch and a check of the deadline from running at the same time:
 //!
