@@ -38,7 +38,7 @@ pub const CHECK: Plan = &[&[&[FORMAT, LINT]], &[&[QUICK_TESTS]]];
 pub const CI: Plan = &[
     &[&[PROGRAM], &[FORMAT, LICENCES]],
     // These suites often wait, for example for an expiry, and leave the CPU to the compiler.
-    &[&[BUILD], &[PYTHON, EUREKA], &[SENTINEL, CONSUL, SCHEMATHESIS, DEPLOY, KUBERNETES]],
+    &[&[BUILD], &[PYTHON, EUREKA, MANUALS], &[SENTINEL, CONSUL, SCHEMATHESIS, DEPLOY, KUBERNETES]],
     &[&[TESTS]],
     // OpenStack's long lists and the dashboard's pages need the nodes' low-priority threads, which
     // another suite would starve. Only steps of a still lower priority run beside them.
@@ -114,6 +114,11 @@ const SCHEMATHESIS: Task = task(
     "Test the nodes against the OpenAPI document",
     r#"cluster-tests/openapi/run-tests "$roster""#,
 );
+const MANUALS: Task = task(
+    "manuals",
+    "Run the commands of the README and the tutorial, and check all links",
+    r#"cluster-tests/manuals/run-tests "$roster""#,
+);
 const DEPLOY: Task = task("deploy", "Check the files in deploy/", r#"deploy/check "$roster""#);
 const KUBERNETES: Task = task(
     "kubernetes",
@@ -140,6 +145,7 @@ pub const CHORES: &[Task] = &[
         "Write api/openapi.json from the routes",
         "UPDATE_OPENAPI=1 cargo test --workspace --profile dev --test api checked_in",
     ),
+    task("book", "Build the manuals as a book with search", r#"xtask/book "$target/book""#),
     task(
         "screenshots",
         "Take the pictures in docs/guides/dashboard",
