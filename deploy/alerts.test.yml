@@ -375,6 +375,38 @@ tests:
                 --certs folder, which it uses without a restart. `roster cert show` says who signed them and when each one
                 expires.
 
+  # A node restarts in two minutes. Later, two are scaled away.
+  - interval: 1m
+    input_series:
+      - { series: 'roster_raft_voters_silent{job="roster", cluster="c", instance="a"}', values: "0 1 1 0x6 2x10" }
+    alert_rule_test:
+      - { eval_time: 9m, alertname: RosterVoterSilent, exp_alerts: [] }
+      - eval_time: 16m
+        alertname: RosterVoterSilent
+        exp_alerts:
+          - exp_labels: { severity: warning, job: roster, cluster: c }
+            exp_annotations:
+              summary: 2 of the nodes that vote in Roster cluster c do not answer
+              description: >-
+                They still count for the majority. `roster cluster show` names them. Start them again, or remove those that
+                are gone for good with `roster node remove`.
+
+  # A node heals itself, and an operator deletes its old files five minutes later.
+  - interval: 1m
+    input_series:
+      - { series: 'roster_disk_healed{job="roster", cluster="c", instance="a"}', values: "0 1x4 0x4" }
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: RosterDiskHealed
+        exp_alerts:
+          - exp_labels: { severity: warning, job: roster, cluster: c, instance: a }
+            exp_annotations:
+              summary: Roster node a has healed itself from a damaged or outdated disk
+              description: >-
+                Nothing is lost, but the disk may be failing. `roster cluster show` says what was wrong. Check the disk, then
+                delete set-aside in the data folder.
+      - { eval_time: 8m, alertname: RosterDiskHealed, exp_alerts: [] }
+
   # Two tokens come near their end after ten minutes, and are rotated ten minutes later.
   - interval: 1m
     input_series:

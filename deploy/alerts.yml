@@ -29,6 +29,26 @@ groups:
             A cluster of three nodes tolerates one failed node; if another one fails, it has no leader and accepts no writes.
             Check that the process is running and that Prometheus can reach it, then read its log.
 
+      - alert: RosterVoterSilent
+        # A node that was scaled away is no target any more, so RosterNodeDown does not see it.
+        expr: max by (cluster, job) (roster_raft_voters_silent) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} of the nodes that vote in Roster cluster {{ $labels.cluster }} do not answer"
+          description: >-
+            They still count for the majority. `roster cluster show` names them. Start them again, or remove those that are
+            gone for good with `roster node remove`.
+
+      - alert: RosterDiskHealed
+        expr: roster_disk_healed > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "Roster node {{ $labels.instance }} has healed itself from a damaged or outdated disk"
+          description: >-
+            Nothing is lost, but the disk may be failing. `roster cluster show` says what was wrong. Check the disk, then delete
+            set-aside in the data folder.
+
       - alert: RosterNotReady
         expr: roster_ready == 0
         for: 2m

@@ -30,7 +30,8 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// A replicated service registry: instances, locks, elections, hash rings and shards
 #[derive(Debug, Parser)]
 #[command(name = "roster", version, max_term_width = 100)]
-#[command(after_help = "Start with `roster dev`. `roster man` lists exit codes and variables.")]
+#[command(after_help = "Start with `roster dev`. `roster man` lists exit codes and variables.
+The packages install the manuals in /usr/share/doc/roster/docs.")]
 struct Cli {
     #[command(subcommand)]
     command: Command,

@@ -169,7 +169,8 @@ async fn not_served(method: Method, uri: Uri) -> Refusal {
         _ => "does not serve this",
     };
     let text = format!(
-        "{method} {}: this is Roster's agent, not Consul, and it {instead}. See docs/guides/from-consul.md\n",
+        "{method} {}: this is Roster's agent, not Consul, and it {instead}. See \
+         /usr/share/doc/roster/docs/guides/from-consul.md\n",
         uri.path()
     );
     (StatusCode::INTERNAL_SERVER_ERROR, text)

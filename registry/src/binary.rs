@@ -77,7 +77,7 @@ impl fmt::Display for OtherVersion {
             f,
             "{data} is intact, but {writer} wrote it, and this is {this}, which cannot read it: \
              {why}. It was left as it is: use the version that wrote it \
-             (docs/operating/upgrades.md, \"Data of another version\")"
+             (/usr/share/doc/roster/docs/operating/upgrades.md, \"Data of another version\")"
         )
     }
 }

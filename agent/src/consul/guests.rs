@@ -169,7 +169,7 @@ impl Guests {
         if known_as.as_deref() != Some(name.as_str()) || name.as_str() == LOCAL {
             return Err(forbidden(
                 "the agent reaches the nodes where they check no tokens, so it takes no callers at \
-                 this address; see docs/operating/security.md",
+                 this address; see /usr/share/doc/roster/docs/operating/security.md",
             ));
         }
         Ok(grants)

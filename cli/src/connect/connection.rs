@@ -80,7 +80,10 @@ impl ConnectionOptions {
         let given = self.endpoint.clone().or_else(|| variable("ROSTER_ENDPOINT"));
         // Ignore the login stored by `roster login` if the user gave addresses that are not in it,
         // so that the stored token is never sent to another cluster.
-        let login = Login::read()?.filter(|login| given.as_ref().is_none_or(|at| login.is_for(at)));
+        // Nor is it read if it would add nothing: a service may not be allowed to.
+        let is_complete = given.is_some() && token.is_some() && self.ca.file().is_some();
+        let login = if is_complete { None } else { Login::read()? };
+        let login = login.filter(|login| given.as_ref().is_none_or(|at| login.is_for(at)));
         let (known, login_ca, login_token) = match login {
             Some(Login { endpoint, ca_file, token }) => {
                 (Some(endpoint), ca_file, Some(Token::Text(token)))

@@ -657,7 +657,8 @@ fn is_consul_path(path: &str) -> bool {
 async fn refusal(_: Api, uri: Uri) -> Response {
     let text = format!(
         "This is Roster, not Consul, and has no {}. It answers reads of Consul's catalogue and \
-         health checks, and `roster agent` takes registrations: see docs/guides/from-consul.md.\n",
+         health checks, and `roster agent` takes registrations: see \
+         /usr/share/doc/roster/docs/guides/from-consul.md.\n",
         uri.path()
     );
     (StatusCode::INTERNAL_SERVER_ERROR, Answer::text(text)).into_response()

@@ -96,7 +96,8 @@ pub enum BootstrapError {
 /// `--replace-disk` cannot help it, since only a leader can add a node.
 pub const RESTORE_ADVICE: &str = "stop all nodes, back up one that has its data with `roster backup \
     BACKUPS --data-dir DATA`, move all data folders away, and start the nodes, the one with the lowest \
-    id with `--restore FILE` (docs/operating/operations.md, \"Two of three nodes are lost\")";
+    id with `--restore FILE` \
+    (/usr/share/doc/roster/docs/operating/operations.md, \"Two of three nodes are lost\")";
 
 type Answers = BTreeMap<NodeId, ProbeAnswer>;
 

@@ -187,7 +187,7 @@ pub fn open_all(folder: &Path, limits: &[HistoryLimits], sizes: Sizes) -> Vec<Hi
         match History::open(&FileSystem, folder, limits, sizes) {
             Ok(histories) => return histories,
             Err(HistoryError::Busy { .. }) => std::thread::yield_now(),
-            Err(e @ HistoryError::Failed { .. }) => panic!("{e}"),
+            Err(e) => panic!("{e}"),
         }
     }
 }
