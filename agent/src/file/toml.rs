@@ -93,7 +93,9 @@ fn mend(table: Table, key: &str, value: &DeValue<'_>) -> Option<String> {
             format!("`{key}` belongs to the service; move it above `[[service.check]]`")
         }
         (Table::Service, "consul") | (Table::Check, "avoids_loopback") => {
-            format!("unknown field `{key}`; /usr/share/doc/roster/docs/guides/agent.md lists the keys")
+            format!(
+                "unknown field `{key}`; /usr/share/doc/roster/docs/guides/agent.md lists the keys"
+            )
         }
         (Table::Service, "address") => instead("ip"),
         (Table::Service, "meta") => instead("metadata"),

@@ -134,7 +134,7 @@ fn http(source: &MetricsSource, to: &mut Families<'_>) -> Result<(), Error> {
         family(
             "http_requests_denied",
             "Requests without a valid token (unauthenticated), or whose token lacks a grant (forbidden). \
-             The log has them under roster::audit.",
+             The log has them as audit lines.",
         ),
         issues(false),
     )?;

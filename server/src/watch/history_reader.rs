@@ -236,7 +236,12 @@ mod tests {
         let cache = WatchCacheLimits { changes_max: 1, bytes_max: u64::MAX };
         let trail = Trail::new(cache, Handle::current(), CancellationToken::new());
         let unlimited = HistoryLimits { bytes_max: u64::MAX, age_max_ms: u64::MAX };
-        Trail::keep_histories(volume(), data.path().join("history"), &[(&trail, unlimited)], Arc::default());
+        Trail::keep_histories(
+            volume(),
+            data.path().join("history"),
+            &[(&trail, unlimited)],
+            Arc::default(),
+        );
         let writer = trail.writer().expect("it keeps a history");
         for revision in [1, 2, 3, 11, 12, 13] {
             if revision == 11 {
