@@ -4,7 +4,7 @@
   <parent>
     <groupId>roster</groupId>
     <artifactId>roster-parent</artifactId>
-    <version>0.1.0</version>
+    <version>${revision}</version>
   </parent>
   <artifactId>roster-client</artifactId>
   <description>Registrations, cached lists of instances, locks, elections, rings and shard workers</description>

@@ -4,7 +4,7 @@
   <parent>
     <groupId>roster</groupId>
     <artifactId>roster-parent</artifactId>
-    <version>0.1.0</version>
+    <version>${revision}</version>
   </parent>
   <artifactId>roster-grpc</artifactId>
   <description>Resolves the gRPC target roster:///APP</description>

@@ -4,7 +4,7 @@
   <parent>
     <groupId>roster</groupId>
     <artifactId>roster-parent</artifactId>
-    <version>0.1.0</version>
+    <version>${revision}</version>
   </parent>
   <artifactId>roster-spring-boot-starter</artifactId>
   <description>Registration, discovery, load balancing and drains for Spring Boot 3.5 and 4</description>

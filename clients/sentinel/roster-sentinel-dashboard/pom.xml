@@ -4,7 +4,7 @@
   <parent>
     <groupId>roster</groupId>
     <artifactId>roster-sentinel-parent</artifactId>
-    <version>0.1.0</version>
+    <version>${revision}</version>
   </parent>
   <artifactId>roster-sentinel-dashboard</artifactId>
   <description>Several Sentinel dashboards on one Roster cluster; one jar beside the unmodified dashboard</description>

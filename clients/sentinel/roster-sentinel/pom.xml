@@ -4,7 +4,7 @@
   <parent>
     <groupId>roster</groupId>
     <artifactId>roster-sentinel-parent</artifactId>
-    <version>0.1.0</version>
+    <version>${revision}</version>
   </parent>
   <artifactId>roster-sentinel</artifactId>
   <description>Heartbeats to all nodes of a Roster cluster, and rules from it, for services with Sentinel</description>

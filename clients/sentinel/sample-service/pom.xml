@@ -4,7 +4,7 @@
   <parent>
     <groupId>roster</groupId>
     <artifactId>roster-sentinel-parent</artifactId>
-    <version>0.1.0</version>
+    <version>${revision}</version>
   </parent>
   <artifactId>sample-service</artifactId>
   <description>A service with Sentinel, for tests and for deploy/sentinel</description>
