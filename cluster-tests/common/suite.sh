@@ -103,6 +103,12 @@ create_python() {
     unset PYTHONDONTWRITEBYTECODE
 }
 
+# copy_of_repository FOLDER: copies the files that git does not ignore, with the changes that are not committed.
+copy_of_repository() {
+    git -C "$root" ls-files -z --cached --others --exclude-standard |
+        tar --create --directory "$root" --ignore-failed-read --null --files-from - | tar --extract --directory "$1"
+}
+
 # Runs Python with cluster.py, by which it starts nodes.
 run_python() {
     ROSTER=$roster TMPDIR=$work PYTHONPATH=$root/cluster-tests/common:${PYTHONPATH:-} interruptible "$python" "$@"

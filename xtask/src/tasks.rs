@@ -36,7 +36,7 @@ pub const CHECK: Plan = &[&[&[FORMAT, LINT]], &[&[QUICK_TESTS]]];
 
 /// All checks.
 pub const CI: Plan = &[
-    &[&[PROGRAM], &[FORMAT, LICENCES]],
+    &[&[PROGRAM], &[FORMAT, LICENCES, VERSION]],
     // These suites often wait, for example for an expiry, and leave the CPU to the compiler.
     &[&[BUILD], &[PYTHON, EUREKA, MANUALS], &[SENTINEL, CONSUL, SCHEMATHESIS, DEPLOY, KUBERNETES]],
     &[&[TESTS]],
@@ -54,6 +54,8 @@ pub const PROGRAM: Task = task(
 );
 const FORMAT: Task = task("format", "Check the formatting", "cargo fmt --all --check");
 const LICENCES: Task = task("licences", "Check the dependencies with cargo-deny", "xtask/deny");
+const VERSION: Task =
+    task("version", "Check that all files have one version", "xtask/check-version");
 pub const BUILD: Task = task(
     "build",
     "Build the tests, and check all code with Clippy",
@@ -134,7 +136,8 @@ pub const CHORES: &[Task] = &[
         "fuzz",
         "Run the fuzzer with random seeds until one fails, or with SEEDS",
         "cargo run --release --package cluster-tests --bin fuzz --",
-    ).optimized(),
+    )
+    .optimized(),
     task(
         "scripts",
         "Write the present effects into the scripts of the state machine",
@@ -166,18 +169,17 @@ pub const CHORES: &[Task] = &[
         "bench",
         "Measure a million instances (scale), or compare two builds (versus FILE)",
         "cargo build --release && cargo run --release --package roster-bench --",
-    ).optimized(),
+    )
+    .optimized(),
     task("compare", "Measure Roster, etcd and ZooKeeper in turn", "bench/compare/run").optimized(),
     task(
         "compare-xds",
         "Measure the agent's xDS and go-control-plane in turn",
         r#"cargo build --release && go run -C bench/xds . "$(realpath "$target/release/roster")""#,
-    ).optimized(),
-    task(
-        "package",
-        "Build a Debian package and a tarball",
-        r#"cargo build --profile dist --locked && deploy/package "$target/dist/roster" "$target/packages""#,
-    ).optimized(),
+    )
+    .optimized(),
+    task("release", "Set VERSION everywhere, and build the files of that release", "xtask/release")
+        .optimized(),
 ];
 
 /// Returns the steps of a plan.
