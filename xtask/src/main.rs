@@ -6,6 +6,8 @@ mod formats;
 mod rooms;
 mod run;
 mod tasks;
+#[cfg(test)]
+mod workflows;
 
 use std::process::ExitCode;
 

@@ -36,7 +36,7 @@ pub const CHECK: Plan = &[&[&[FORMAT, LINT]], &[&[QUICK_TESTS]]];
 
 /// All checks.
 pub const CI: Plan = &[
-    &[&[PROGRAM], &[FORMAT, LICENCES, VERSION]],
+    &[&[PROGRAM], &[FORMAT, LICENCES, VERSION, WORKFLOWS]],
     // These suites often wait, for example for an expiry, and leave the CPU to the compiler.
     &[&[BUILD], &[PYTHON, EUREKA, MANUALS], &[SENTINEL, CONSUL, SCHEMATHESIS, DEPLOY, KUBERNETES]],
     &[&[TESTS]],
@@ -56,6 +56,8 @@ const FORMAT: Task = task("format", "Check the formatting", "cargo fmt --all --c
 const LICENCES: Task = task("licences", "Check the dependencies with cargo-deny", "xtask/deny");
 const VERSION: Task =
     task("version", "Check that all files have one version", "xtask/check-version");
+const WORKFLOWS: Task =
+    task("workflows", "Check GitHub's workflows with actionlint", "xtask/check-workflows");
 pub const BUILD: Task = task(
     "build",
     "Build the tests, and check all code with Clippy",
@@ -180,6 +182,7 @@ pub const CHORES: &[Task] = &[
     .optimized(),
     task("release", "Set VERSION everywhere, and build the files of that release", "xtask/release")
         .optimized(),
+    task("advisories", "Look for known vulnerabilities in the dependencies", "xtask/advisories"),
 ];
 
 /// Returns the steps of a plan.

@@ -1,0 +1,45 @@
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ci-${{ github.head_ref || github.sha }}
+  cancel-in-progress: true
+
+jobs:
+  ci:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 150
+    # As root on Debian, the steps install their own tools. Some create networks and mounts, which takes --privileged, and
+    # some wait for the end of orphans, which takes --init.
+    container:
+      image: rust:bookworm
+      options: --privileged --init
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - uses: actions/setup-go@v6
+        with:
+          go-version: "1.26"
+          cache: false
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 20
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - name: Install Java and Python
+        run: |
+          apt-get update
+          apt-get install --yes --no-install-recommends default-jdk-headless maven python3-dev python3-venv iproute2 procps
+      - name: Let root use the checkout of the runner's user
+        run: git config --global --add safe.directory "$PWD"
+      # The step systemd boots a container of its own, which may be impossible inside this one. If it does boot, it must pass.
+      - run: .ci/run --may-skip systemd

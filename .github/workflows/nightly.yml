@@ -1,0 +1,61 @@
+# What takes too long for each commit, or can fail without one.
+name: Nightly
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  fuzz:
+    runs-on: ubuntu-24.04
+    # Only a seed that hangs should reach this.
+    timeout-minutes: 240
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - name: Run 500 seeds from a random one on
+        run: |
+          first=$(shuf --input-range 0-4000000000 --head-count 1)
+          echo "first seed: $first"
+          cargo xtask fuzz "$first..$((first + 500))"
+
+  advisories:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      # The standard library is checked, too, so this is the latest one.
+      - uses: actions/setup-go@v6
+        with:
+          go-version: stable
+          check-latest: true
+          cache: false
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - run: cargo xtask advisories
+
+  upgrade:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+          fetch-depth: 0
+      - name: Find the last release
+        id: last
+        run: |
+          tag=$(git tag --list 'v[0-9]*' --merged HEAD --sort -version:refname | head -n 1)
+          echo "tag=$tag" >>"$GITHUB_OUTPUT"
+      - if: steps.last.outputs.tag != ''
+        run: cargo xtask upgrade "$TAG"
+        env:
+          TAG: ${{ steps.last.outputs.tag }}
