@@ -1,5 +1,5 @@
-module roster
+module roster.example/roster/clients/go
 
-go 1.23
+go 1.22
 
 require github.com/cespare/xxhash/v2 v2.3.0

@@ -347,7 +347,10 @@ func (i *Instances) publish(events []event, isInitial bool) {
 		m.App, m.ID = i.app, e.ID
 		members[e.ID] = m
 	}
-	next.members = slices.SortedFunc(maps.Values(members), func(a, b member) int { return cmp.Compare(a.ID, b.ID) })
+	for _, member := range members {
+		next.members = append(next.members, member)
+	}
+	slices.SortFunc(next.members, func(a, b member) int { return cmp.Compare(a.ID, b.ID) })
 	i.list.Store(next)
 	for id, member := range known {
 		if members[id].calls != member.calls {

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"iter"
 	"math/rand/v2"
 	"net"
 	"net/http"
@@ -75,7 +74,7 @@ func (c *Client) Leader(ctx context.Context, election string) (string, error) {
 // FollowLeader yields the value that the leader of an election publishes, and whether there is a leader:
 // at first, and after each change, until ctx ends. While no node answers, it yields nothing. A slow loop
 // skips to the newest value.
-func (c *Client) FollowLeader(ctx context.Context, election string) iter.Seq2[string, bool] {
+func (c *Client) FollowLeader(ctx context.Context, election string) func(yield func(string, bool) bool) {
 	return func(yield func(string, bool) bool) {
 		type leader struct {
 			Value  string

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"maps"
 	"net/url"
-	"slices"
 	"time"
 )
 
@@ -177,11 +176,15 @@ func (w *shardWorker) start(ctx context.Context, wanted map[Shard]bool) {
 
 // release passes on those shards whose work has returned, and removes them from unreleased.
 func (w *shardWorker) release(ctx context.Context, unreleased map[Shard]bool) error {
-	stopped := slices.DeleteFunc(slices.Collect(maps.Keys(unreleased)), func(shard Shard) bool {
-		_, runs := w.running[shard.Name]
-		return runs
-	})
-	for some := range slices.Chunk(stopped, 10_000) {
+	var stopped []Shard
+	for shard := range unreleased {
+		if _, runs := w.running[shard.Name]; !runs {
+			stopped = append(stopped, shard)
+		}
+	}
+	for len(stopped) > 0 {
+		some := stopped[:min(len(stopped), 10_000)]
+		stopped = stopped[len(some):]
 		var answer struct{ Results []struct{ Code string } }
 		release := request{method: "POST", path: w.path + "/release", body: map[string][]Shard{"shards": some}}
 		if _, err := w.client.call(ctx, release, &answer); err != nil {

@@ -21,7 +21,7 @@ import (
 	"google.golang.org/grpc/balancer/base"
 	"google.golang.org/grpc/resolver"
 
-	"roster"
+	roster "roster.example/roster/clients/go"
 )
 
 // The scheme of targets, and the name of the balancer.

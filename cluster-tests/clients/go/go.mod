@@ -2,10 +2,11 @@ module drivers
 
 go 1.26.0
 
+require google.golang.org/grpc v1.86.0
+
 require (
-	google.golang.org/grpc v1.86.0
-	roster v0.1.0
-	roster/grpc v0.1.0
+	roster.example/roster/clients/go v0.1.0
+	roster.example/roster/clients/go/grpc v0.1.0
 )
 
 require (
@@ -18,6 +19,6 @@ require (
 )
 
 replace (
-	roster => ../../../clients/go
-	roster/grpc => ../../../clients/go/grpc
+	roster.example/roster/clients/go => ../../../clients/go
+	roster.example/roster/clients/go/grpc => ../../../clients/go/grpc
 )

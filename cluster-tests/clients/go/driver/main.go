@@ -13,7 +13,7 @@ import (
 	"sync"
 	"time"
 
-	"roster"
+	roster "roster.example/roster/clients/go"
 )
 
 var (

@@ -14,8 +14,8 @@ import (
 	_ "google.golang.org/grpc/health"
 	"google.golang.org/grpc/health/grpc_health_v1"
 
-	"roster"
-	rostergrpc "roster/grpc"
+	roster "roster.example/roster/clients/go"
+	rostergrpc "roster.example/roster/clients/go/grpc"
 )
 
 func main() {

@@ -17,7 +17,7 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
-	"roster"
+	roster "roster.example/roster/clients/go"
 )
 
 func main() {
