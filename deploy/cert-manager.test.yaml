@@ -47,6 +47,7 @@ spec:
                 duration: { type: string }
                 isCA: { type: boolean }
                 dnsNames: { type: array, items: { type: string } }
+                ipAddresses: { type: array, items: { type: string } }
                 usages: { type: array, items: { type: string, enum: [digital signature, server auth, client auth] } }
                 issuerRef:
                   type: object

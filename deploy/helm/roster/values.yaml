@@ -13,6 +13,7 @@ founders: 3
 topologyKey: kubernetes.io/hostname
 nodeSelector: {}
 tolerations: []
+podAnnotations: {}
 
 storage:
   size: 10Gi
@@ -24,7 +25,7 @@ resources:
   limits: { memory: 8Gi }
 
 # Keys of deploy/roster.toml. With these, the sum in docs/operating/security.md fits the memory limit, with eight cores and lists of up
-# to 32 MiB.
+# to 32 MiB. The chart sets the ids, addresses and folders itself.
 settings:
   log_format: json
   max_state_mib: 256
@@ -37,18 +38,42 @@ tls:
   enabled: true
   # A secret of your own with ca.crt, tls.crt and tls.key, instead of one from cert-manager.
   secretName: ""
+  # With it, another secret with only its ca.crt, for the clients.
+  trustSecretName: ""
   # The issuer of cert-manager, such as { name: ours, kind: ClusterIssuer }. It must put its CA into ca.crt, and issue
   # certificates for node.roster to nobody else. If empty, the chart creates a CA for this cluster alone.
+  # The chart also asks it for roster-trust.invalid, whose secret gives clients the CA.
   issuerRef: {}
-  # Further names by which clients call the nodes.
+  # Further names or IP addresses by which clients call the nodes.
   extraNames: []
   clusterDomain: cluster.local
 
 networkPolicy:
   # It has no effect unless the cluster's network plugin enforces it.
   enabled: true
-  # Only pods in namespaces with these labels reach the nodes. That of Prometheus needs them, too.
+  # Only pods in namespaces with these labels reach the nodes, and the agents' metrics. That of Prometheus needs them, too.
   clientNamespaceLabels: { roster-clients: "true" }
+
+# The service RELEASE-external, for clients outside Kubernetes. Put the name by which they call it into tls.extraNames.
+external:
+  enabled: false
+  # LoadBalancer or NodePort.
+  type: LoadBalancer
+  # The networks of these clients, such as 192.0.2.0/24, and that of the load balancer if it hides their addresses.
+  sourceRanges: []
+  # Kubernetes chooses one if 0.
+  nodePort: 0
+  # Settings of your load balancer, such as a private or a fixed address.
+  annotations: {}
+
+# Lets the Prometheus Operator scrape the nodes and the agents.
+serviceMonitor:
+  enabled: false
+  # The labels by which your Prometheus selects monitors, such as { release: kube-prometheus-stack }.
+  labels: {}
+  interval: 15s
+  # A secret whose key `token` is any valid token.
+  tokenSecretName: roster-prometheus
 
 backup:
   enabled: false
@@ -56,6 +81,7 @@ backup:
   keep: 48
   # A secret whose key `token` has the grant `admin *`.
   tokenSecretName: roster-backup
+  podAnnotations: {}
   storage:
     size: 10Gi
     # It must allow ReadWriteMany, since the nodes mount the volume for a restore.
@@ -72,6 +98,7 @@ agents:
   # A fixed address of the service, to which CoreDNS can forward the zone.
   clusterIP: ""
   tolerations: []
+  podAnnotations: {}
   resources:
     requests: { cpu: 20m, memory: 32Mi }
     limits: { memory: 512Mi }

@@ -7,6 +7,16 @@
 
 {{- define "roster.secret" }}{{ .Values.tls.secretName | default (printf "%s-certs" .Release.Name) }}{{ end }}
 
+{{/* The secret that has the CA, and no key of the nodes. */}}
+{{- define "roster.trust" }}
+{{- with .Values.tls }}
+{{- if or (ne (empty .secretName) (empty .trustSecretName)) (and .secretName (eq .secretName .trustSecretName)) }}
+{{- fail "tls.secretName and tls.trustSecretName go together: the first has the nodes' key, the second is another secret with only ca.crt" }}
+{{- end }}
+{{- .trustSecretName | default (printf "%s-trust" $.Release.Name) }}
+{{- end }}
+{{- end }}
+
 {{/* The addresses of the founders, separated by commas. Takes (list . PREFIX PORT). */}}
 {{- define "roster.addresses" }}
 {{- $name := (first .).Release.Name }}
@@ -56,7 +66,7 @@ securityContext:
   projected:
     defaultMode: 0440
     sources:
-      - secret: { name: {{ include "roster.secret" (first .) }}, items: [{ key: ca.crt, path: ca.crt }] }
+      - secret: { name: {{ include "roster.trust" (first .) }}, items: [{ key: ca.crt, path: ca.crt }] }
       - secret: { name: {{ last . }}, items: [{ key: token, path: token }] }
 {{- else }}
   emptyDir: {}

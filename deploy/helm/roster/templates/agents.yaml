@@ -13,6 +13,28 @@ spec:
   ports:
     - { name: dns, port: 53, targetPort: dns, protocol: UDP }
     - { name: dns-tcp, port: 53, targetPort: dns-tcp, protocol: TCP }
+    - { name: metrics, port: 7600, targetPort: metrics }
+{{- if .Values.networkPolicy.enabled }}
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: {{ .Release.Name }}-agent
+spec:
+  podSelector:
+    matchLabels: {{ include "roster.labels" (list . "agent") }}
+  policyTypes: [Ingress]
+  ingress:
+    # From anywhere: every pod gets these answers through CoreDNS anyway, and a DNS cache on a machine asks from no pod's address.
+    - ports:
+        - { port: dns, protocol: UDP }
+        - { port: dns-tcp, protocol: TCP }
+    - from:
+        - namespaceSelector:
+            matchLabels: {{ toJson .Values.networkPolicy.clientNamespaceLabels }}
+      ports:
+        - { port: metrics }
+{{- end }}
 ---
 apiVersion: apps/v1
 kind: DaemonSet
@@ -25,6 +47,9 @@ spec:
   template:
     metadata:
       labels: {{ include "roster.labels" (list . "agent") }}
+      {{- with .Values.agents.podAnnotations }}
+      annotations: {{ toJson . }}
+      {{- end }}
     spec:
       {{- include "roster.pod" . | nindent 6 }}
       {{- with .Values.agents.tolerations }}

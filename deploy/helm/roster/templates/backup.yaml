@@ -25,6 +25,9 @@ spec:
       template:
         metadata:
           labels: {{ include "roster.labels" (list . "backup") }}
+          {{- with .Values.backup.podAnnotations }}
+          annotations: {{ toJson . }}
+          {{- end }}
         spec:
           restartPolicy: Never
           {{- include "roster.pod" . | nindent 10 }}

@@ -1,5 +1,7 @@
+{{- $trust := include "roster.trust" . }}
 {{- if and .Values.tls.enabled (not .Values.tls.secretName) }}
 {{- $name := .Release.Name }}
+{{- $issuer := .Values.tls.issuerRef | default (dict "name" $name) | toJson }}
 {{- if not .Values.tls.issuerRef }}
 apiVersion: cert-manager.io/v1
 kind: Issuer
@@ -29,6 +31,18 @@ spec:
   ca: { secretName: {{ $name }}-ca }
 ---
 {{- end }}
+# cert-manager writes its CA only beside a key. This key is of no use: it is that of a server which cannot exist.
+apiVersion: cert-manager.io/v1
+kind: Certificate
+metadata:
+  name: {{ $name }}-trust
+spec:
+  secretName: {{ $trust }}
+  privateKey: { algorithm: ECDSA, size: 256, rotationPolicy: Always }
+  usages: [digital signature, server auth]
+  issuerRef: {{ $issuer }}
+  dnsNames: [roster-trust.invalid]
+---
 apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata:
@@ -37,7 +51,7 @@ spec:
   secretName: {{ include "roster.secret" . }}
   privateKey: { algorithm: ECDSA, size: 256, encoding: PKCS8, rotationPolicy: Always }
   usages: [digital signature, server auth, client auth]
-  issuerRef: {{ .Values.tls.issuerRef | default (dict "name" $name) | toJson }}
+  issuerRef: {{ $issuer }}
   dnsNames:
     # By this name, a node knows another node.
     - node.roster
@@ -50,7 +64,15 @@ spec:
     - {{ . }}.{{ $.Release.Namespace }}.svc
     - {{ . }}.{{ $.Release.Namespace }}.svc.{{ $.Values.tls.clusterDomain }}
     {{- end }}
+    {{- $addresses := list }}
     {{- range .Values.tls.extraNames }}
+    {{- if regexMatch "^[0-9.]+$|:" . }}
+    {{- $addresses = append $addresses . }}
+    {{- else }}
     - {{ quote . }}
     {{- end }}
+    {{- end }}
+  {{- with $addresses }}
+  ipAddresses: {{ toJson . }}
+  {{- end }}
 {{- end }}

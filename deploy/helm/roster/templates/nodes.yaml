@@ -1,4 +1,3 @@
-{{- if lt (int .Values.replicas) 1 }}{{ fail "replicas must be at least 1" }}{{ end }}
 {{- if and .Release.IsInstall (lt (int .Values.replicas) (int .Values.founders)) }}
 {{- fail "replicas is less than founders, so the cluster would never form; set both" }}
 {{- end }}
@@ -34,7 +33,8 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ .Release.Name }}-nodes
-  labels: {{ include "roster.labels" (list . "node") }}
+  # The last label lets the ServiceMonitor find each node once.
+  labels: {{ include "roster.labels" (list . "node") | fromYaml | merge (dict "roster-metrics" "true") | toJson }}
 spec:
   # Gives each node a DNS name, even before the node is ready: nodes must find each other to become ready.
   clusterIP: None
@@ -77,6 +77,11 @@ spec:
             matchLabels: {{ include "roster.labels" (list . "backup") }}
         - namespaceSelector:
             matchLabels: {{ toJson .Values.networkPolicy.clientNamespaceLabels }}
+        {{- if .Values.external.enabled }}
+        {{- range .Values.external.sourceRanges }}
+        - ipBlock: { cidr: {{ quote . }} }
+        {{- end }}
+        {{- end }}
       ports:
         - { port: api }
 {{- end }}
@@ -96,6 +101,9 @@ spec:
   template:
     metadata:
       labels: {{ include "roster.labels" (list . "node") }}
+      {{- with .Values.podAnnotations }}
+      annotations: {{ toJson . }}
+      {{- end }}
     spec:
       {{- include "roster.pod" . | nindent 6 }}
       # preStop takes 5 s. Then a leader hands over its leadership and watchers are asked to resume on another node, which takes
