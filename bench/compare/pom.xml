@@ -2,7 +2,7 @@
 <!-- ZooKeeper's server with the libraries that it needs but does not depend on for Maven. -->
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
-  <groupId>roster</groupId>
+  <groupId>example.roster</groupId>
   <artifactId>compare</artifactId>
   <version>1</version>
   <packaging>pom</packaging>

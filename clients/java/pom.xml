@@ -1,10 +1,30 @@
 <?xml version="1.0" encoding="UTF-8"?>
-<project xmlns="http://maven.apache.org/POM/4.0.0">
+<project xmlns="http://maven.apache.org/POM/4.0.0" child.project.url.inherit.append.path="false">
   <modelVersion>4.0.0</modelVersion>
-  <groupId>roster</groupId>
+  <groupId>example.roster</groupId>
   <artifactId>roster-parent</artifactId>
   <version>${revision}</version>
   <packaging>pom</packaging>
+  <name>Roster for Java</name>
+  <description>Clients for Roster, a replicated service registry</description>
+  <url>https://roster.example/roster</url>
+
+  <licenses>
+    <license>
+      <name>Apache-2.0</name>
+      <url>https://www.apache.org/licenses/LICENSE-2.0.txt</url>
+    </license>
+  </licenses>
+  <developers>
+    <developer>
+      <name>The Roster authors</name>
+      <url>https://roster.example/roster</url>
+    </developer>
+  </developers>
+  <scm child.scm.connection.inherit.append.path="false" child.scm.url.inherit.append.path="false">
+    <connection>scm:git:https://roster.example/roster.git</connection>
+    <url>https://roster.example/roster</url>
+  </scm>
 
   <modules>
     <module>roster-client</module>

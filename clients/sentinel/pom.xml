@@ -2,13 +2,15 @@
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
   <parent>
-    <groupId>roster</groupId>
+    <groupId>example.roster</groupId>
     <artifactId>roster-parent</artifactId>
     <version>${revision}</version>
     <relativePath>../java</relativePath>
   </parent>
   <artifactId>roster-sentinel-parent</artifactId>
   <packaging>pom</packaging>
+  <name>Roster for Sentinel</name>
+  <description>Jars that connect Sentinel's dashboard and services to Roster</description>
 
   <modules>
     <module>../java/roster-client</module>

@@ -2,11 +2,12 @@
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
   <parent>
-    <groupId>roster</groupId>
+    <groupId>example.roster</groupId>
     <artifactId>roster-parent</artifactId>
     <version>${revision}</version>
   </parent>
   <artifactId>roster-client</artifactId>
+  <name>Roster client</name>
   <description>Registrations, cached lists of instances, locks, elections, rings and shard workers</description>
 
   <dependencies>

@@ -2,23 +2,26 @@
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
   <parent>
-    <groupId>roster</groupId>
+    <groupId>example.roster</groupId>
     <artifactId>roster-parent</artifactId>
     <version>${revision}</version>
   </parent>
   <artifactId>roster-grpc</artifactId>
+  <name>Roster for gRPC</name>
   <description>Resolves the gRPC target roster:///APP</description>
 
   <dependencies>
     <dependency>
-      <groupId>roster</groupId>
+      <groupId>example.roster</groupId>
       <artifactId>roster-client</artifactId>
       <version>${project.version}</version>
     </dependency>
+    <!-- The oldest that works. The application brings its own: all jars of gRPC must have one version. -->
     <dependency>
       <groupId>io.grpc</groupId>
       <artifactId>grpc-api</artifactId>
-      <version>1.85.1</version>
+      <version>1.40.0</version>
+      <scope>provided</scope>
     </dependency>
   </dependencies>
 </project>

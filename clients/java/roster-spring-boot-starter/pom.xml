@@ -2,11 +2,12 @@
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
   <parent>
-    <groupId>roster</groupId>
+    <groupId>example.roster</groupId>
     <artifactId>roster-parent</artifactId>
     <version>${revision}</version>
   </parent>
   <artifactId>roster-spring-boot-starter</artifactId>
+  <name>Roster starter for Spring Boot</name>
   <description>Registration, discovery, load balancing and drains for Spring Boot 3.5 and 4</description>
 
   <properties>
@@ -16,7 +17,7 @@
 
   <dependencies>
     <dependency>
-      <groupId>roster</groupId>
+      <groupId>example.roster</groupId>
       <artifactId>roster-client</artifactId>
       <version>${project.version}</version>
     </dependency>

@@ -2,7 +2,7 @@
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
   <parent>
-    <groupId>roster</groupId>
+    <groupId>example.roster</groupId>
     <artifactId>roster-sentinel-parent</artifactId>
     <version>${revision}</version>
   </parent>
@@ -11,19 +11,19 @@
 
   <dependencies>
     <dependency>
-      <groupId>roster</groupId>
+      <groupId>example.roster</groupId>
       <artifactId>sample-service</artifactId>
       <version>${project.version}</version>
       <scope>test</scope>
     </dependency>
     <dependency>
-      <groupId>roster</groupId>
+      <groupId>example.roster</groupId>
       <artifactId>roster-sentinel-dashboard</artifactId>
       <version>${project.version}</version>
       <scope>test</scope>
     </dependency>
     <dependency>
-      <groupId>roster</groupId>
+      <groupId>example.roster</groupId>
       <artifactId>dashboard-stand-in</artifactId>
       <version>${project.version}</version>
       <scope>test</scope>

@@ -2,23 +2,24 @@
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
   <parent>
-    <groupId>roster</groupId>
+    <groupId>example.roster</groupId>
     <artifactId>roster-sentinel-parent</artifactId>
     <version>${revision}</version>
   </parent>
   <artifactId>roster-sentinel-dashboard</artifactId>
+  <name>Roster for the Sentinel dashboard</name>
   <description>Several Sentinel dashboards on one Roster cluster; one jar beside the unmodified dashboard</description>
 
   <dependencies>
     <!-- Some of its classes become part of this jar. -->
     <dependency>
-      <groupId>roster</groupId>
+      <groupId>example.roster</groupId>
       <artifactId>roster-sentinel</artifactId>
       <version>${project.version}</version>
     </dependency>
     <!-- All of the following are in the dashboard. -->
     <dependency>
-      <groupId>roster</groupId>
+      <groupId>example.roster</groupId>
       <artifactId>dashboard-stand-in</artifactId>
       <version>${project.version}</version>
       <scope>provided</scope>
@@ -52,21 +53,21 @@
               <createDependencyReducedPom>false</createDependencyReducedPom>
               <artifactSet>
                 <includes>
-                  <include>roster:roster-sentinel</include>
-                  <include>roster:roster-client</include>
+                  <include>${project.groupId}:roster-sentinel</include>
+                  <include>${project.groupId}:roster-client</include>
                   <include>com.google.code.gson:gson</include>
                 </includes>
               </artifactSet>
               <filters>
                 <filter>
-                  <artifact>roster:roster-sentinel</artifact>
+                  <artifact>${project.groupId}:roster-sentinel</artifact>
                   <includes>
                     <include>roster/sentinel/AppliedRules.class</include>
                     <include>roster/sentinel/RuleKind.class</include>
                   </includes>
                 </filter>
                 <filter>
-                  <artifact>roster:roster-client</artifact>
+                  <artifact>${project.groupId}:roster-client</artifact>
                   <includes>
                     <include>roster/**</include>
                   </includes>

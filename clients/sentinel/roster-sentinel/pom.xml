@@ -2,16 +2,17 @@
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
   <parent>
-    <groupId>roster</groupId>
+    <groupId>example.roster</groupId>
     <artifactId>roster-sentinel-parent</artifactId>
     <version>${revision}</version>
   </parent>
   <artifactId>roster-sentinel</artifactId>
+  <name>Roster for services with Sentinel</name>
   <description>Heartbeats to all nodes of a Roster cluster, and rules from it, for services with Sentinel</description>
 
   <dependencies>
     <dependency>
-      <groupId>roster</groupId>
+      <groupId>example.roster</groupId>
       <artifactId>roster-client</artifactId>
       <version>${project.version}</version>
     </dependency>

@@ -105,7 +105,6 @@ final class RosterResolver extends NameResolver {
     }
 
     /** A service config in the result would replace that of the caller. */
-    @SuppressWarnings("deprecation") // gRPC 1.63, which net.devh's starters bring, lacks the successor of `setAddresses`.
     private void pass(List<EquivalentAddressGroup> addresses) {
         if (!isShutDown) {
             listener.onResult(ResolutionResult.newBuilder().setAddresses(addresses).build());
