@@ -173,6 +173,7 @@ pub const CHORES: &[Task] = &[
         "cargo build --release && cargo run --release --package roster-bench --",
     )
     .optimized(),
+    task("home", "Name the Go modules, the Maven group and the links after HOME", "xtask/home"),
     task("compare", "Measure Roster, etcd and ZooKeeper in turn", "bench/compare/run").optimized(),
     task(
         "compare-xds",

@@ -6,7 +6,7 @@
   <groupId>drivers</groupId><artifactId>drivers</artifactId><version>1</version>
   <properties><java.version>17</java.version></properties>
   <dependencies>
-    <dependency><groupId>roster</groupId><artifactId>roster-grpc</artifactId><version>0.1.0</version></dependency>
+    <dependency><groupId>example.roster</groupId><artifactId>roster-grpc</artifactId><version>0.1.0</version></dependency>
     <dependency><groupId>io.grpc</groupId><artifactId>grpc-netty-shaded</artifactId><version>1.85.1</version></dependency>
     <dependency><groupId>io.grpc</groupId><artifactId>grpc-stub</artifactId><version>1.85.1</version></dependency>
     <dependency><groupId>io.grpc</groupId><artifactId>grpc-services</artifactId><version>1.85.1</version></dependency>

@@ -9,7 +9,7 @@
     <type>pom</type><scope>import</scope>
   </dependency></dependencies></dependencyManagement>
   <dependencies>
-    <dependency><groupId>roster</groupId><artifactId>roster-spring-boot-starter</artifactId><version>0.1.0</version></dependency>
+    <dependency><groupId>example.roster</groupId><artifactId>roster-spring-boot-starter</artifactId><version>0.1.0</version></dependency>
     <dependency><groupId>org.springframework.boot</groupId><artifactId>spring-boot-starter-web</artifactId></dependency>
     <dependency><groupId>org.springframework.boot</groupId><artifactId>spring-boot-starter-actuator</artifactId></dependency>
     <dependency><groupId>org.springframework.retry</groupId><artifactId>spring-retry</artifactId></dependency>
