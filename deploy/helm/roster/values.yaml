@@ -72,7 +72,7 @@ serviceMonitor:
   # The labels by which your Prometheus selects monitors, such as { release: kube-prometheus-stack }.
   labels: {}
   interval: 15s
-  # A secret whose key `token` is any valid token.
+  # A secret whose key `token` is any valid token, without a line break at its end.
   tokenSecretName: roster-prometheus
 
 backup:
