@@ -39,7 +39,7 @@ pub fn zero_a_sector(file: &Path) {
 /// Copies the files of a folder and its subfolders to a new folder, as a snapshot of the machine
 /// would.
 pub fn copy_folder(from: &Path, to: &Path) {
-    fs::create_dir(to).unwrap_or_else(|e| panic!("{}: {e}", to.display()));
+    fs::create_dir_all(to).unwrap_or_else(|e| panic!("{}: {e}", to.display()));
     for path in files_in(from) {
         let copy = to.join(path.file_name().expect("a name"));
         if path.is_dir() {

@@ -42,7 +42,7 @@ pub const CI: Plan = &[
     &[&[TESTS]],
     // OpenStack's long lists and the dashboard's pages need the nodes' low-priority threads, which
     // another suite would starve. Only steps of a still lower priority run beside them.
-    &[&[OPENSTACK, DASHBOARD, AGENT, SYSTEMD], &[FUZZER, DOCS]],
+    &[&[OPENSTACK, DASHBOARD, AGENT, SYSTEMD], &[FUZZER, DOCS, CRATES]],
     &[&[CLIENTS, XDS]],
 ];
 
@@ -73,6 +73,8 @@ const DOCS: Task = task(
     "Check the comments with rustdoc, and the code without the features that tests switch on",
     "nice -n 19 cargo check --locked && RUSTDOCFLAGS=-Dwarnings nice -n 19 cargo doc --locked --workspace --no-deps --document-private-items",
 );
+const CRATES: Task =
+    task("crates", "Check that the Rust client can be published", "nice -n 19 xtask/check-crates");
 /// Tests with real nodes often wait, so more of them run than there are cores.
 const TESTS: Task = task(
     "tests",

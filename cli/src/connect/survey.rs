@@ -185,8 +185,9 @@ impl Survey {
             }
             (Some(_), Some(why)) => Some(format!(
                 "node {id} answers the other nodes, but not this machine: {}. Its --advertise-api, now \
-                 {api}, must be an address that clients reach. To change it, start the node with an \
-                 empty data folder and `--replace-disk`, while all other nodes work",
+                 {api}, must be an address that clients reach, unless they come through a load \
+                 balancer. To change it, start the node with an empty data folder and \
+                 `--replace-disk`, while all other nodes work",
                 reason(why)
             )),
             // No fault: the node answers its peers, and this command did not query it

@@ -157,10 +157,12 @@ async fn run_to_end(
     let _reloader =
         certificates.map(|certs| AbortOnDropHandle::new(tokio::spawn(certs.reload_on_change())));
     let ended = tokio::select! {
-        // Raft fails after a dismissal, and tells less about the cause.
-        biased;
+        Err(error) = join_cluster(&node, backup, volume, &runtimes, &stop) => {
+            // Raft fails at data of another version, too, and tells less about it.
+            let why = local.removal.reported().now_or_never();
+            Err(why.map_or(error, |why| dismissed(&local, why)))
+        }
         why = local.removal.reported() => Err(dismissed(&local, why)),
-        ended = join_cluster(&node, backup, volume, &runtimes, &stop) => ended.map(drop),
         () = stop.cancelled() => Ok(()),
     };
     let ended = ended.map_err(|error| with_writer(&local, error));

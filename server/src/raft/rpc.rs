@@ -405,6 +405,17 @@ mod tests {
             SnapshotResponse::<TypeConfig>::new(vote),
         ]);
         let shown = messages.to_string().replace(&json!(vote).to_string(), "VOTE").replace('"', "");
-        assert_eq!(format!("{} {shown}", json!(vote)).replace('"', ""), "PINNED");
+        assert_eq!(
+            json!(vote),
+            json!({"committed": true, "leader_id": {"term": 2, "voted_for": 3}})
+        );
+        assert_eq!(
+            shown,
+            "[{entries:[{log_id:{index:7,leader_id:2},payload:Blank}],leader_commit:null,\
+             prev_log_id:null,vote:VOTE},{Conflict:{index:7,leader_id:2}},{HigherVote:VOTE},\
+             {last_log_id:null,leadership_transfer_from:null,vote:VOTE},\
+             {last_log_id:null,vote:VOTE,vote_granted:true},\
+             {from_leader:VOTE,last_log_id:null,to_node_id:1},{vote:VOTE}]"
+        );
     }
 }

@@ -16,7 +16,7 @@ use roster_probes::{limit, observe, sometimes};
 use roster_registry::access::Author;
 use roster_registry::binary::OtherVersion;
 use roster_registry::catalog::At;
-use roster_registry::command::{Command, EncodedCommand, Outcome, Reply};
+use roster_registry::command::{Command, EncodedCommand, Outcome, Reply, UnreadableCommand};
 use roster_registry::events::Change;
 use roster_registry::limits::{LARGE_WORK, SMALL_WORK_MAX};
 use roster_registry::names::Revision;
@@ -147,14 +147,10 @@ impl Decoded {
     fn new(entry: Entry, decoder: &Decoder) -> Result<Self, OtherVersion> {
         let id = entry.log_id;
         let decode = |it: &EncodedCommand| decoder.decode(it).and_then(|c| Ok((c, it.author()?)));
-        let command = command_of(&entry).map(decode).transpose().map_err(|e| {
-            let why = format!(
-                "{}. If no version of Roster can, stop all nodes, run `roster backup BACKUPS \
-                 --data-dir DATA --before {}`, and restore that backup",
-                e.0, id.index
-            );
-            OtherVersion::new(format!("log entry {}", id.index), why)
-        })?;
+        let unreadable = |UnreadableCommand(why)| {
+            OtherVersion::new(format!("the log entry of revision {}", id.index), why)
+        };
+        let command = command_of(&entry).map(decode).transpose().map_err(unreadable)?;
         Ok(Self { entry, command })
     }
 

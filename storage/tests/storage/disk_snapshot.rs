@@ -679,7 +679,7 @@ async fn the_state_before_an_unreadable_entry_is_saved_only_on_request() {
     drop(disk);
 
     let advice = read_stopped_node(folder.path(), None).expect_err("it stops").to_string();
-    assert!(advice.contains("or a newer one") && advice.contains("--before 3`"), "{advice}");
+    assert!(advice.contains("revision 3 is intact") && advice.contains("upgrades.md"), "{advice}");
     let saved = read_stopped_node(folder.path(), Some(Revision(3))).expect("it is read");
     assert_eq!((saved.revision(), saved.catalog.instance_count()), (Revision(2), 2));
 }
