@@ -332,8 +332,9 @@ impl Cluster {
     }
 
     /// Changes the `identity.json` of a node that is not running.
-    pub fn change_identity(&self, id: u64, change: impl FnOnce(&mut Identity)) {
-        let folder = DataDir::open(self.data_dir(id)).expect("nobody uses it");
+    pub async fn change_identity(&self, id: u64, change: impl FnOnce(&mut Identity)) {
+        let open = async || DataDir::open(self.data_dir(id));
+        let folder = until("its process is gone", STOPS_WITHIN, open).await;
         let mut identity = folder.identity(id).expect("it has one");
         change(&mut identity);
         folder.save(&identity).expect("it is written");

@@ -199,10 +199,12 @@ pub enum GapReason {
     BeyondRetention = 6,
     /// The revisions are newer than the last written one.
     NotYet = 7,
+    /// The changes are intact, but this version cannot read them. Never stored.
+    OtherVersion = 8,
 }
 
 impl GapReason {
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 8] = [
         Self::Overflow,
         Self::SnapshotInstalled,
         Self::Damaged,
@@ -210,6 +212,7 @@ impl GapReason {
         Self::TooLarge,
         Self::BeyondRetention,
         Self::NotYet,
+        Self::OtherVersion,
     ];
 
     /// A description for messages.
@@ -222,6 +225,7 @@ impl GapReason {
             Self::TooLarge => "too large to store",
             Self::BeyondRetention => "older than the retention limits",
             Self::NotYet => "not written yet",
+            Self::OtherVersion => "written by another version of Roster",
         }
     }
 }
@@ -380,8 +384,11 @@ impl History {
         let rows: Vec<_> =
             self.coverage.read().rows().rev().take(CHECKED_AT_OPEN).cloned().collect();
         for row in rows {
-            // Ignore the result: a failed read marks the block as a gap, which readers then see.
-            let _ = self.changes(&row);
+            // A failed read marks the block as a gap, which readers then see. But the writer must not
+            // replace the work of another version.
+            if let Err(gap @ Gap { reason: GapReason::OtherVersion, .. }) = self.changes(&row) {
+                self.fail(StoreError::OtherVersion(gap.to_string()));
+            }
         }
     }
 
@@ -852,21 +859,25 @@ impl History {
                 changes.retain(|change| change.at.revision <= row.upto);
                 Ok(changes)
             }
-            Err(why) => Err(self.mark_damaged(&mut pending, &current, &why.to_string())),
+            Err(why) => Err(self.mark_unreadable(&mut pending, &current, &why)),
         }
     }
 
-    fn mark_damaged(&self, pending: &mut Pending, row: &Row, why: &str) -> Gap {
+    /// Turns a block into a gap. One of another version stays on the disk.
+    fn mark_unreadable(&self, pending: &mut Pending, row: &Row, why: &keys::Unreadable) -> Gap {
         let mut coverage = self.coverage.write();
-        let record = GapRecord { upto: row.upto, reason: GapReason::Damaged };
+        let is_intact = why.is_of_other_version();
+        let reason = if is_intact { GapReason::OtherVersion } else { GapReason::Damaged };
+        let record = GapRecord { upto: row.upto, reason };
         coverage.remove(row.from);
         coverage.insert_gap_record(row.first(), record);
         drop(coverage);
-        let gap = self.gap(row.from, row.upto);
-        if !self.has_failed() {
+        let (gap, folder) = (self.gap(row.from, row.upto), self.folder.display());
+        if is_intact {
+            self.note(format!("in the history in {folder}, {gap}; {why}"));
+        } else if !self.has_failed() {
             pending.lost.push(row.first());
             pending.gap_records.push((row.first(), record));
-            let folder = self.folder.display();
             self.note(format!("the history in {folder} is damaged: {gap}; {why}"));
         }
         gap
@@ -882,11 +893,7 @@ impl History {
             StoreError::Damaged(why) => keys::Unreadable::Lost(why),
             other => keys::Unreadable::Lost(self.fail(other).to_string()),
         })?;
-        block::check(row, &bytes).and_then(|block| read(&block)).inspect_err(|why| {
-            if why.is_of_other_version() {
-                self.fail(StoreError::OtherVersion(why.to_string()));
-            }
-        })
+        block::check(row, &bytes).and_then(|block| read(&block))
     }
 
     fn bytes(&self, row: &Row) -> Result<Vec<u8>, StoreError> {

@@ -32,12 +32,15 @@ const MAY_BE_PARTS: [&str; 5] =
     ["types/src", "wire/src", "api/src/subscribers", "server/src/config", "server/src/watch"];
 
 /// What belongs to a format beside the types that derive their encoding.
-const BEGINNINGS: [&str; 7] = [
+const BEGINNINGS: [&str; 10] = [
+    "type ",
     "commands! {",
     "impl Serialize for ",
     "mod path {",
     "mod header {",
     "mod kind {",
+    "mod encoded {",
+    "const FROM:",
     "const FORMAT",
     "const HASH_SCHEMA",
 ];
@@ -150,29 +153,35 @@ fn items(source: &str) -> Vec<Item> {
             .iter()
             .fold(line.into(), |it: String, visible| it.replace(visible, ""))
     });
-    let mut found = Vec::new();
-    while let Some(line) = lines.next() {
-        let derives = line.starts_with("#[derive(") && line.contains("erialize");
-        let begins = |with: &&str| line.starts_with(*with);
-        if !derives && !BEGINNINGS.iter().any(begins) && !line.starts_with("type ") {
+    let (mut found, mut attributes) = (Vec::new(), Vec::<String>::new());
+    let mut next = || {
+        let mut part = lines.next()?;
+        while part.starts_with("#[") && !is_closed(&part) {
+            part += &lines.next()?;
+        }
+        Some(part)
+    };
+    let is_plain = |part: &str| !part.starts_with("#[") || part.contains("serde(");
+    while let Some(mut text) = next() {
+        if text.starts_with("#[") {
+            attributes.push(text);
             continue;
         }
-        let (mut text, mut part) = (String::new(), if derives { String::new() } else { line });
-        // Attributes are taken as a whole, and only those of serde are kept.
+        let attributes = std::mem::take(&mut attributes);
+        let derives = attributes.iter().any(|it| it.contains("derive(") && it.contains("erialize"));
+        if !derives && !BEGINNINGS.iter().any(|with| text.starts_with(with)) {
+            continue;
+        }
         while !is_closed(&text) || !text.ends_with(['}', ';']) {
-            while part.is_empty() || (part.starts_with("#[") && !is_closed(&part)) {
-                part += &lines.next().expect("the definition ends");
-            }
-            if !part.starts_with("#[") || part.starts_with("#[serde") {
+            let part = next().expect("the definition ends");
+            if is_plain(&part) {
                 text = format!("{text} {part}");
             }
-            part.clear();
         }
-        let text = text.trim().replace(", }", " }");
-        let mut words = words(&text);
-        words.find(|word| ["struct", "enum", "type", "for"].contains(word));
-        let name = words.next().unwrap_or_default().to_owned();
-        found.push(Item { name, text: text.clone() });
+        let name = words(&text).skip_while(|it| !["struct", "enum", "type", "for"].contains(it));
+        let name = name.skip(1).take(1).collect();
+        let parts = attributes.into_iter().filter(|it| is_plain(it)).chain([text]);
+        found.push(Item { name, text: Vec::from_iter(parts).join(" ").replace(", }", " }") });
     }
     found
 }
@@ -183,7 +192,7 @@ fn is_closed(text: &str) -> bool {
 
 #[test]
 fn comments_visibility_and_other_attributes_are_no_part_of_a_format() {
-    let source = "/// A.\n#[derive(Debug, Deserialize)]\n#[serde(deny_unknown_fields)]\npub enum A {\n\
+    let source = "/// A.\n#[serde(deny_unknown_fields)]\n#[derive(\nDebug, Deserialize\n)]\npub enum A {\n\
         #[error(\n\"{x} fails\"\n)]\nB {\n/// X.\npub x: u8, // small\n},\n}\n\n\
         #[derive(Debug)]\nstruct Plain;\n";
     let [Item { name, text }] = &items(source)[..] else { panic!("not one item") };

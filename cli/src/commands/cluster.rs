@@ -68,7 +68,7 @@ async fn show(target: &Target) -> Result<(), CommandError> {
     }
     writable.map_err(CommandError::AlreadyPrinted)?;
     match cluster.alarms.iter().find(|alarm| alarm.code == "quorum-at-risk") {
-        Some(alarm) => Err(CommandError::Failed(alarm.detail.clone())),
+        Some(alarm) => Err(format!("alarm {}: {}", alarm.code, escaped(&alarm.detail)).into()),
         None => Ok(()),
     }
 }

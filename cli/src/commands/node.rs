@@ -32,7 +32,7 @@ enum NodeCommand {
     ///
     /// If the node is a voter, a standby (a non-voting node) takes its place, if there is one. The
     /// removed node shuts down. To add it again, start it with an empty data folder and
-    /// `roster serve --join`.
+    /// `roster serve --join`, or with `--replace-disk` if it is on its `--cluster` list.
     #[command(after_help = "Example: roster node remove 3 --yes")]
     Remove(Remove),
     /// Transfer the leadership of the cluster to a node

@@ -291,22 +291,65 @@ async fn a_follower_that_gets_no_entries_is_not_ready_and_the_other_one_may_not_
     may_stop(followers[1], true).await;
 }
 
+/// Restarts a node with an empty snapshot.
+fn damage(cluster: &mut Cluster, id: u64) {
+    cluster.kill(id);
+    let snapshot = newest_snapshot_file(&cluster.data_dir(id).join("snapshots"));
+    fs::write(snapshot.expect("it has one"), "").expect("it is emptied");
+    cluster.start(id, &[]);
+}
+
+/// Returns in the first moment in which a node is ready.
+async fn becomes_ready(client: &Client, id: u64) {
+    let is_ready = async {
+        while client.at(id).ready().await.is_err() {
+            sleep(Duration::from_millis(1)).await;
+        }
+    };
+    timeout(READY_WITHIN, is_ready).await.expect("it heals itself");
+}
+
+#[apply(simulated)]
+async fn two_of_five_nodes_that_heal_together_are_ready_only_once_they_vote() {
+    let mut cluster = three_nodes().nodes(5).start().await;
+    let (client, (leader, others)) = (cluster.client(), cluster.leader_and_followers().await);
+    others[..2].iter().for_each(|id| damage(&mut cluster, *id));
+    for id in &others[..2] {
+        becomes_ready(&client, *id).await;
+    }
+    others[2..].iter().for_each(|id| cluster.kill(*id));
+    client.at(leader).register("pay", "later", "1m").await.expect("three of five nodes vote");
+}
+
+#[apply(simulated)]
+async fn a_node_that_dies_before_it_has_its_vote_back_raises_an_alarm() {
+    let mut cluster = three_nodes().start().await;
+    let (client, (leader, others)) = (cluster.client(), cluster.leader_and_followers().await);
+    damage(&mut cluster, others[0]);
+    let is_admitted = async {
+        while !cluster.last_log(leader).contains("admitting") {
+            sleep(Duration::from_millis(1)).await;
+        }
+    };
+    timeout(READY_WITHIN, is_admitted).await.expect("it returns");
+    cluster.kill(others[0]);
+    until("two nodes vote, and the cluster says what that means", READY_WITHIN, async || {
+        let view: ClusterView = client.at(leader).get("/v1/cluster").await.expect("read").parse();
+        let voters = view.nodes.iter().filter(|node| node.votes).count();
+        let has_alarm = view.alarms.iter().any(|alarm| alarm.code == "quorum-at-risk");
+        if voters == 2 && has_alarm { Ok(()) } else { Err(format!("{view:?}")) }
+    })
+    .await;
+}
+
 #[apply(simulated)]
 async fn a_healed_node_is_ready_only_once_it_votes_and_raises_an_alarm() {
     let mut cluster = three_nodes().start().await;
     let (client, (leader, followers)) = (cluster.client(), cluster.leader_and_followers().await);
     let (healed, next) = (followers[0], followers[1]);
     register(&client, leader, &History::new(), "pay").await;
-    cluster.kill(healed);
-    fs::write(newest_snapshot_file(&cluster.data_dir(healed).join("snapshots")).expect("one"), "")
-        .expect("it is emptied");
-    cluster.start(healed, &[]);
-    let is_ready = async {
-        while client.at(healed).ready().await.is_err() {
-            sleep(Duration::from_millis(1)).await;
-        }
-    };
-    timeout(READY_WITHIN, is_ready).await.expect("it heals itself");
+    damage(&mut cluster, healed);
+    becomes_ready(&client, healed).await;
     cluster.kill(next);
     client.at(leader).register("pay", "later", "1m").await.expect("two of three nodes vote");
 

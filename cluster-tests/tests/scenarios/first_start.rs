@@ -66,7 +66,7 @@ async fn a_bootstrap_node_that_lost_its_disk_before_the_first_entry_reports_what
     cluster.kill_all();
     cluster.wipe(1);
     for id in [2, 3] {
-        without_log(&cluster, id);
+        without_log(&cluster, id).await;
     }
     for id in [2, 3] {
         cluster.start(id, &[]);
@@ -89,8 +89,8 @@ async fn a_bootstrap_node_that_lost_its_disk_before_the_first_entry_reports_what
 
 /// Resets a node's data folder to the moment when the node had recorded the cluster id but had no
 /// log entry yet.
-fn without_log(cluster: &Cluster, id: u64) {
-    cluster.change_identity(id, |identity| identity.log_begun = false);
+async fn without_log(cluster: &Cluster, id: u64) {
+    cluster.change_identity(id, |identity| identity.log_begun = false).await;
     let folder = cluster.data_dir(id);
     for part in ["log", "snapshots"] {
         fs::remove_dir_all(folder.join(part)).expect("it goes");

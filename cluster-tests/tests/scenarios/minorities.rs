@@ -60,7 +60,8 @@ async fn a_lone_leader_reports_a_leader_again_once_another_node_is_back() {
     let at = client.at(leader);
     until("the alarm is over", WITHIN, async || {
         let view = at.get("/v1/cluster").await.map_err(|e| e.to_string())?.json();
-        let healthy = view["leader"].is_string() && view["alarms"] == json!([]);
+        let alarms = view["alarms"].as_array().into_iter().flatten().map(|alarm| &alarm["code"]);
+        let healthy = view["leader"].is_string() && alarms.eq([&json!("quorum-at-risk")]);
         if healthy { Ok(()) } else { Err(format!("{} {}", view["leader"], view["alarms"])) }
     })
     .await;
@@ -78,7 +79,7 @@ async fn a_node_that_has_not_got_the_state_yet_gives_readers_no_empty_lists() {
     for part in [LOG_DIR, SNAPSHOTS_DIR, "history"] {
         fs::remove_dir_all(folder.join(part)).expect("it is removed");
     }
-    cluster.change_identity(2, |identity| identity.log_begun = false);
+    cluster.change_identity(2, |identity| identity.log_begun = false).await;
     cluster.start(2, &[]);
     until("Raft runs", WITHIN, async || {
         let log = cluster.last_log(2);

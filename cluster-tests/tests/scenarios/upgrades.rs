@@ -16,7 +16,11 @@ use cluster_tests::wait::until;
 use cluster_tests::{apply, simulated};
 use reqwest::Method;
 use roster_client::{Call, Client, Error, Incarnation, LockSettings, Registration};
-use roster_registry::command::LEVEL;
+use roster_registry::command::{EncodedCommand, LEVEL, Proposal, Stamp};
+use roster_storage::disk::LOG_DIR;
+use roster_storage::history::OPENINGS_MAX;
+use roster_storage::raft_types::{Entry, EntryPayload};
+use roster_storage::volume::{FileSystem, Volume};
 use roster_wire::cluster::ClusterView;
 use serde_json::json;
 
@@ -129,6 +133,27 @@ async fn a_node_of_a_lower_level_cannot_join() {
     let old = cluster.join(1);
     wait_for_reason(&cluster.client(), old, &["start the version of the other nodes"]).await;
     assert_eq!(view(&cluster, 1).await.nodes.len(), 3);
+}
+
+#[tokio::test]
+async fn starts_that_an_unknown_entry_ends_do_not_count_against_the_history() {
+    let mut cluster = three_nodes().nodes(1).start().await;
+    cluster.stop(1).await;
+    let folder = cluster.data_dir(1).to_owned();
+    let (log, _) = FileSystem.open_log(&folder.join(LOG_DIR), Default::default()).expect("opened");
+    let mut log_id = log.marks().last.expect("it has entries");
+    log_id.index += 1;
+    let command = EncodedCommand::from_bytes(b"\x01\xa3New"[..].into());
+    let payload = EntryPayload::Normal(Proposal { stamp: Stamp::default(), command });
+    let appended = log.append(vec![Entry { log_id, payload }]).and_then(|()| log.commit(log_id));
+    appended.and_then(|()| log.write()).and_then(|()| log.wait_until_written()).expect("written");
+    drop(log);
+    for _ in 0..=OPENINGS_MAX {
+        cluster.start(1, &[]);
+        let (status, log) = cluster.ends(1, READY_WITHIN).await;
+        assert!(status.code() == Some(2) && log.contains("unknown variant `New`"), "{log}");
+        assert!(!folder.join("history.opening").exists());
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

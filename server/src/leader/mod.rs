@@ -834,7 +834,7 @@ mod tests {
         for (command, reason) in [
             (raw(b"\x01no command".to_vec()), "cannot be read"),
             (raw(vec![1; COMMAND_BYTES_MAX + 1]), "the limit is"),
-            (encoded(upgrade), "newer version"),
+            (encoded(upgrade), "the cluster has level"),
             (open(Some(TTL_MS_MAX + 1)), "a TTL"),
         ] {
             let refused = leader.propose_forwarded(vec![open(None), command]).await;

@@ -44,6 +44,11 @@ impl Frame {
         let (of_all, of_head) = (length(4 + head.len() + body.len()), length(head.len()));
         Self([&of_all[..], &of_head, &head, body].concat())
     }
+
+    #[cfg(test)]
+    pub fn bytes(&self) -> &[u8] {
+        &self.0
+    }
 }
 
 /// Returns the head and the body of a frame that was read; `None` if it has no such head.

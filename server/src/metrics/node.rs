@@ -63,7 +63,10 @@ fn service(source: &MetricsSource, to: &mut Families<'_>) -> Result<(), Error> {
         status.map(|status| flag(status.healed_alarm().is_some())),
     )?;
     to.gauge(
-        family("raft_voters_silent", "Voters that do not answer. Only the leader has a value."),
+        family(
+            "raft_voters_silent",
+            "Nodes that vote, or should, and do not answer. Only the leader has a value.",
+        ),
         status.and_then(|status| status.silent_voters()).map(|silent| silent.len() as f64),
     )?;
     let version = source.running.as_ref().map(|running| running.replica.published.load());

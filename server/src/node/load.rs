@@ -19,7 +19,6 @@ use roster_storage::volume::Volume;
 use roster_world as world;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 
 use super::backup;
 use super::start_error::StartError;
@@ -130,8 +129,7 @@ pub async fn open_disk(
     node: &LocalNode,
     volume: Arc<dyn Volume>,
     loading: Arc<StartupProgress>,
-    background: &Handle,
-    stop: &CancellationToken,
+    watches: Arc<Watches>,
     first: Option<FirstState>,
 ) -> Result<OpenedDisk, StartError> {
     let folder = node.data.path().to_owned();
@@ -144,7 +142,6 @@ pub async fn open_disk(
     }
     let leases = Arc::new(Leases::new());
     let eviction_log = Arc::new(EvictionLog::default());
-    let watches = Arc::new(Watches::new(node.config.watch, background.clone(), stop.clone()));
     let observer = Arc::new(ApplyObservers {
         leases: leases.clone(),
         eviction_log: eviction_log.clone(),

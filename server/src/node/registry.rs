@@ -34,11 +34,11 @@ use crate::leader::named;
 use crate::metrics::MetricsSource;
 use crate::raft::known_leader;
 use crate::raft::rpc::StatusAnswer;
-use crate::replica::Behind;
 use crate::replica::leader_status::Leaderless;
 use crate::replica::raft_node::RaftNode;
 use crate::replica::round_trips::SLOW_NETWORK;
 use crate::replica::subscribers::ask_about_subscribers;
+use crate::replica::{Behind, Replica};
 use crate::runtime::process;
 
 /// Maximum number of sessions whose last heartbeat is requested from the leader in one call. The
@@ -129,8 +129,8 @@ impl Node {
             Ok(())
         };
         let mut caught_up = running.replica.caught_up();
-        if self.local.replaces_disk() {
-            caught_up = caught_up.and_then(|()| running.replica.has_due_vote());
+        if self.local.replaces_disk() && running.replica.needs(id) && !running.replica.votes(id) {
+            caught_up = caught_up.and(Err(Behind::NoVote));
         }
         vec![
             Check::new(CheckName::Cluster, cluster),
@@ -442,7 +442,7 @@ impl Monitoring for Node {
         let mut alarms =
             Vec::from_iter(running.replica.leader_status.alarm(answered, voters().count()));
         alarms.extend(running.replica.disk.full().majority.map(|full| full.alarm("read-only")));
-        alarms.extend(quorum_alarm(&nodes, &answers));
+        alarms.extend(quorum_alarm(&running.replica, &nodes, &answers));
         alarms.extend(reported_alarms(&answers).chain(of_datacenters));
         alarms.extend(running.replica.leader_status.elections.alarm());
         ClusterStatus {
@@ -458,22 +458,32 @@ impl Monitoring for Node {
     }
 }
 
-/// Returns an alarm if so many voters do not answer that the next one to stop takes the majority with
-/// it.
-fn quorum_alarm(nodes: &[ClusterNode], answers: &[StatusAnswer]) -> Option<Alarm> {
+/// Returns an alarm if so many nodes are silent or missing that the next voter to stop takes the
+/// majority with it.
+fn quorum_alarm(
+    replica: &Replica,
+    nodes: &[ClusterNode],
+    answers: &[StatusAnswer],
+) -> Option<Alarm> {
+    let silent = nodes.iter().filter(|node| node.answer.is_none() && replica.needs(node.id));
+    let silent = BTreeSet::from_iter(silent.map(|node| node.id));
     let voters = || nodes.iter().filter(|node| node.votes);
-    let silent = BTreeSet::from_iter(voters().filter(|it| it.answer.is_none()).map(|it| it.id));
-    let (all, left) = (voters().count(), voters().count() - silent.len());
-    if silent.is_empty() || left != all / 2 + 1 {
+    let left = voters().filter(|node| node.answer.is_some()).count();
+    let is_short = nodes.len() < replica.wanted_voters(nodes.len());
+    if left != voters().count() / 2 + 1 || (silent.is_empty() && !is_short) {
         return None;
     }
     let since_ms = answers.iter().flat_map(|answer| &answer.silent_since_ms);
     let since_ms = since_ms.filter(|(id, _)| silent.contains(id)).map(|(_, ms)| *ms).max();
-    let detail = format!(
-        "only {left} of the {all} nodes that vote answer, so writes fail if one more stops or \
-         restarts. Start {} again, or remove what is gone for good with `roster node remove ID`",
-        named(&silent)
-    );
+    let advice = if silent.is_empty() {
+        "Add a node with `roster serve --join`".into()
+    } else {
+        let silent = named(&silent);
+        format!(
+            "Start {silent} again, or remove what is gone for good with `roster node remove ID`"
+        )
+    };
+    let detail = format!("writes fail if one more node that votes stops or restarts. {advice}");
     Some(Alarm::new("quorum-at-risk", since_ms.unwrap_or_else(wall_ms), detail))
 }
 

@@ -45,7 +45,7 @@ use crate::replica::subscribers::keep_in_touch;
 use crate::runtime::RuntimeHandles;
 use crate::runtime::background::TASKS_PER_THREAD;
 use crate::tls::Encryption;
-use crate::watch::{close_watchers, dispatch};
+use crate::watch::{Watches, close_watchers, dispatch};
 
 /// Time to wait for Raft to report a fatal error after one of the node's long-running tasks has
 /// ended unexpectedly. Raft's error is then reported as the cause.
@@ -156,8 +156,10 @@ async fn run_to_end(
     let certificates = encryption.certificates().cloned();
     let _reloader =
         certificates.map(|certs| AbortOnDropHandle::new(tokio::spawn(certs.reload_on_change())));
+    let watches =
+        Arc::new(Watches::new(local.config.watch, runtimes.background.clone(), stop.clone()));
     let ended = tokio::select! {
-        Err(error) = join_cluster(&node, backup, volume, &runtimes, &stop) => {
+        Err(error) = join_cluster(&node, backup, volume, &runtimes, watches.clone()) => {
             // Raft fails at data of another version, too, and tells less about it.
             let why = local.removal.reported().now_or_never();
             Err(why.map_or(error, |why| dismissed(&local, why)))
@@ -169,7 +171,7 @@ async fn run_to_end(
     stop.cancel();
     let running = node.running();
     let ports = Ports { clients: tasks, peers: peer_port, peers_stop };
-    stop::stop(running.as_deref(), ports, ended.as_ref().err()).await;
+    stop::stop(running.as_deref(), &watches, ports, ended.as_ref().err()).await;
     let Err(StartError::Unfit(problem)) = ended else { return ended.map(|()| Ended::Stopped) };
     let members = running.map(|running| running.replica.members()).unwrap_or_default();
     match asked_to_stop.run_until_cancelled(healing::heal(&local, members, problem)).await {
@@ -239,7 +241,7 @@ async fn join_cluster(
     backup: Option<Backup>,
     volume: Arc<dyn Volume>,
     runtimes: &RuntimeHandles,
-    stop: &CancellationToken,
+    watches: Arc<Watches>,
 ) -> Result<std::convert::Infallible, StartError> {
     let local = &node.local;
     find_cluster(local).await?;
@@ -254,7 +256,7 @@ async fn join_cluster(
     let is_creator = first.is_some();
     let loading = Arc::<StartupProgress>::default();
     node.enter(Phase::Loading(loading.clone()));
-    let opened = open_disk(local, volume, loading, &runtimes.background, stop, first).await?;
+    let opened = open_disk(local, volume, loading, watches, first).await?;
     let earlier_lease = Duration::from_millis(local.identity().lease_ms);
     let abstains_until = local.timing.started() + earlier_lease;
     local.record_lease(earlier_lease.max(local.config.election_timeout))?;

@@ -10,6 +10,7 @@ use tokio_util::task::TaskTracker;
 
 use super::start_error::StartError;
 use crate::replica::raft_node::RaftNode;
+use crate::watch::Watches;
 
 /// Time limit for a stopping node to write the committed index to its Raft log.
 const LAST_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -32,11 +33,18 @@ impl Ports {
 }
 
 /// Stops a node. `running` is `None` if it has not got that far, and `error` if it was asked to stop.
-pub async fn stop(running: Option<&RaftNode>, ports: Ports, error: Option<&StartError>) {
+pub async fn stop(
+    running: Option<&RaftNode>,
+    watches: &Watches,
+    ports: Ports,
+    error: Option<&StartError>,
+) {
     match running {
         Some(running) => stop_running(running, ports, error).await,
         None => ports.close().await,
     }
+    // Also after a failed start: a history whose opening is cut short again and again counts as damaged.
+    watches.stop().await;
     let applied = running.map(|running| running.replica.applied());
     tracing::info!(revision = applied, "stopped");
 }
@@ -67,5 +75,4 @@ async fn stop_running(running: &RaftNode, ports: Ports, error: Option<&StartErro
     let log = running.storage.log.clone();
     let write = move || log.write_committed().and_then(|()| log.wait_until_written());
     drop(timeout(LAST_WRITE_TIMEOUT, world::blocking(write)).await);
-    running.watches.stop().await;
 }

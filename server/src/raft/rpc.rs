@@ -383,6 +383,17 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::listen::frames::Frame;
+
+    #[test]
+    fn the_bytes_of_a_frame_change_only_with_a_level() {
+        let caller = Caller { cluster: "c", from: Some(2), from_disk: "d", ..Caller::default() };
+        let frame = Frame::new(&(path::COMMIT, caller), b"body");
+        assert_eq!(
+            frame.bytes(),
+            b"\0\0\0\x1f\0\0\0\x17\x92\xac/raft/commit\x96\xa1c\x02\xa1d\xa0\xc0\xc0body"
+        );
+    }
 
     /// `xtask/formats` pins our own messages. These would change with a new version of openraft.
     #[test]

@@ -120,13 +120,18 @@ impl Replica {
         })
     }
 
-    /// Checks that the cluster does not wait for this node's vote. Until it has that, it tolerates one
-    /// failure less than its nodes suggest.
-    pub fn has_due_vote(&self) -> Result<(), Behind> {
+    /// Returns whether standbys are to become voters. Until they have, the cluster tolerates fewer
+    /// failures than the number of its nodes suggests.
+    fn lacks_voters(&self) -> bool {
         let members = self.members();
         let voters = members.keys().filter(|id| self.votes(**id)).count();
-        let is_due = voters < self.wanted_voters(members.len()) && voters.is_multiple_of(2);
-        if is_due && !self.votes(self.id()) { Err(Behind::NoVote) } else { Ok(()) }
+        // The leader adds no voter that would make their number even.
+        voters < self.wanted_voters(members.len()).min(members.len().saturating_sub(1) | 1)
+    }
+
+    /// Returns whether the cluster counts on a member's vote, or waits for it.
+    pub fn needs(&self, id: NodeId) -> bool {
+        self.votes(id) || (self.lacks_voters() && self.members().contains_key(&id))
     }
 
     /// Returns the number of nodes that should vote.

@@ -151,10 +151,10 @@ impl Status {
         })
     }
 
-    /// Returns the voters that do not answer, and since when; `None` unless this node leads.
+    /// Returns the voters, present or due, that do not answer, and since when; `None` unless this node leads.
     pub fn silent_voters(&self) -> Option<BTreeMap<NodeId, u64>> {
         let mut silent = self.round_trips.silent_since_ms();
-        silent.retain(|id, _| self.replica.votes(*id));
+        silent.retain(|id, _| self.replica.needs(*id));
         self.replica.leader_status.is_self().then_some(silent)
     }
 

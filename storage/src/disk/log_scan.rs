@@ -62,15 +62,22 @@ fn read_record(rest: &mut &[u8]) -> io::Result<()> {
     RaftLogRecord::<LogTypes>::decode(rest).map(|_| ())
 }
 
-/// Returns whether `rest` begins with a record of any length that matches its checksum. Zeros do not
+/// Returns whether `rest` begins with a record that matches its checksum. An entry must have the length
+/// that it names, since clients choose much of its content. Other records may have any. Zeros do not
 /// count as a checksum, since a torn write may have millions of them.
 fn is_intact(rest: &[u8]) -> bool {
+    let entry_bytes = match rest.first_chunk::<ENTRY_HEAD_BYTES>() {
+        Some(&[0, 0, 0, APPEND, .., a, b, c, d]) => {
+            Some(ENTRY_HEAD_BYTES + u32::from_be_bytes([a, b, c, d]) as usize)
+        }
+        _ => None,
+    };
     let (mut hasher, mut hashed) = (<Crc32fast as CodeqConfig>::Hasher::default(), 0);
     let stored = rest.array_windows().map(|bytes| u64::from_be_bytes(*bytes));
     stored.enumerate().filter(|(_, sum)| (1..=u32::MAX.into()).contains(sum)).any(|(end, sum)| {
         hasher.write(&rest[hashed..end]);
         hashed = end;
-        hasher.finish() == sum
+        hasher.finish() == sum && entry_bytes.is_none_or(|bytes| bytes == end)
     })
 }
 

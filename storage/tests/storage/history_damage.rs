@@ -2,11 +2,13 @@
 //! return a wrong change, and must report every loss.
 
 use std::fs;
+use std::iter::repeat_with;
 use std::path::{Path, PathBuf};
 
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::Index;
+use roster_registry::events::EventFilter;
 use roster_registry::names::Revision;
 use roster_storage::history::{
     GapReason, History, HistoryError, HistoryLimits, OPENINGS_MAX, SET_ASIDE_MAX,
@@ -180,9 +182,49 @@ fn a_history_with_another_format_is_refused_and_left_alone() {
         .expect("it works");
     sled.flush().expect("it works");
     drop(sled);
-    let refused = History::open(&FileSystem, &folder, &[UNLIMITED], SMALL).err();
+    let refused = try_open(&folder);
     assert!(matches!(refused, Some(HistoryError::OtherVersion(_))), "{refused:?}");
     assert_eq!(fs::read_dir(temp_dir.path()).expect("a folder").count(), 1);
+}
+
+/// Gives the block at this position another format, with a right checksum.
+fn reformat_block(folder: &Path, position: impl Fn(usize) -> usize) {
+    let sled = open_sled(folder);
+    let rows: Vec<_> = sled.scan_prefix(b"\0R").keys().map(|key| key.expect("a key")).collect();
+    let prefix = [b"\0B", &rows[position(rows.len())][2..]].concat();
+    let parts: Vec<_> = sled.scan_prefix(prefix).map(|part| part.expect("a part")).collect();
+    let mut bytes: Vec<u8> = parts.iter().flat_map(|(_, part)| part.to_vec()).collect();
+    let (content, sum) = bytes.split_last_chunk_mut::<8>().expect("a block");
+    content[0] += 1;
+    *sum = twox_hash::XxHash64::oneshot(0, content).to_be_bytes();
+    for (key, old) in parts {
+        sled.insert(key, Vec::from_iter(bytes.drain(..old.len()))).expect("it works");
+    }
+    sled.flush().expect("it works");
+}
+
+#[test]
+fn a_block_of_another_version_is_kept_and_refuses_the_opening_only_if_it_is_among_the_newest() {
+    let (_temp_dir, folder) = temp_folder();
+    let (floor, newest) = filled(&folder);
+    reformat_block(&folder, |_| 0);
+    let history = open(&folder, UNLIMITED, SMALL);
+    let gap = history.after(Revision(floor), &EventFilter::all(), 1).expect_err("it is unknown");
+    assert_eq!(gap.reason, GapReason::OtherVersion);
+    append(&history, newest, newest + 200);
+    history.sync(0).expect("it goes on");
+    drop(history);
+    assert_eq!(covered(&open(&folder, UNLIMITED, SMALL)), [(floor, newest + 200)]);
+
+    reformat_block(&folder, |count| count - 1);
+    let refused = try_open(&folder);
+    assert!(matches!(refused, Some(HistoryError::OtherVersion(_))), "{refused:?}");
+}
+
+/// Returns the error with which a history is refused, once its last user has released it.
+fn try_open(folder: &Path) -> Option<HistoryError> {
+    let mut errors = repeat_with(|| History::open(&FileSystem, folder, &[UNLIMITED], SMALL).err());
+    errors.find(|error| !matches!(error, Some(HistoryError::Busy { .. })))?
 }
 
 /// Only the revisions of the block are lost, and its other parts do not stay on the disk.
