@@ -277,7 +277,7 @@ impl LeaderRouter {
     async fn read<Q: Serialize, A: DeserializeOwned>(
         &self,
         leader: NodeId,
-        path: &str,
+        path: rpc::Path<Q, A>,
         question: &Q,
         left: Duration,
     ) -> Result<A, CallError> {

@@ -72,43 +72,44 @@ async fn answer_frame(node: Arc<Node>, call: Vec<u8>) -> Option<Frame> {
         return Some(frame(Err(not_the_api(&node.local.config)), None));
     };
     caller.notice_former_cluster(&node);
+    let is_commit = path == path::COMMIT.text;
     let (answer, times) = match caller.admit(&node) {
         Ok(running) => {
             let answer = match path {
-                path::APPEND | path::COMMIT => append(&node, &running, body).await,
-                path::PROPOSE => propose(&node, &running, caller, body).await,
-                path::HEARTBEATS => heartbeats(&running, caller, body).await,
-                path::CHECK_IN => check_in(&running, caller).await,
+                _ if path == path::APPEND.text || is_commit => append(&node, &running, body).await,
+                _ if path == path::PROPOSE.text => propose(&node, &running, caller, body).await,
+                _ if path == path::HEARTBEATS.text => heartbeats(&running, caller, body).await,
+                _ if path == path::CHECK_IN.text => check_in(&running, caller).await,
                 _ => Err(Refused(StatusCode::NOT_FOUND, format!("no frame has the path {path}"))),
             };
             (answer, Some(node.local.timing.report()))
         }
         Err(refused) => (Err(refused), None),
     };
-    if let (path::COMMIT, Err(Refused(_, why))) = (path, &answer) {
+    if is_commit && let Err(Refused(_, why)) = &answer {
         tracing::debug!(from = caller.from, "a commit index was refused: {why}");
     }
-    (path != path::COMMIT).then(|| frame(answer, times))
+    (!is_commit).then(|| frame(answer, times))
 }
 
 pub(super) fn router(node: Arc<Node>) -> Router {
     let peer = Peer { node, receiving: Arc::new(Semaphore::new(1)) };
     let members = Router::new()
-        .route(path::VOTE, post(vote))
-        .route(path::PRE_VOTE, post(pre_vote))
-        .route(path::SNAPSHOT, post(snapshot))
-        .route(path::TRANSFER, post(transfer))
-        .route(path::STATUS, post(status))
-        .route(path::SUBSCRIBERS, post(subscribers))
-        .route(path::READ_INDEX, post(read_index))
-        .route(path::LAST_HEARD, post(last_heard))
-        .route(path::CHANGE_NODE, post(change_node))
-        .route(path::DRAIN, post(drain))
+        .route(path::VOTE.text, post(vote))
+        .route(path::PRE_VOTE.text, post(pre_vote))
+        .route(path::SNAPSHOT.text, post(snapshot))
+        .route(path::TRANSFER.text, post(transfer))
+        .route(path::STATUS.text, post(status))
+        .route(path::SUBSCRIBERS.text, post(subscribers))
+        .route(path::READ_INDEX.text, post(read_index))
+        .route(path::LAST_HEARD.text, post(last_heard))
+        .route(path::CHANGE_NODE.text, post(change_node))
+        .route(path::DRAIN.text, post(drain))
         .layer(middleware::from_fn_with_state(peer.clone(), members_only));
     Router::new()
-        .route(path::PROBE, post(probe))
-        .route(path::FORM, post(form))
-        .route(path::ADD, post(add))
+        .route(path::PROBE.text, post(probe))
+        .route(path::FORM.text, post(form))
+        .route(path::ADD.text, post(add))
         .layer(middleware::from_fn_with_state(peer.clone(), no_browsers))
         .merge(members)
         .layer(middleware::from_fn_with_state(peer.clone(), notice_former_cluster))

@@ -158,7 +158,7 @@ async fn learn_members(node: &LocalNode) {
         // The id of the node at this address is not known yet, so 0 stands in for it. The link uses
         // the id only in messages.
         let link = link_to(node, 0, address);
-        link.call::<_, ProbeAnswer>(path::PROBE, question, PROBE_TIMEOUT).await.ok()
+        link.call(path::PROBE, question, PROBE_TIMEOUT).await.ok()
     });
     let answers = join_all(asked).await.into_iter().flatten();
     if let Some(answer) = answers.max_by_key(|answer| answer.members.len()) {
@@ -206,7 +206,7 @@ async fn ask_all(node: &LocalNode) -> Result<Answers, BootstrapError> {
     let others = question.list.0.iter().filter(|(id, _)| **id != question.node);
     let asked = others.map(async |(id, address)| {
         let link = link_to(node, *id, address);
-        let answer = link.call::<_, ProbeAnswer>(path::PROBE, &question, PROBE_TIMEOUT).await;
+        let answer = link.call(path::PROBE, &question, PROBE_TIMEOUT).await;
         answer.ok().map(|answer| (*id, address, answer))
     });
     // All nodes are probed before any answer is checked. So if the `--cluster` lists differ, every
@@ -382,7 +382,7 @@ async fn send_cluster_id(node: &LocalNode, members: &BTreeMap<NodeId, PeerNode>)
     let question = FormCluster { cluster_id: cluster.id, members: members.clone() };
     for (id, member) in members.iter().filter(|(id, _)| **id != node.config.node_id) {
         let link = link_to(node, *id, &member.peer);
-        if let Err(e) = link.call::<_, ()>(path::FORM, &question, FORM_TIMEOUT).await {
+        if let Err(e) = link.call(path::FORM, &question, FORM_TIMEOUT).await {
             node.report_waiting(format!("node {id} cannot join the new cluster: {e}"));
             return false;
         }
@@ -500,7 +500,7 @@ async fn request_membership(node: &LocalNode, cluster_id: &str, answers: &Answer
         member: node.member(),
         level: Binary::this().level,
     };
-    node.report_waiting(match link.call::<_, ()>(path::ADD, &question, ADD_TIMEOUT).await {
+    node.report_waiting(match link.call(path::ADD, &question, ADD_TIMEOUT).await {
         Ok(()) => format!("node {leader}, the leader, has added this node"),
         Err(e) => format!("node {leader}, the leader, cannot add this node yet: {e}"),
     });

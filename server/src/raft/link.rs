@@ -23,7 +23,7 @@ pub use super::connection::{Body, Http2};
 use super::dns::Lookups;
 use super::peer_timing::PeerTiming;
 use super::removal::{Dismissal, Removal};
-use super::rpc::{AnswerHead, Caller, Times};
+use super::rpc::{AnswerHead, Caller, Path, Times};
 use crate::disk::identity::Identity;
 use crate::listen::CALL_BYTES_MAX;
 use crate::listen::frames::{self, Frame, Frames};
@@ -237,12 +237,12 @@ impl Link<Http2> {
     /// Sends a request and returns the response; both are encoded as MessagePack.
     pub async fn call<Q: Serialize, A: DeserializeOwned>(
         &self,
-        path: &str,
+        path: Path<Q, A>,
         question: &Q,
         limit: Duration,
     ) -> Result<A, CallError> {
         let body = Full::new(encode(question)?).map_err(|never| match never {}).boxed();
-        self.decode(path, &Box::pin(self.send(path, body, limit)).await?)
+        self.decode(path.text, &Box::pin(self.send(path.text, body, limit)).await?)
     }
 
     /// Sends a body, and returns the bytes of the response.
@@ -287,7 +287,7 @@ impl Link<Frames> {
     /// Sends a request and returns the response; both are encoded as MessagePack.
     pub async fn call<Q: Serialize, A: DeserializeOwned>(
         &self,
-        path: &str,
+        path: Path<Q, A>,
         question: &Q,
         limit: Duration,
     ) -> Result<A, CallError> {
@@ -295,9 +295,9 @@ impl Link<Frames> {
     }
 
     /// Like [`Self::call`], with a request that is already encoded.
-    pub async fn call_encoded<A: DeserializeOwned>(
+    pub async fn call_encoded<Q: ?Sized, A: DeserializeOwned>(
         &self,
-        path: &str,
+        Path { text: path, .. }: Path<Q, A>,
         question: &[u8],
         limit: Duration,
     ) -> Result<A, CallError> {
@@ -312,11 +312,11 @@ impl Link<Frames> {
     /// Sends a frame that gets no answer.
     pub async fn tell<Q: Serialize>(
         &self,
-        path: &str,
+        path: Path<Q, ()>,
         news: &Q,
         limit: Duration,
     ) -> Result<(), CallError> {
-        let frame = self.frame(path, &encode(news)?);
+        let frame = self.frame(path.text, &encode(news)?);
         self.with_frames(limit, async |frames| frames.write(&frame).await).await
     }
 
@@ -398,6 +398,7 @@ mod tests {
     use crate::listen::http_server::{Callers, bind, serve};
 
     const LIMIT: Duration = Duration::from_secs(5);
+    const CALL: Path<(), ()> = Path::new("/call");
 
     #[derive(Clone, Copy)]
     enum Protocol {
@@ -431,8 +432,8 @@ mod tests {
             stop,
         ));
         let called: Result<(), _> = match protocol {
-            Protocol::Http2 => link_to::<Http2>(peer, refusals).call("/call", &(), LIMIT).await,
-            Protocol::Frames => link_to::<Frames>(peer, refusals).call("/call", &(), LIMIT).await,
+            Protocol::Http2 => link_to::<Http2>(peer, refusals).call(CALL, &(), LIMIT).await,
+            Protocol::Frames => link_to::<Frames>(peer, refusals).call(CALL, &(), LIMIT).await,
         };
         called.expect_err("it is no success")
     }
@@ -468,7 +469,7 @@ mod tests {
             stream.write_all(frame).await.expect("it is sent");
         });
         let link = link_to::<Http2>(peer, Arc::default());
-        link.call::<_, ()>("/call", &(), LIMIT).await.expect_err("it is no success")
+        link.call(CALL, &(), LIMIT).await.expect_err("it is no success")
     }
 
     const SETTINGS: &[u8] = &[0, 0, 0, 4, 0, 0, 0, 0, 0];
@@ -544,7 +545,7 @@ mod tests {
         }
 
         async fn call(&self) -> Result<(), CallError> {
-            self.link.call("/call", &(), LIMIT).await
+            self.link.call(CALL, &(), LIMIT).await
         }
     }
 

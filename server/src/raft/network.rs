@@ -315,7 +315,7 @@ impl Client {
         let body = snapshot_body(&head, snapshot, progress)
             .map_err(|e| unreachable(&CallError::NotSent(e.to_string())))?;
         let answer = tokio::select! {
-            answer = self.snapshots.send(path::SNAPSHOT, body, limit) => answer,
+            answer = self.snapshots.send(path::SNAPSHOT.text, body, limit) => answer,
             () = stalls(taken, SNAPSHOT_STALL_TIMEOUT, one_at_a_time) => {
                 self.snapshots.disconnect().await;
                 let what = format!("{}, which stopped reading the snapshot", self.link);
@@ -442,7 +442,7 @@ mod tests {
             drop(hears.send((path.to_owned(), committed, known.highest().0 >= committed)));
             let success = rmp_serde::to_vec(&StreamAppendResult::<TypeConfig>::Ok(None));
             let answer = Frame::new(&(200, None::<Times>), &success.expect("it is small"));
-            std::future::ready((path == path::APPEND).then_some(answer)).boxed()
+            std::future::ready((path == path::APPEND.text).then_some(answer)).boxed()
         };
         let stop = CancellationToken::new();
         let _stopped = stop.clone().drop_guard();
@@ -465,7 +465,9 @@ mod tests {
         });
         let answers = client.stream_append(iter(requests), RPCOption::new(APPEND_TIMEOUT)).await;
         assert_eq!(answers.expect("it begins").count().await, 1);
-        for (path, committed) in [(path::APPEND, 7), (path::COMMIT, 9), (path::COMMIT, 8)] {
+        for (path, committed) in
+            [(path::APPEND.text, 7), (path::COMMIT.text, 9), (path::COMMIT.text, 8)]
+        {
             assert_eq!(heard.recv().await, Some((path.into(), committed, true)));
         }
         assert_eq!(reported.highest(), Revision(9));

@@ -9,13 +9,20 @@
 //! skip this check.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::marker::PhantomData;
 use std::time::Duration;
 
 use http::{HeaderMap, HeaderName};
 use openraft::async_runtime::WatchReceiver;
-use openraft::raft::AppendEntriesRequest;
-use roster_api::registry::{Alarm, ClusterNodeAnswer, HeartbeatError, NodeChange, Renewed};
-use roster_api::subscribers::Report;
+use openraft::raft::{
+    AppendEntriesRequest, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
+};
+use roster_api::registry::{
+    Alarm, ClusterNodeAnswer, Heartbeat, HeartbeatError, LastHeartbeat, NodeChange, NodeRefusal,
+    Renewed,
+};
+use roster_api::subscribers::{Question, Report};
 use roster_registry::command::{EncodedCommand, Outcome};
 use roster_registry::names::{NodeId, Revision, SessionId};
 use roster_storage::raft_types::{LogId, PeerNode, SnapshotMeta, TypeConfig, Vote};
@@ -25,27 +32,53 @@ use super::Raft;
 use crate::config::ClusterList;
 use crate::disk::space::Full;
 
+/// The path of a call with the question `Q` and the answer `A`. Callers can send nothing else, so
+/// `xtask/formats` sees every change of a call.
+pub struct Path<Q: ?Sized, A> {
+    pub text: &'static str,
+    types: PhantomData<fn(&Q) -> A>,
+}
+
+impl<Q: ?Sized, A> Path<Q, A> {
+    pub const fn new(text: &'static str) -> Self {
+        Self { text, types: PhantomData }
+    }
+}
+
+/// An answer that only the leader can give.
+type Led<T> = Result<T, NotLeader>;
+
 /// Paths of the peer port.
 pub mod path {
-    pub const APPEND: &str = "/raft/append";
+    use super::*;
+
+    pub const APPEND: Path<Append, StreamAppendResult<TypeConfig>> = Path::new("/raft/append");
     /// An `APPEND` that only tells what is committed, and gets no answer.
-    pub const COMMIT: &str = "/raft/commit";
-    pub const VOTE: &str = "/raft/vote";
-    pub const PRE_VOTE: &str = "/raft/pre-vote";
-    pub const SNAPSHOT: &str = "/raft/snapshot";
-    pub const TRANSFER: &str = "/raft/transfer";
-    pub const PROBE: &str = "/peer/hello";
-    pub const FORM: &str = "/peer/form";
-    pub const ADD: &str = "/peer/add";
-    pub const DRAIN: &str = "/peer/drain";
-    pub const STATUS: &str = "/peer/status";
-    pub const SUBSCRIBERS: &str = "/peer/subscribers";
-    pub const PROPOSE: &str = "/leader/propose";
-    pub const READ_INDEX: &str = "/leader/read-index";
-    pub const HEARTBEATS: &str = "/leader/heartbeats";
-    pub const CHECK_IN: &str = "/leader/check-in";
-    pub const LAST_HEARD: &str = "/leader/last-heard";
-    pub const CHANGE_NODE: &str = "/leader/change-node";
+    pub const COMMIT: Path<Append, ()> = Path::new("/raft/commit");
+    pub const VOTE: Path<VoteRequest<TypeConfig>, VoteResponse<TypeConfig>> =
+        Path::new("/raft/vote");
+    pub const PRE_VOTE: Path<VoteRequest<TypeConfig>, VoteResponse<TypeConfig>> =
+        Path::new("/raft/pre-vote");
+    pub const SNAPSHOT: Path<SnapshotHead, SnapshotResponse<TypeConfig>> =
+        Path::new("/raft/snapshot");
+    pub const TRANSFER: Path<
+        TransferLeaderRequest<TypeConfig>,
+        TransferLeaderResponse<TypeConfig>,
+    > = Path::new("/raft/transfer");
+    pub const PROBE: Path<Probe, ProbeAnswer> = Path::new("/peer/hello");
+    pub const FORM: Path<FormCluster, ()> = Path::new("/peer/form");
+    pub const ADD: Path<AddMember, ()> = Path::new("/peer/add");
+    pub const DRAIN: Path<bool, Result<(), NodeRefusal>> = Path::new("/peer/drain");
+    pub const STATUS: Path<(), StatusAnswer> = Path::new("/peer/status");
+    pub const SUBSCRIBERS: Path<Question, SubscribersAnswer> = Path::new("/peer/subscribers");
+    pub const PROPOSE: Path<Propose, Vec<Proposed>> = Path::new("/leader/propose");
+    pub const READ_INDEX: Path<(), Led<LogId>> = Path::new("/leader/read-index");
+    pub const HEARTBEATS: Path<[Heartbeat], Led<Renewals>> = Path::new("/leader/heartbeats");
+    pub const CHECK_IN: Path<(), Led<CheckedIn>> = Path::new("/leader/check-in");
+    pub const LAST_HEARD: Path<LastHeard, Led<Vec<Option<LastHeartbeat>>>> =
+        Path::new("/leader/last-heard");
+    pub const CHANGE_NODE: Path<ChangeNode, Result<Result<(), NodeRefusal>, Unchanged>> =
+        Path::new("/leader/change-node");
 }
 
 /// The headers for a [`Caller`] and for [`Times`].
@@ -333,6 +366,32 @@ pub struct ChangeNode {
     pub change: NodeChange,
 }
 
+/// The reason why a change was not made, or not confirmed. Asking the leader again may help.
+#[derive(Debug, thiserror::Error, Serialize, Deserialize)]
+pub enum Unchanged {
+    #[error("no leader has been elected")]
+    NoLeader,
+    #[error("the leader is not a member any more")]
+    LeaderRemoved,
+    #[error("node {0} is no longer the leader")]
+    NotLeader(NodeId),
+    #[error("the leader has changed meanwhile")]
+    LeaderChanged,
+    #[error("node {0} hands its leadership over, so that it can be removed")]
+    HandedOver(NodeId),
+    #[error(
+        "no majority acknowledges the leader; a majority of the nodes must run and reach each other"
+    )]
+    NoMajority,
+    #[error("another change of the members is not complete yet")]
+    Changing,
+    #[error("another change of the members came first")]
+    Overtaken,
+    /// Raft has stopped, or the call to the leader has failed.
+    #[error("{0}")]
+    Failed(String),
+}
+
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct LastHeard {
     pub sessions: Vec<SessionId>,
@@ -376,9 +435,7 @@ pub struct SnapshotHead {
 
 #[cfg(test)]
 mod tests {
-    use openraft::raft::{
-        SnapshotResponse, StreamAppendError, TransferLeaderRequest, VoteRequest, VoteResponse,
-    };
+    use openraft::raft::StreamAppendError;
     use roster_storage::raft_types::{Entry, EntryPayload};
     use serde_json::json;
 
@@ -388,7 +445,7 @@ mod tests {
     #[test]
     fn the_bytes_of_a_frame_change_only_with_a_level() {
         let caller = Caller { cluster: "c", from: Some(2), from_disk: "d", ..Caller::default() };
-        let frame = Frame::new(&(path::COMMIT, caller), b"body");
+        let frame = Frame::new(&(path::COMMIT.text, caller), b"body");
         assert_eq!(
             frame.bytes(),
             b"\0\0\0\x1f\0\0\0\x17\x92\xac/raft/commit\x96\xa1c\x02\xa1d\xa0\xc0\xc0body"

@@ -19,7 +19,7 @@ use roster_registry::names::NodeId;
 use roster_storage::raft_types::{LogId, PeerNode};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use self::errors::{NoSuccessor, NotAdded, Unchanged};
+use self::errors::{NoSuccessor, NotAdded};
 use super::Replica;
 use super::status::Status;
 use crate::config::Config;
@@ -27,7 +27,7 @@ use crate::disk::identity::Identity;
 use crate::leader::named;
 use crate::raft::link::Http2;
 use crate::raft::peers::{Peers, Purpose};
-use crate::raft::rpc::{AddMember, ChangeNode, Probe, ProbeAnswer, StatusAnswer, path};
+use crate::raft::rpc::{AddMember, ChangeNode, Probe, StatusAnswer, Unchanged, path};
 use crate::raft::steering::candidacy::{Candidacy, SILENT_TIMEOUTS};
 use crate::raft::voters::{MemberStatus, Members, VoterLimits};
 use crate::raft::{Raft, known_leader, leader_becomes};
@@ -276,7 +276,7 @@ impl MemberChanges {
         // Uses a separate connection, because the shared link for this node id must stay connected
         // to the existing member, if there is one.
         let link = self.peers.own_link::<Http2>(id, member.clone());
-        let answer = link.call::<_, ProbeAnswer>(path::PROBE, &self.probe, PROBE_TIMEOUT).await;
+        let answer = link.call(path::PROBE, &self.probe, PROBE_TIMEOUT).await;
         answer.is_ok_and(|answer| answer.node == id && answer.member.disk_id == member.disk_id)
     }
 
@@ -560,7 +560,7 @@ impl MemberChanges {
             let Some(link) = self.peers.link(&self.replica.raft, other, Purpose::Status) else {
                 continue;
             };
-            let known = || link.call::<_, ProbeAnswer>(path::PROBE, &self.probe, HAND_OVER_TIMEOUT);
+            let known = || link.call(path::PROBE, &self.probe, HAND_OVER_TIMEOUT);
             while known().await.is_ok_and(|answer| answer.leader == Some(id)) {
                 sleep(LEADER_POLL_INTERVAL).await;
             }

@@ -91,7 +91,7 @@ impl Status {
     /// that the membership records for it.
     pub(super) async fn is_running(&self, id: NodeId, member: &PeerNode) -> bool {
         let link = self.peers.link_to(id, member.clone(), Purpose::Status);
-        link.call::<_, StatusAnswer>(path::STATUS, &(), STATUS_TIMEOUT).await.is_ok()
+        link.call(path::STATUS, &(), STATUS_TIMEOUT).await.is_ok()
     }
 
     pub fn answer(&self) -> StatusAnswer {

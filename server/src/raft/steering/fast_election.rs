@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 use super::candidacy::Candidacy;
 use crate::raft::link::Link;
 use crate::raft::peers::{Peers, Purpose};
-use crate::raft::rpc::{StatusAnswer, path};
+use crate::raft::rpc::path;
 use crate::raft::{Raft, known_leader, leader_becomes};
 
 /// Interval between the pre-votes of the node with the lowest id, while the leader is unreachable.
@@ -85,7 +85,7 @@ async fn is_lost(raft: &Raft, link: &Link, round_trip: &mut Duration) -> bool {
         Ok(()) => {
             let leader = link.target;
             let asked = Instant::now();
-            if link.call::<_, StatusAnswer>(path::STATUS, &(), MEASURE_TIMEOUT).await.is_ok() {
+            if link.call(path::STATUS, &(), MEASURE_TIMEOUT).await.is_ok() {
                 *round_trip = asked.elapsed();
             }
             tokio::select! {

@@ -3,35 +3,9 @@
 use openraft::errors::{ChangeMembershipError, ClientWriteError, ForwardReason, RaftError};
 use roster_registry::names::NodeId;
 use roster_storage::raft_types::TypeConfig;
-use serde::{Deserialize, Serialize};
 
 use super::TAKES_OVER_WITHIN;
-
-/// The reason why a change was not made, or not confirmed. Asking the leader again may help.
-#[derive(Debug, thiserror::Error, Serialize, Deserialize)]
-pub enum Unchanged {
-    #[error("no leader has been elected")]
-    NoLeader,
-    #[error("the leader is not a member any more")]
-    LeaderRemoved,
-    #[error("node {0} is no longer the leader")]
-    NotLeader(NodeId),
-    #[error("the leader has changed meanwhile")]
-    LeaderChanged,
-    #[error("node {0} hands its leadership over, so that it can be removed")]
-    HandedOver(NodeId),
-    #[error(
-        "no majority acknowledges the leader; a majority of the nodes must run and reach each other"
-    )]
-    NoMajority,
-    #[error("another change of the members is not complete yet")]
-    Changing,
-    #[error("another change of the members came first")]
-    Overtaken,
-    /// Raft has stopped, or the call to the leader has failed.
-    #[error("{0}")]
-    Failed(String),
-}
+use crate::raft::rpc::Unchanged;
 
 impl From<RaftError<TypeConfig, ClientWriteError<TypeConfig>>> for Unchanged {
     fn from(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> Self {
