@@ -60,7 +60,9 @@ fn what_nodes_store_and_send_changes_only_with_a_level() {
     let file = format!("xtask/formats/level-{level}.txt");
     let (aliases, roots) = read(&STORED_OR_SENT).into_iter().partition(Item::is_alias);
     let now = with_parts(roots, [aliases, read(&MAY_BE_PARTS)].concat());
-    let now = BTreeSet::from_iter(now.iter().map(|item| item.text.as_str()));
+    let limits = limits_of_the_state();
+    let now = now.iter().map(|item| &item.text).chain(&limits);
+    let now = BTreeSet::from_iter(now.map(String::as_str));
     if env::var_os("WRITE_FORMATS").is_some() && !root().join(&file).exists() {
         let lines: String = now.iter().map(|line| format!("{line}\n")).collect();
         fs::write(root().join(&file), lines).expect("it is written");
@@ -131,14 +133,27 @@ fn words(text: &str) -> impl Iterator<Item = &str> {
     text.split(|c: char| !c.is_alphanumeric() && c != '_').filter(|word| !word.is_empty())
 }
 
+/// Returns the limits that the state machine uses. With other ones, a node would refuse other commands.
+fn limits_of_the_state() -> Vec<String> {
+    let code = sources(&root().join("registry/src")).concat();
+    let used = BTreeSet::from_iter(words(&code));
+    let limits = sources(&root().join("types/src/limits.rs")).concat();
+    let limits = limits.lines().filter_map(|line| line.strip_prefix("pub "));
+    let is_used = |line: &&str| words(line).nth(1).is_some_and(|name| used.contains(name));
+    limits.filter(|line| line.starts_with("const ")).filter(is_used).map(String::from).collect()
+}
+
 fn read(paths: &[&str]) -> Vec<Item> {
-    fn items_in(path: &Path) -> Vec<Item> {
-        match fs::read_dir(path) {
-            Ok(entries) => entries.flatten().flat_map(|entry| items_in(&entry.path())).collect(),
-            Err(_) => items(&fs::read_to_string(path).expect("a file or a folder")),
-        }
+    let sources = paths.iter().flat_map(|path| sources(&root().join(path)));
+    sources.flat_map(|source| items(&source)).collect()
+}
+
+/// Reads a file, or all in a folder.
+fn sources(path: &Path) -> Vec<String> {
+    match fs::read_dir(path) {
+        Ok(entries) => entries.flatten().flat_map(|entry| sources(&entry.path())).collect(),
+        Err(_) => vec![fs::read_to_string(path).expect("a file or a folder")],
     }
-    paths.iter().flat_map(|path| items_in(&root().join(path))).collect()
 }
 
 /// Finds the definitions in a file that rustfmt has formatted.
