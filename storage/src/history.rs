@@ -872,10 +872,14 @@ impl History {
         coverage.remove(row.from);
         coverage.insert_gap_record(row.first(), record);
         drop(coverage);
-        let (gap, folder) = (self.gap(row.from, row.upto), self.folder.display());
+        let folder = self.folder.display();
         if is_intact {
+            let gap = Gap { after: row.from, upto: row.upto, reason };
             self.note(format!("in the history in {folder}, {gap}; {why}"));
-        } else if !self.has_failed() {
+            return gap;
+        }
+        let gap = self.gap(row.from, row.upto);
+        if !self.has_failed() {
             pending.lost.push(row.first());
             pending.gap_records.push((row.first(), record));
             self.note(format!("the history in {folder} is damaged: {gap}; {why}"));
