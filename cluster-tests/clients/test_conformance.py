@@ -293,7 +293,9 @@ def test_a_token_is_rotated_and_revoked(language: str, programs: Programs, tmp_p
         cluster.call("DELETE", "/v1/apps/pay/instances/b")
         issue()
         client.until("instances", "a")
-        assert (client.ask("refused"), client.ask("registration")) == ("false", "safe")
+        # The list and the registration come back independently of each other.
+        client.until("registration", "safe")
+        assert client.ask("refused") == "false"
 
 
 def test_an_operator_takes_a_lock_away(language: str, cluster: Cluster, programs: Programs) -> None:
