@@ -1,5 +1,5 @@
-# What the Helm chart uses of cert-manager's Issuer and Certificate, for deploy/check-kubernetes. The API server refuses
-# a field that is not named here: look it up in cert-manager's reference before you add it.
+# What the Helm chart uses of cert-manager and of the Prometheus Operator, for deploy/check-kubernetes. The API server refuses
+# a field that is not named here: look it up in that project's reference before you add it.
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata: { name: issuers.cert-manager.io }
@@ -60,3 +60,50 @@ spec:
                     size: { type: integer }
                     encoding: { type: string, enum: [PKCS8] }
                     rotationPolicy: { type: string, enum: [Never, Always] }
+---
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata: { name: servicemonitors.monitoring.coreos.com }
+spec:
+  group: monitoring.coreos.com
+  scope: Namespaced
+  names: { kind: ServiceMonitor, plural: servicemonitors }
+  versions:
+    - name: v1
+      served: true
+      storage: true
+      schema:
+        openAPIV3Schema:
+          type: object
+          properties:
+            spec:
+              type: object
+              required: [selector, endpoints]
+              properties:
+                selector: { type: object, properties: { matchLabels: { type: object, additionalProperties: &text { type: string } } } }
+                endpoints:
+                  type: array
+                  items:
+                    type: object
+                    properties:
+                      port: *text
+                      interval: *text
+                      scheme: { type: string, enum: [http, https] }
+                      tlsConfig:
+                        type: object
+                        properties:
+                          serverName: *text
+                          ca:
+                            type: object
+                            properties:
+                              secret: &key { type: object, required: [key], properties: { name: *text, key: *text } }
+                      authorization: { type: object, properties: { credentials: *key } }
+                      relabelings:
+                        type: array
+                        items:
+                          type: object
+                          properties:
+                            action: { type: string, enum: [replace] }
+                            sourceLabels: { type: array, items: *text }
+                            targetLabel: *text
+                            replacement: *text
