@@ -114,27 +114,28 @@ async fn samples(api: Api, _: Query<()>) -> HandlerResult {
 async fn upgrade(api: Api, _: Query<()>) -> HandlerResult {
     api.registry.check_grants(|grants| grants.require_for_all(Level::Admin))?;
     let status = api.registry.cluster().await;
-    let outdated: Vec<_> = status.nodes.iter().filter_map(outdated).collect();
+    // This node may itself be among those that are not upgraded yet.
+    let answers = status.nodes.iter().filter_map(|node| node.answer.as_ref());
+    let level = answers.map(|answer| answer.level).fold(Binary::this().level, u32::max);
+    let outdated: Vec<_> = status.nodes.iter().filter_map(|node| outdated(node, level)).collect();
     if !outdated.is_empty() {
         let detail = format!(
-            "the cluster stays at level {}, because {}; start version {} or newer there",
+            "the cluster stays at level {}, because {}; start a version of level {level} there",
             status.level,
             outdated.join(" and "),
-            api.options.version
         );
         return Err(ApiError::needs_upgrade(detail));
     }
-    let (revision, level) = api.propose(RaiseLevel { level: Binary::this().level }).await?;
+    let (revision, level) = api.propose(RaiseLevel { level }).await?;
     Ok(Answer::json(&UpgradedView { level, revision }).at(revision))
 }
 
-/// Returns why `node` blocks an upgrade of the cluster to this binary's level (its version of the
-/// commands and records), or `None` if the node supports that level.
-fn outdated(node: &ClusterNode) -> Option<String> {
+/// Returns why `node` blocks an upgrade of the cluster to `level`, or `None` if it supports that.
+fn outdated(node: &ClusterNode, level: u32) -> Option<String> {
     let ClusterNode { id, answer, .. } = node;
     match answer {
         None => Some(format!("node {id} does not answer")),
-        Some(answer) if answer.level < Binary::this().level => {
+        Some(answer) if answer.level < level => {
             Some(format!("node {id} runs version {} of level {}", answer.version, answer.level))
         }
         Some(_) => None,

@@ -78,8 +78,10 @@ async fn the_level_is_raised_once_all_nodes_have_it_and_until_then_there_is_a_wa
         let written = format!("{id}-{has_next}");
         cluster.client().at(id).register("pay", &written, "1h").await.expect("registered");
     }
-    let refused = raise_level(&cluster, 3).await.expect_err("node 1 has gone back");
-    assert!(refused.problem().detail.contains("node 1 runs version"), "{refused}");
+    for asked in [1, 3] {
+        let refused = raise_level(&cluster, asked).await.expect_err("node 1 has gone back");
+        assert!(refused.problem().detail.contains("node 1 runs version"), "{refused}");
+    }
     assert!(!view(&cluster, 3).await.can_upgrade);
 
     restart(&mut cluster, &next, 1, true).await;

@@ -43,7 +43,7 @@ impl Catalog {
             Command::SetVoters(c) => {
                 ("cluster".into(), format_smolstr!("set the number of voters to {}", c.count))
             }
-            Command::RaiseLevel(c) => {
+            Command::RaiseLevel(c) if c.level > self.clock.level => {
                 ("cluster".into(), format_smolstr!("raised the level to {}", c.level))
             }
             _ => return None,
