@@ -103,7 +103,7 @@ impl Create {
             None => fetch(&self.connection.connection()?, file.as_file_mut()).await?,
         }
         file.as_file().sync_all().map_err(|e| problem(file.path(), &e))?;
-        let summary = disk::Backup::open(file.path()).map_err(unusable)?.summary;
+        let summary = disk::Backup::verify(file.path()).map_err(unusable)?;
         let name = file_name(summary);
         let path = folder.join(&name);
         persist(file, &path)?;

@@ -82,7 +82,16 @@ impl Backup {
         Ok(Self { summary: format::verify(path, &file)?, path: path.into(), file })
     }
 
-    /// Returns the summary of a backup, without reading the rest of the file.
+    /// Verifies the checksums of a backup, and returns its summary. Unlike [`Self::open`], this accepts
+    /// the backup of a later version.
+    pub fn verify(path: &Path) -> Result<Summary, BackupError> {
+        match Self::open(path) {
+            Err(BackupError::Unreadable(DiskError::OtherVersion(_))) => Self::summary_of(path),
+            opened => Ok(opened?.summary),
+        }
+    }
+
+    /// Returns the summary of a backup of any version, without reading the rest of the file.
     pub fn summary_of(path: &Path) -> Result<Summary, BackupError> {
         let file = File::open(path).map_err(DiskError::io("open", path))?;
         Ok(format::summary(path, &file)?)

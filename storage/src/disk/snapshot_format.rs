@@ -15,8 +15,9 @@
 //! the checksum of the whole file, that no data follows, and that the state has the same hash as
 //! when it was written.
 //!
-//! Every format must keep three things, by which any version tells a file of another version from
-//! a damaged one: the first two lines, `written_by` in the header, and the checksum at the end.
+//! Every format must keep the first two lines, `written_by` and `summary` in the header, and the
+//! checksum at the end. By them any version tells a file of another version from a damaged one, and
+//! stores the backups of a later one.
 //!
 //! The first snapshot of a restored cluster contains the backup's blocks unchanged, with the
 //! parameters of the restore in its header. Every node that loads the file repeats the restore.
@@ -84,7 +85,8 @@ struct Header {
 /// The part of the header that every format has.
 #[derive(Deserialize)]
 struct Signature {
-    written_by: Binary,
+    written_by: Option<Binary>,
+    summary: Summary,
 }
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
@@ -367,7 +369,7 @@ fn reading<T>(
 ) -> Result<T, DiskError> {
     match read(Checked::new(path, file)) {
         Err(DiskError::Damaged { what, .. }) if Checked::new(path, file).is_intact()? => {
-            let writer = Checked::new(path, file).writer();
+            let writer = Checked::new(path, file).signature().ok().and_then(|it| it.written_by);
             Err(OtherVersion::new(path.display(), what).written_by(writer).into())
         }
         other => other,
@@ -449,9 +451,9 @@ pub(super) fn verify(path: &Path, file: &File) -> Result<Summary, DiskError> {
     })
 }
 
-/// Reads and verifies only the header of a file, and returns its summary.
+/// Reads and verifies only the header of a file of any version, and returns its summary.
 pub(super) fn summary(path: &Path, file: &File) -> Result<Summary, DiskError> {
-    Ok(Checked::new(path, file).header()?.summary)
+    Ok(Checked::new(path, file).signature()?.summary)
 }
 
 /// Reads all records. One thread reads the file, others verify and decode a block each, and the
@@ -608,9 +610,9 @@ impl<'a> Checked<'a> {
         Ok(header)
     }
 
-    fn writer(mut self) -> Option<Binary> {
-        let (_, header) = self.beginning().ok()?;
-        rmp_serde::from_slice(&header).ok().map(|it: Signature| it.written_by)
+    fn signature(mut self) -> Result<Signature, DiskError> {
+        let (_, header) = self.beginning()?;
+        rmp_serde::from_slice(&header).map_err(|e| self.damaged(e))
     }
 
     /// Returns whether the file ends with the checksum of all its other bytes.

@@ -321,7 +321,7 @@ async fn the_first_snapshot_of_a_restored_cluster_has_its_state_and_can_be_resto
 }
 
 #[tokio::test]
-async fn a_backup_of_a_later_version_is_refused_with_both_versions() {
+async fn a_backup_of_a_later_version_is_verified_but_refused_with_both_versions() {
     let folder = tempfile::tempdir().expect("a folder");
     let path = snapshot(&mut filled(folder.path(), 5).await).await.path;
     let (head, blocks) = parted(&fs::read(&path).expect("a file"));
@@ -331,15 +331,19 @@ async fn a_backup_of_a_later_version_is_refused_with_both_versions() {
     let fields = &head[24..level.expect("it is there")];
     let writer = rmp_serde::to_vec_named(&Binary { version: "7.1.0".into(), level: 99 });
     let end = [b"\xa5level\x63\xaawritten_by", &writer.expect("it is encoded")[..]].concat();
+    let summary = Backup::summary_of(&path).expect("it has one");
+    let least = rmp_serde::to_vec_named(&summary).expect("it is encoded");
+    let least = [b"\x83\xa7summary", &least[..], &end].concat();
     for (format, header, why) in [
         (1_u32, [fields, &end].concat(), "the cluster has level 99"),
-        (1, [b"\x82", &end[..]].concat(), "missing field"),
-        (2, [b"\x82", &end[..]].concat(), "it has format 2"),
+        (1, least.clone(), "missing field"),
+        (2, least, "it has format 2"),
     ] {
         let (length, checksum) = (header.len() as u32, XxHash64::oneshot(0, &header));
         let numbers = [&format.to_be_bytes()[..], &length.to_be_bytes(), &checksum.to_be_bytes()];
         let head = [&head[..8], &numbers.concat(), &header].concat();
         fs::write(&path, joined(&head, &blocks, 0)).expect("it is written");
+        assert_eq!(Backup::verify(&path).expect("it is intact"), summary);
         let refused = Backup::open(&path).expect_err("it is refused").to_string();
         for part in [why, "Roster 7.1.0 (level 99) wrote it", &Binary::this().to_string()] {
             assert!(refused.contains(part) && !refused.contains("damaged"), "{refused}");
