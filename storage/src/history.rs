@@ -523,8 +523,10 @@ impl History {
         let mut bytes = coverage.bytes() + coming_bytes;
         let least_bytes = coverage.bytes().saturating_sub(limit!(TRIM_BYTES_MAX));
         let oldest = || coverage.rows().take_while(|row| Some(row.from) != stays);
-        // A block with a wrong time expires together with the next block that has a right one.
-        let plausible = oldest().filter(|row| row.newest_ms <= now_ms.saturating_add(AHEAD_MS_MAX));
+        // A block with a wrong time, or without changes, expires together with the next block that
+        // has a right one.
+        let times = 1..=now_ms.saturating_add(AHEAD_MS_MAX);
+        let plausible = oldest().filter(|row| times.contains(&row.newest_ms));
         let expired =
             plausible.take_while(|row| row.newest_ms < cutoff_ms).take(limit!(TRIM_BLOCKS_MAX));
         let last_expired = expired.last().map(|row| row.from);

@@ -23,6 +23,7 @@ use super::repair::{self, Repair};
 use super::synced::Synced;
 use super::{DiskError, Log, LogMarks, ensure_dir};
 use crate::raft_types::{Entry, LogId, Vote};
+use roster_registry::binary::OtherVersion;
 use roster_registry::limits::COMMAND_BYTES_MAX;
 
 /// The size of the buffer for reading the log's files at startup.
@@ -194,6 +195,10 @@ fn explain_open_error(folder: &Path, error: io::Error) -> DiskError {
         Err(damage) => damage,
         Ok(()) if error.kind() == io::ErrorKind::InvalidData => {
             DiskError::missing(folder, format!("a file of the log ({error})"))
+        }
+        // All records match their checksums, and raft-log refuses their order.
+        Ok(()) if error.kind() == io::ErrorKind::Other => {
+            OtherVersion::new(folder.display(), error).into()
         }
         Ok(()) => DiskError::io("open the log in", folder)(error),
     }

@@ -453,7 +453,12 @@ proptest! {
 async fn an_unknown_record_with_a_right_checksum_is_neither_damage_nor_a_torn_write() {
     let entry_of_new_kind = [&[0, 0, 0, 1][..], &[7; 16], &[9, 0, 0, 0, 1, 7]].concat();
     let record_of_new_type = vec![0, 0, 0, 9, 7, 7];
-    for record in [entry_of_new_kind, record_of_new_type] {
+    let file = async |last| {
+        fs::read(newest(written(last, LogOptions::default()).await.path())).expect("a file")
+    };
+    let (shorter, longer) = (file(2).await, file(3).await);
+    let repeated_entry = longer[shorter.len()..longer.len() - 8].to_vec();
+    for record in [entry_of_new_kind, record_of_new_type, repeated_entry] {
         let folder = written(3, LogOptions::default()).await;
         let (chunk, checksum) = (newest(folder.path()), Crc32fast::hash(&record).to_be_bytes());
         let bytes = [fs::read(&chunk).expect("a file"), record, checksum.into()].concat();

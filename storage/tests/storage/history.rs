@@ -293,6 +293,18 @@ fn changes_from_next_year_expire_with_the_changes_after_them() {
     let [(250..=300, 500)] = covered(&history)[..] else { panic!("{:?}", covered(&history)) };
 }
 
+#[test]
+fn revisions_without_changes_expire_only_with_the_changes_after_them() {
+    let temp_dir = tempfile::tempdir().expect("a folder");
+    let (folder, age_max_ms) = (temp_dir.path().join("history"), wall_ms(1_000) - wall_ms(0));
+    for (from, changes) in [(0, Vec::new()), (10, changes(10, 20)), (20, Vec::new())] {
+        let history = open(&folder, HistoryLimits { age_max_ms, ..UNLIMITED }, SMALL);
+        history.append(Revision(from), Revision(from + 10), &changes);
+        history.sync(wall_ms(30)).expect("it works");
+        assert_eq!(covered(&history), [(0, from + 10)]);
+    }
+}
+
 /// Readers skip a stored block of changes unless its index lists an app or lock that they want.
 /// Lock events belong to no app, so a block with only such events must be found by its locks.
 #[test]
