@@ -3,16 +3,19 @@
 pub mod eviction_log;
 pub mod recent;
 
+use std::fmt;
 use std::io::IsTerminal;
 
 use roster_api::AUDIT;
 use serde::{Deserialize, Serialize};
-use tracing::Dispatch;
 use tracing::level_filters::LevelFilter;
+use tracing::{Dispatch, Event, Subscriber};
 use tracing_subscriber::filter::{ParseError, Targets};
-use tracing_subscriber::fmt::MakeWriter;
+use tracing_subscriber::fmt::format::{DefaultFields, Writer};
 use tracing_subscriber::fmt::writer::MakeWriterExt;
+use tracing_subscriber::fmt::{FmtContext, FormatEvent, MakeWriter, format};
 use tracing_subscriber::layer::SubscriberExt;
+use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::{SubscriberInitExt, TryInitError};
 
 /// Filters for noisy dependencies. openraft logs every vote and timeout, so only its errors are
@@ -69,10 +72,24 @@ fn subscriber(
         .log_internal_errors(false)
         .with_target(false);
     match format {
-        LogFormat::Text => lines.finish().with(filter).into(),
+        LogFormat::Text => lines.event_format(Text).finish().with(filter).into(),
         LogFormat::Json => {
             lines.json().flatten_event(true).with_span_list(false).finish().with(filter).into()
         }
+    }
+}
+
+/// Lines of text. Audit lines name their target before the message, where no client's text can be.
+struct Text;
+
+impl<S: Subscriber + for<'a> LookupSpan<'a>> FormatEvent<S, DefaultFields> for Text {
+    fn format_event(
+        &self,
+        context: &FmtContext<'_, S, DefaultFields>,
+        line: Writer<'_>,
+        event: &Event<'_>,
+    ) -> fmt::Result {
+        format().with_target(event.metadata().target() == AUDIT).format_event(context, line, event)
     }
 }
 
@@ -129,6 +146,16 @@ mod tests {
             "span": { "name": "request", "request_id": forged },
         });
         assert_eq!(line, expected);
+    }
+
+    #[test]
+    fn only_audit_lines_of_text_begin_with_their_target() {
+        let lines = logged_by(LogFormat::Text, || {
+            tracing::info!(target: AUDIT, "drained");
+            tracing::info!(instance = %AUDIT, "removed");
+        });
+        let texts = Vec::from_iter(lines.iter().filter_map(|line| line.split(" INFO ").nth(1)));
+        assert_eq!(texts, ["roster::audit: drained", "removed instance=roster::audit"]);
     }
 
     #[test]
