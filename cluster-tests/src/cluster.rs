@@ -274,6 +274,9 @@ impl Cluster {
     pub fn spawn(&self, arguments: &[&str]) -> Program {
         let mut command = self.command();
         command.args(arguments).env("ROSTER_ENDPOINT", self.endpoints(0));
+        if let Some(Credentials { ca_file, token }) = &self.credentials {
+            command.env("ROSTER_CA_FILE", ca_file).env("ROSTER_TOKEN", token);
+        }
         let log = NamedTempFile::new_in(self.folder()).and_then(|file| Ok(file.keep()?.1));
         Program(NodeProcess::spawn(command, log.expect("a file")))
     }

@@ -219,6 +219,11 @@ async fn a_login_and_the_admin_socket_replace_the_variables() {
     let node = data.join("node-1");
     assert_exit(&end(&mut on_the_node(&["whoami"], &node)).await, 0, "local may: admin *");
     assert_exit(&end(&mut on_the_node(&elsewhere, &node)).await, 5, "not-ready");
+
+    std::fs::write(config.join("roster/login.toml"), "unreadable").expect("it is written");
+    assert_exit(&end(&mut run(&same)).await, 2, "login.toml");
+    let mut without_need = run(&[&same[..], &["--ca-file", ca]].concat());
+    assert_exit(&end(without_need.env("ROSTER_TOKEN", token.trim())).await, 0, "dev may");
     assert_exit(&end(&mut run(&["logout"])).await, 0, "is deleted");
     assert_exit(&end(&mut run(&["logout"])).await, 0, "no login is stored");
     cluster.stop().await;

@@ -348,16 +348,21 @@ async fn a_healed_node_is_ready_only_once_it_votes_and_raises_an_alarm() {
     let (client, (leader, followers)) = (cluster.client(), cluster.leader_and_followers().await);
     let (healed, next) = (followers[0], followers[1]);
     register(&client, leader, &History::new(), "pay").await;
-    damage(&mut cluster, healed);
-    becomes_ready(&client, healed).await;
-    cluster.kill(next);
-    client.at(leader).register("pay", "later", "1m").await.expect("two of three nodes vote");
+    // The leader gives votes at intervals, and each round meets another moment in them.
+    for round in 0..5 {
+        sleep(Duration::from_millis(50 * round)).await;
+        damage(&mut cluster, healed);
+        becomes_ready(&client, healed).await;
+        cluster.kill(next);
+        client.at(leader).register("pay", "later", "1m").await.expect("two of three nodes vote");
+        cluster.start(next, &[]);
+        cluster.ready().await;
+    }
 
     let alarm = async || {
         let view: ClusterView = client.at(leader).get("/v1/cluster").await.expect("read").parse();
         view.alarms.into_iter().find(|alarm| alarm.code == "disk-healed").map(|alarm| alarm.detail)
     };
-    cluster.start(next, &[]);
     cluster.stop(healed).await;
     cluster.start(healed, &[]);
     cluster.ready().await;

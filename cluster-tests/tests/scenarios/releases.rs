@@ -7,7 +7,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use cluster_tests::cluster::{Cluster, READY_WITHIN};
+use cluster_tests::client::Credentials;
+use cluster_tests::cluster::{Cluster, READY_WITHIN, TOKEN};
 use cluster_tests::faults::{copy_folder, files_in};
 use cluster_tests::wait::until;
 use roster_registry::catalog::{At, Record};
@@ -159,18 +160,24 @@ async fn every_kept_backup_is_restored() {
 }
 
 #[tokio::test]
-async fn an_agent_starts_with_every_kept_folder_and_registers_its_services() {
+async fn an_agent_starts_with_every_kept_folder_and_registers_its_services_and_those_of_guests() {
     for release in releases() {
-        let (cluster, folder) =
-            (three_nodes().nodes(1).start().await, release.path().join("agent"));
-        let agent =
-            cluster.spawn(&["agent", "--no-listen", "--data-dir", &folder.to_string_lossy()]);
-        until("its service is registered", READY_WITHIN, async || {
-            let (_, listed) = cluster.client().at(1).list("web").await.map_err(|_| agent.log())?;
-            let listed = Vec::from_iter(listed.iter().map(|it| (it.port, it.state.as_str())));
-            if listed == [(80, "maintenance")] { Ok(()) } else { Err(format!("{listed:?}")) }
-        })
-        .await;
+        let mut cluster = three_nodes().nodes(1).prepare();
+        let certs = cluster.create_certificates("certs", &[]);
+        cluster.use_credentials(Credentials { ca_file: certs.join("ca.crt"), token: TOKEN.into() });
+        cluster.start(1, &["--certs", &certs.join("1").to_string_lossy()]);
+        cluster.ready().await;
+        cluster.create_token(1).await;
+        let folder = format!("--data-dir={}", release.path().join("agent").display());
+        let agent = cluster.spawn(&["agent", "--listen=0.0.0.0:0", &folder]);
+        for app in ["web", "guest"] {
+            until("its service is registered", READY_WITHIN, async || {
+                let listed = cluster.client().at(1).list(app).await.map_err(|_| agent.log())?.1;
+                let listed = Vec::from_iter(listed.iter().map(|it| (it.port, it.state.as_str())));
+                if listed == [(80, "maintenance")] { Ok(()) } else { Err(format!("{listed:?}")) }
+            })
+            .await;
+        }
         assert!(!agent.log().contains("starting without it"), "{}", agent.log());
     }
 }
