@@ -181,7 +181,9 @@ impl Survey {
                 } else {
                     " with the data that it had"
                 };
-                Some(format!("node {id} at {api} does not answer: {why}. Start it again{advice}"))
+                Some(format!(
+                    "node {id} at {api} does not answer: {why}. Read its log. Start it again{advice}"
+                ))
             }
             (Some(_), Some(why)) => Some(format!(
                 "node {id} answers the other nodes, but not this machine: {}. Its --advertise-api, now \

@@ -10,6 +10,7 @@ use roster_client::{Answer, Code, Error};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde::Serialize;
 
+use crate::connect::connection::DEV_ENDPOINTS;
 use crate::files::FileError;
 use crate::show::escape::{escaped, escaped_json};
 
@@ -103,12 +104,13 @@ pub fn exit(result: Result<(), CommandError>) -> ExitCode {
         Ok(()) | Err(CommandError::OutputClosed) => ExitCode::SUCCESS,
         Err(CommandError::Client(error)) => {
             let code = fail(code_of(&error), &escaped(&error.to_string()));
-            if let Some(advice) = advice(&error) {
-                note(advice);
-            }
+            advice(&error).into_iter().for_each(note);
             code
         }
-        Err(CommandError::AlreadyPrinted(error)) => ExitCode::from(code_of(&error)),
+        Err(CommandError::AlreadyPrinted(error)) => {
+            advice(&error).into_iter().for_each(note);
+            ExitCode::from(code_of(&error))
+        }
         Err(CommandError::Failed(why)) => fail(FAILED, &escaped(&why)),
         Err(CommandError::TimedOut(why)) => fail(UNAVAILABLE, &escaped(&why)),
         Err(CommandError::Code(code)) => ExitCode::from(code),
@@ -135,6 +137,12 @@ fn advice(error: &Error) -> Option<&'static str> {
         Error::Refused(problem) if problem.code == Code::TokenExists => Some(
             "`roster token rotate` gives a token another secret, and `roster token update` other grants",
         ),
+        Error::NoAnswer { endpoint, .. } if endpoint.contains(DEV_ENDPOINTS.split(',').next()?) => {
+            Some(
+                "`roster dev` starts nodes there. For another cluster, give --endpoint or run `roster \
+             login`; on the machine of a node, root may set ROSTER_DATA_DIR=/var/lib/roster instead",
+            )
+        }
         Error::Untrusted { needs_ca_file: true, .. } => {
             Some("--ca-file or ROSTER_CA_FILE names the CA file")
         }

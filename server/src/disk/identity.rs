@@ -198,8 +198,8 @@ pub enum IdentityError {
     )]
     OtherNode { path: String, found: NodeId, wanted: NodeId },
     #[error(
-        "{path}: the file is damaged ({problem}); restore it from a backup, or move the folder \
-         away and start with an empty one and --replace-disk: the other nodes have the data"
+        "{path}: the file is damaged ({problem}); move the folder away and \
+         start with an empty one and --replace-disk: the other nodes have the data"
     )]
     Damaged { path: String, problem: String },
     #[error(

@@ -430,7 +430,7 @@ async fn join(
             "this node's disk is empty, but cluster {cluster_id} has a node {0} at {1} with disk {2}. \
              The node does not join, because it may have lost votes and log entries. To add another \
              node, choose a free --node-id. If the old disk of node {0} is gone for good, start with \
-             --replace-disk; otherwise restore its data folder",
+             --replace-disk; otherwise mount it, or correct --data-dir. Never use an older copy of it",
             config.node_id, member.peer, member.disk_id
         )),
         None => node.report_refused(format!(

@@ -116,6 +116,11 @@ fn read(path: &Path, is_secret: bool) -> Result<Vec<u8>, String> {
             "{} is missing; `roster cert create` makes a folder with all files",
             path.display()
         ),
+        ErrorKind::PermissionDenied => format!(
+            "the node's user may not read {}; under systemd it needs a group for that \
+             (/usr/share/doc/roster/docs/operating/deploy.md#2-start-the-nodes)",
+            path.display()
+        ),
         _ => format!("cannot read {}: {e}", path.display()),
     };
     let mut file = File::open(path).map_err(problem)?;
