@@ -9,7 +9,7 @@ use roster_client::{Client, Error, Options, Token};
 use crate::connect::login_file::{Login, addresses};
 
 /// The API addresses of the nodes that `roster dev` starts by default.
-pub(crate) const DEV_ENDPOINTS: &str = "127.0.0.1:7401,127.0.0.1:7402,127.0.0.1:7403";
+const DEV_ENDPOINTS: &str = "127.0.0.1:7401,127.0.0.1:7402,127.0.0.1:7403";
 
 /// Environment variables that supply the token. There is no flag for the token, since other users
 /// of the machine can read the arguments of a process.

@@ -10,7 +10,6 @@ use roster_client::{Answer, Code, Error};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde::Serialize;
 
-use crate::connect::connection::DEV_ENDPOINTS;
 use crate::files::FileError;
 use crate::show::escape::{escaped, escaped_json};
 
@@ -137,12 +136,10 @@ fn advice(error: &Error) -> Option<&'static str> {
         Error::Refused(problem) if problem.code == Code::TokenExists => Some(
             "`roster token rotate` gives a token another secret, and `roster token update` other grants",
         ),
-        Error::NoAnswer { endpoint, .. } if endpoint.contains(DEV_ENDPOINTS.split(',').next()?) => {
-            Some(
-                "`roster dev` starts nodes there. For another cluster, give --endpoint or run `roster \
+        Error::NoAnswer { endpoint, .. } if endpoint.contains("127.0.0.1:7401") => Some(
+            "`roster dev` starts nodes there. For another cluster, give --endpoint or run `roster \
              login`; on the machine of a node, root may set ROSTER_DATA_DIR=/var/lib/roster instead",
-            )
-        }
+        ),
         Error::Untrusted { needs_ca_file: true, .. } => {
             Some("--ca-file or ROSTER_CA_FILE names the CA file")
         }
