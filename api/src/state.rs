@@ -26,7 +26,9 @@ use crate::http::extract::{BodyLimit, LINEARIZABLE_READ, STALE_READ};
 use crate::http::in_flight::InFlight;
 use crate::http::in_use::InUse;
 use crate::http::options::ApiOptions;
-use crate::registry::{Check, CheckName, Consistency, Health, Registry, Unavailable};
+use crate::registry::{
+    Check, CheckName, ClusterStatus, Consistency, Health, Registry, Unavailable,
+};
 
 /// Maximum wait for a linearizable read before falling back to a stale read. Kept short because
 /// some clients of other registries time out after a few seconds.
@@ -163,6 +165,13 @@ impl Api {
         self.registry.budget.take_turn().await;
         record_read(&version, reading.consistency);
         Ok(version)
+    }
+
+    /// Returns the cluster's status for a decision that concerns all members. Fails without a leader:
+    /// a node that has just joined or returned knows none of them, or not all.
+    pub(crate) async fn current_cluster(&self) -> Result<ClusterStatus, ApiError> {
+        self.registry.read(Subject::Node, LINEARIZABLE_READ).await?;
+        Ok(self.registry.cluster().await)
     }
 
     /// Proposes a command, and returns its reply with the revision, or the refusal as an error.

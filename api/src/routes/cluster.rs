@@ -113,7 +113,7 @@ async fn samples(api: Api, _: Query<()>) -> HandlerResult {
 ))]
 async fn upgrade(api: Api, _: Query<()>) -> HandlerResult {
     api.registry.check_grants(|grants| grants.require_for_all(Level::Admin))?;
-    let status = api.registry.cluster().await;
+    let status = api.current_cluster().await?;
     // This node may itself be among those that are not upgraded yet.
     let answers = status.nodes.iter().filter_map(|node| node.answer.as_ref());
     let level = answers.map(|answer| answer.level).fold(Binary::this().level, u32::max);

@@ -55,7 +55,7 @@ async fn set_voters(
             "must be 1, 3, 5 or 7: with an even number, no more nodes may fail than with one less";
         return Err(Invalid::new("count", why).into());
     }
-    if count == 1 && !shrink && api.registry.cluster().await.voters > 1 {
+    if count == 1 && !shrink && api.current_cluster().await?.voters > 1 {
         let why = "with one voter, the cluster stops when that node fails; allow this with \
                    --shrink (shrink=true in the API)";
         return Err(NodeRefusal::QuorumAtRisk(why.into()).into());

@@ -23,6 +23,7 @@ use roster_storage::raft_types::{Entry, EntryPayload};
 use roster_storage::volume::{FileSystem, Volume};
 use roster_wire::cluster::ClusterView;
 use serde_json::json;
+use tokio::time::sleep;
 
 use crate::{newest_snapshot, three_nodes, wait_for_reason};
 
@@ -91,6 +92,48 @@ async fn the_level_is_raised_once_all_nodes_have_it_and_until_then_there_is_a_wa
     cluster.converged().await;
     assert_eq!(view(&cluster, 1).await.level, LEVEL + 1);
     assert_eq!(cluster.client().at(1).list("pay").await.expect("listed").1.len(), 4);
+}
+
+/// Repeats a call to a node that is starting until the node decides, which must be a refusal.
+async fn first_refusal(call: impl AsyncFn() -> CallResult) -> String {
+    loop {
+        let refused = call().await.expect_err("it is not allowed");
+        if refused.status().is_some_and(|status| status < 500) {
+            return refused.problem().detail.clone();
+        }
+        sleep(Duration::from_millis(1)).await;
+    }
+}
+
+#[apply(simulated)]
+async fn a_node_that_does_not_know_the_members_yet_raises_no_level_and_leaves_no_single_voter() {
+    NextRelease::on([1, 3, 4, 5]);
+    let mut cluster = three_nodes().start().await;
+    let new = cluster.join(1);
+    let why = first_refusal(async || raise_level(&cluster, new).await).await;
+    assert!(why.contains("node 2 runs version"), "{why}");
+    let new = cluster.join(1);
+    let (client, one) = (cluster.client(), json!({"count": 1}));
+    let why = first_refusal(async || client.at(new).put("/v1/cluster/voters", &one).await).await;
+    assert!(why.contains("--shrink"), "{why}");
+}
+
+#[apply(simulated)]
+async fn a_node_that_has_missed_the_joining_of_an_old_one_raises_no_level() {
+    let next = NextRelease::on([2, 3]);
+    let mut cluster = three_nodes().start().await;
+    restart(&mut cluster, &next, 1, true).await;
+    cluster.ready().await;
+    let (leader, followers) = cluster.leader_and_followers().await;
+    cluster.stop(followers[0]).await;
+    let old = cluster.join(leader);
+    until("it has joined", READY_WITHIN, async || {
+        cluster.client().at(old).ready().await.map_err(|e| e.to_string())
+    })
+    .await;
+    cluster.start(followers[0], &[]);
+    let why = first_refusal(async || raise_level(&cluster, followers[0]).await).await;
+    assert!(why.contains("node 4 runs version"), "{why}");
 }
 
 #[apply(simulated)]
