@@ -386,7 +386,8 @@ impl Stream<'_> {
             tracing::warn!(
                 caller = self.presence.id,
                 resource,
-                "a client of xDS refuses an answer: {why}"
+                why,
+                "a client of xDS refuses an answer"
             );
         }
     }

@@ -10,10 +10,11 @@ use roster_api::AUDIT;
 use serde::{Deserialize, Serialize};
 use tracing::level_filters::LevelFilter;
 use tracing::{Dispatch, Event, Subscriber};
+use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::filter::{ParseError, Targets};
 use tracing_subscriber::fmt::format::{DefaultFields, Writer};
 use tracing_subscriber::fmt::writer::MakeWriterExt;
-use tracing_subscriber::fmt::{FmtContext, FormatEvent, MakeWriter, format};
+use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields, MakeWriter, format};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::{SubscriberInitExt, TryInitError};
@@ -72,24 +73,35 @@ fn subscriber(
         .log_internal_errors(false)
         .with_target(false);
     match format {
-        LogFormat::Text => lines.event_format(Text).finish().with(filter).into(),
+        LogFormat::Text => lines.fmt_fields(Text).event_format(Text).finish().with(filter).into(),
         LogFormat::Json => {
             lines.json().flatten_event(true).with_span_list(false).finish().with(filter).into()
         }
     }
 }
 
-/// Lines of text. Audit lines name their target before the message, where no client's text can be.
+/// Lines of text. Audit lines name their target before the message, where no client's text can be:
+/// control characters in messages and fields are escaped.
 struct Text;
 
-impl<S: Subscriber + for<'a> LookupSpan<'a>> FormatEvent<S, DefaultFields> for Text {
+impl<S: Subscriber + for<'a> LookupSpan<'a>> FormatEvent<S, Self> for Text {
     fn format_event(
         &self,
-        context: &FmtContext<'_, S, DefaultFields>,
+        context: &FmtContext<'_, S, Self>,
         line: Writer<'_>,
         event: &Event<'_>,
     ) -> fmt::Result {
         format().with_target(event.metadata().target() == AUDIT).format_event(context, line, event)
+    }
+}
+
+impl FormatFields<'_> for Text {
+    fn format_fields<R: RecordFields>(&self, mut line: Writer<'_>, fields: R) -> fmt::Result {
+        let mut text = String::new();
+        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
+        text.chars().try_for_each(|c| {
+            if c.is_control() { write!(line, "{}", c.escape_debug()) } else { line.write_char(c) }
+        })
     }
 }
 
@@ -156,6 +168,18 @@ mod tests {
         });
         let texts = Vec::from_iter(lines.iter().filter_map(|line| line.split(" INFO ").nth(1)));
         assert_eq!(texts, ["roster::audit: drained", "removed instance=roster::audit"]);
+    }
+
+    #[test]
+    fn text_from_clients_begins_no_line_and_moves_no_cursor() {
+        let forged = "a\nb\rc\u{1b}[2K";
+        let lines = logged_by(LogFormat::Text, || {
+            let _entered = tracing::info_span!("request", id = %forged).entered();
+            tracing::warn!(why = %forged, "it failed: {forged}");
+        });
+        let [line] = &lines[..] else { panic!("{lines:?}") };
+        assert!(!line.contains(char::is_control), "{line:?}");
+        assert!(line.ends_with(r"why=a\nb\rc\u{1b}[2K"), "{line}");
     }
 
     #[test]
