@@ -138,7 +138,7 @@ fn advice(error: &Error) -> Option<&'static str> {
         ),
         Error::NoAnswer { endpoint, .. } if endpoint.contains("127.0.0.1:7401") => Some(
             "`roster dev` starts nodes there. For another cluster, give --endpoint or run `roster \
-             login`; on the machine of a node, root may set ROSTER_DATA_DIR=/var/lib/roster instead",
+             login`; beside a running node, root may set ROSTER_DATA_DIR=/var/lib/roster instead",
         ),
         Error::Untrusted { needs_ca_file: true, .. } => {
             Some("--ca-file or ROSTER_CA_FILE names the CA file")
