@@ -26,7 +26,7 @@ func TestRingsMatchTheSharedVectors(t *testing.T) {
 		}
 		Refuse []json.RawMessage
 	}
-	text, err := os.ReadFile("../../registry/tests/vectors/ring.json")
+	text, err := os.ReadFile("../../crates/registry/tests/vectors/ring.json")
 	if err == nil {
 		err = json.Unmarshal(text, &vectors)
 	}

@@ -109,7 +109,7 @@ def test_instances_are_chosen_by_weight_and_warm_up(language: str, cluster: Clus
 
 
 def test_a_caller_keeps_to_its_zone_as_the_vectors_say(language: str, cluster: Cluster, programs: Programs) -> None:
-    cases = json.loads((Path(__file__).parents[2] / "registry/tests/vectors/zones.json").read_text())
+    cases = json.loads((Path(__file__).parents[2] / "crates/registry/tests/vectors/zones.json").read_text())
     callers = {zone: programs.driver(language, endpoints(cluster), ROSTER_ZONE=zone) for zone in {case["zone"] for case in cases}}
     cluster.call("PUT", "/v1/cluster/evictions", {"scope": "all", "mode": "suspend", "expires": "1h"})
     for number, case in enumerate(cases):

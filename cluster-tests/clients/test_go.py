@@ -52,8 +52,8 @@ def test_a_stranger_gets_both_modules_from_a_new_home(tmp_path: Path) -> None:
         return subprocess.check_output(["sh", "-ec", commands], cwd=folder, env={**os.environ, **settings}, text=True)
 
     home.mkdir()
-    run(root, f"git ls-files clients/go clients/java/pom.xml | xargs cp --parents --target-directory {home} xtask/home")
-    run(home, "git init --quiet; git add .; xtask/home github.com/Some-One/roster; git commit --quiet --all --message Move")
+    run(root, f"git ls-files clients/go clients/java/pom.xml | xargs cp --parents --target-directory {home} crates/xtask/home")
+    run(home, "git init --quiet; git add .; crates/xtask/home github.com/Some-One/roster; git commit --quiet --all --message Move")
     assert "<groupId>io.github.some-one</groupId>" in (home / "clients/java/pom.xml").read_text()
     version = run(home, "go mod edit -json clients/go/grpc/go.mod")
     [version] = [it["Version"] for it in json.loads(version)["Require"] if it["Path"] == module]

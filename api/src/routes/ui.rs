@@ -30,7 +30,7 @@ const POLICY: HeaderValue = HeaderValue::from_static(
 
 /// All files of the dashboard, embedded in the binary. Requests are served only from these, so no
 /// path can reach the file system.
-static FILES: Dir<'_> = include_dir!("$CARGO_MANIFEST_DIR/../ui");
+static FILES: Dir<'_> = include_dir!("$CARGO_MANIFEST_DIR/ui");
 
 pub(super) fn routes() -> Routes {
     routes! {

@@ -10,7 +10,7 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
                       connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
 fn folder() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../ui")
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("ui")
 }
 
 /// Returns the paths of all files of the dashboard, relative to `ui/` and with `/` as the

@@ -6,7 +6,7 @@ import json
 from pathlib import Path
 from typing import Any, Dict, List
 
-PATH = Path(__file__).parent / "../../../registry/tests/vectors/ring.json"
+PATH = Path(__file__).parent / "../../../crates/registry/tests/vectors/ring.json"
 VECTORS: Dict[str, Any] = json.loads(PATH.read_text(encoding="utf-8"))
 
 

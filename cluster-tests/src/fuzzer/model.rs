@@ -1,7 +1,7 @@
 //! A sequential model of apps, instances, sessions, documents, locks, tokens and their quotas. It
 //! says what each write in the agreed order must answer, and which records it leaves.
 //!
-//! It follows docs/reference/http-api.md, and shares no code with `registry/`. It has no indexes, and looks at
+//! It follows docs/reference/http-api.md, and shares no code with `crates/registry/`. It has no indexes, and looks at
 //! all records whenever that is simpler. Rings and shards are left to the checker's rules.
 
 mod hosts;

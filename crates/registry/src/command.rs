@@ -2,7 +2,7 @@
 //! an [`Outcome`].
 //!
 //! To add a command, add a line to `commands!` here, an arm in `Catalog::decide`, a route, and a script under
-//! `registry/tests/scripts`.
+//! `crates/registry/tests/scripts`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

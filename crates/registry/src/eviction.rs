@@ -1,5 +1,5 @@
 //! The replicated state of self-preservation, which slows evictions. The leader controls it, in
-//! `server/src/leases/eviction_policy.rs`. The state is replicated so that watchers see it and the
+//! `crates/server/src/leases/eviction_policy.rs`. The state is replicated so that watchers see it and the
 //! next leader can continue.
 //!
 //! When many heartbeats stop at the same time, a failure of the network or of this cluster is more

@@ -1,4 +1,4 @@
-//! Near before far: the rule by which callers keep to their own zone. `registry/tests/vectors/zones.json` has
+//! Near before far: the rule by which callers keep to their own zone. `crates/registry/tests/vectors/zones.json` has
 //! its cases, for the agent and the clients in all languages.
 
 /// Returns whether a caller uses only the instances in its own `zone`, which is empty if it has none.

@@ -8,7 +8,7 @@
 //! - Random choices that need not be secret come from `fastrand`, which a simulation seeds.
 //! - A node's Raft log and history are on the `Volume` that it is started with.
 //!
-//! `server/clippy.toml` forbids the ways around this crate.
+//! `crates/server/clippy.toml` forbids the ways around this crate.
 
 mod system;
 

@@ -1,7 +1,7 @@
 //! Checks that nothing that nodes store or send each other changes without a level
 //! (docs/internals/formats.md).
 //!
-//! `xtask/formats/level-N.txt` has the definitions of those types, one in each line, as they were when
+//! `crates/xtask/formats/level-N.txt` has the definitions of those types, one in each line, as they were when
 //! the level began. They are read from the source, so no field escapes for lack of an example.
 
 use std::collections::BTreeSet;
@@ -12,24 +12,24 @@ use crate::run::root;
 
 /// All that can be encoded in these files and folders is stored or sent.
 const STORED_OR_SENT: [&str; 13] = [
-    "types/src/health.rs",
-    "types/src/names.rs",
-    "registry/src",
+    "crates/types/src/health.rs",
+    "crates/types/src/names.rs",
+    "crates/registry/src",
     "storage/src",
-    "server/src/disk",
-    "server/src/leader",
-    "server/src/leases",
-    "server/src/listen",
-    "server/src/node",
-    "server/src/raft",
-    "server/src/replica",
+    "crates/server/src/disk",
+    "crates/server/src/leader",
+    "crates/server/src/leases",
+    "crates/server/src/listen",
+    "crates/server/src/node",
+    "crates/server/src/raft",
+    "crates/server/src/replica",
     "api/src/registry.rs",
     "api/src/subscribers.rs",
 ];
 
 /// The types in these count if others refer to them by name.
 const MAY_BE_PARTS: [&str; 5] =
-    ["types/src", "wire/src", "api/src/subscribers", "server/src/config", "server/src/watch"];
+    ["crates/types/src", "crates/wire/src", "api/src/subscribers", "crates/server/src/config", "crates/server/src/watch"];
 
 /// What belongs to a format beside the types that derive their encoding.
 const BEGINNINGS: [&str; 10] = [
@@ -54,10 +54,10 @@ struct Item {
 
 #[test]
 fn what_nodes_store_and_send_changes_only_with_a_level() {
-    let commands = fs::read_to_string(root().join("registry/src/command.rs")).expect("a file");
+    let commands = fs::read_to_string(root().join("crates/registry/src/command.rs")).expect("a file");
     let level = commands.lines().find_map(|it| it.strip_prefix("pub const LEVEL: u32 = "));
     let level = level.expect("LEVEL is defined").trim_end_matches(';');
-    let file = format!("xtask/formats/level-{level}.txt");
+    let file = format!("crates/xtask/formats/level-{level}.txt");
     let (aliases, roots) = read(&STORED_OR_SENT).into_iter().partition(Item::is_alias);
     let now = with_parts(roots, [aliases, read(&MAY_BE_PARTS)].concat());
     let limits = limits_of_the_state();
@@ -82,7 +82,7 @@ fn what_nodes_store_and_send_changes_only_with_a_level() {
 
 #[test]
 fn every_part_of_a_command_refuses_unknown_fields() {
-    let all = read(&["registry/src", "types/src"]);
+    let all = read(&["crates/registry/src", "crates/types/src"]);
     let list = all.iter().find(|item| item.text.starts_with("commands!")).expect("the commands");
     let commands = list.text.split(" -> ").filter_map(|before| before.rsplit(' ').next());
     let commands = BTreeSet::from_iter(commands);
@@ -135,9 +135,9 @@ fn words(text: &str) -> impl Iterator<Item = &str> {
 
 /// Returns the limits that the state machine uses. With other ones, a node would refuse other commands.
 fn limits_of_the_state() -> Vec<String> {
-    let code = sources(&root().join("registry/src")).concat();
+    let code = sources(&root().join("crates/registry/src")).concat();
     let used = BTreeSet::from_iter(words(&code));
-    let limits = sources(&root().join("types/src/limits.rs")).concat();
+    let limits = sources(&root().join("crates/types/src/limits.rs")).concat();
     let limits = limits.lines().filter_map(|line| line.strip_prefix("pub "));
     let is_used = |line: &&str| words(line).nth(1).is_some_and(|name| used.contains(name));
     limits.filter(|line| line.starts_with("const ")).filter(is_used).map(String::from).collect()

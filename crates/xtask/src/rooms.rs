@@ -10,7 +10,7 @@ use std::path::Path;
 use crate::run::root;
 
 /// The crates that have rooms, and down to which depth their modules are checked.
-const CRATES: [(&str, usize); 4] = [("api", 2), ("compat", 1), ("server", 1), ("cli", 1)];
+const CRATES: [(&str, usize); 4] = [("api", 2), ("crates/compat", 1), ("crates/server", 1), ("crates/cli", 1)];
 
 /// For each module, those that it depends on.
 type Graph = BTreeMap<String, BTreeSet<String>>;

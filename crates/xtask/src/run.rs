@@ -39,7 +39,7 @@ impl fmt::Display for Step {
 
 /// Returns the root of the repository.
 pub fn root() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("this package is in the repository")
+    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("this package is in the repository")
 }
 
 fn target() -> PathBuf {
@@ -74,7 +74,7 @@ fn execute(task: &Task, arguments: &[&str], log: Option<&Path>) -> io::Result<Ex
         }
     }
     if task.has_clippy {
-        shell.env("RUSTC_WORKSPACE_WRAPPER", root().join("xtask/clippy-rustc"));
+        shell.env("RUSTC_WORKSPACE_WRAPPER", root().join("crates/xtask/clippy-rustc"));
     }
     if let Some(log) = log {
         fs::create_dir_all(log.parent().expect("it is in a folder"))?;

@@ -1,4 +1,4 @@
-//! Puts the commands, outcomes and records of `registry/` into the terms of the model.
+//! Puts the commands, outcomes and records of `crates/registry/` into the terms of the model.
 
 use std::collections::BTreeSet;
 

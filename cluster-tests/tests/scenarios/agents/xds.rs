@@ -476,7 +476,7 @@ async fn dns_and_xds_keep_to_a_zone_as_the_vectors_say() {
         instances: Vec<[String; 3]>,
         used: Vec<String>,
     }
-    let cases = include_str!("../../../../registry/tests/vectors/zones.json");
+    let cases = include_str!("../../../../crates/registry/tests/vectors/zones.json");
     let cluster = three_nodes().start().await;
     put(&cluster, "cluster/evictions", json!({"scope": "all", "mode": "suspend", "expires": "1h"}))
         .await;

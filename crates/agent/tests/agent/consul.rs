@@ -228,7 +228,7 @@ async fn an_agent_without_nodes_is_not_ready_and_says_why() {
     for line in ["roster_agent_ready 0", r#"roster_agent_services{health="healthy"} 1"#] {
         assert!(metrics.lines().any(|it| it == line), "{metrics}");
     }
-    let manual = include_str!("../../../docs/guides/agent.md");
+    let manual = include_str!("../../../../docs/guides/agent.md");
     for name in metrics.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next()) {
         assert!(manual.contains(&format!("`{name}")), "docs/guides/agent.md lacks {name}");
     }

@@ -426,7 +426,7 @@ mod tests {
     use super::*;
 
     /// Example file that users copy.
-    const EXAMPLE: &str = include_str!("../../../deploy/roster.toml");
+    const EXAMPLE: &str = include_str!("../../../../deploy/roster.toml");
 
     /// Settings whose defaults depend on the machine or on other settings; the example shows sample
     /// values.

@@ -33,7 +33,7 @@ use crate::config::ClusterList;
 use crate::disk::space::Full;
 
 /// The path of a call with the question `Q` and the answer `A`. Callers can send nothing else, so
-/// `xtask/formats` sees every change of a call.
+/// `crates/xtask/formats` sees every change of a call.
 pub struct Path<Q: ?Sized, A> {
     pub text: &'static str,
     types: PhantomData<fn(&Q) -> A>,
@@ -452,7 +452,7 @@ mod tests {
         );
     }
 
-    /// `xtask/formats` pins our own messages. These would change with a new version of openraft.
+    /// `crates/xtask/formats` pins our own messages. These would change with a new version of openraft.
     #[test]
     fn the_messages_of_openraft_change_only_with_a_level() {
         let (vote, id) = (Vote::new_committed(2, 3), LogId::new_term_index(2, 7));

@@ -22,7 +22,7 @@ class RingTest {
 
     @BeforeAll
     static void read() throws Exception {
-        String folder = System.getenv().getOrDefault("ROSTER_VECTORS", "../../../registry/tests/vectors");
+        String folder = System.getenv().getOrDefault("ROSTER_VECTORS", "../../../crates/registry/tests/vectors");
         vectors = JsonParser.parseString(Files.readString(Path.of(folder, "ring.json"))).getAsJsonObject();
     }
 
