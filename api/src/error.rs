@@ -125,7 +125,8 @@ impl ApiError {
     }
 
     fn field(self, field: Cow<'static, str>, why: String) -> Self {
-        let (field, detail) = (without_secrets(&field), without_secrets(&why));
+        let field = without_secrets(&field);
+        let detail = without_secrets(&why);
         self.with(|p| p.fields.push(FieldError { field, code: p.code.clone(), detail }))
     }
 
@@ -366,7 +367,8 @@ impl ApiError {
     pub fn with_current_owner(self, catalog: &Catalog, key: &InstanceKey) -> Self {
         let is_due = matches!(self.code(), Code::InstanceExists | Code::StaleIncarnation);
         let Some(live) = catalog.instance(key).filter(|_| is_due) else { return self };
-        let (current, owner) = (live.incarnation, described(live));
+        let current = live.incarnation;
+        let owner = described(live);
         let detail = match self.0.incarnation {
             None => format!("{}: {owner}", self.0.detail),
             Some(replaced_by) if replaced_by == current => format!(
@@ -572,7 +574,8 @@ impl From<Refusal> for ApiError {
 
 /// Describes an instance's process for an error message: incarnation, address and host.
 fn described(live: &Instance) -> String {
-    let (profile, incarnation) = (&live.profile, live.incarnation);
+    let profile = &live.profile;
+    let incarnation = live.incarnation;
     let address = match (profile.ip(), profile.port()) {
         ("", _) => String::new(),
         (ip, 0) => format!(" at {ip}"),

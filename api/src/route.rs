@@ -131,7 +131,8 @@ impl Routes {
 
     /// Returns the router that serves these routes by the conventions.
     pub(crate) fn into_router(self, state: ApiState, conventions: Conventions) -> Router {
-        let (state, conventions) = (Arc::new(state), Arc::new(conventions));
+        let state = Arc::new(state);
+        let conventions = Arc::new(conventions);
         let served = |endpoint| {
             Arc::new(Served { endpoint, state: state.clone(), conventions: conventions.clone() })
         };

@@ -257,7 +257,8 @@ impl Dependencies {
 
     /// Returns at most [`DEPENDENCIES_MAX`] edges. Only the tokens with the most lose some.
     pub fn fair_share(self) -> impl Iterator<Item = (Option<TokenName>, Edge, usize)> {
-        let (mut tokens, mut room) = (Vec::from_iter(self.0), DEPENDENCIES_MAX);
+        let mut tokens = Vec::from_iter(self.0);
+        let mut room = DEPENDENCIES_MAX;
         tokens.sort_by_key(|(_, edges)| edges.len());
         (1..=tokens.len()).rev().zip(tokens).flat_map(move |(left, (token, edges))| {
             let share = edges.len().min(room / left);
@@ -355,7 +356,8 @@ impl Subscribers {
 
     /// Answers a question, as the node `node`. Yields after each few subscribers.
     pub async fn report(&self, node: NodeId, question: &Question) -> Report {
-        let (mut scan, now) = (Scan { subscribers: self, visited: 0 }, Instant::now());
+        let mut scan = Scan { subscribers: self, visited: 0 };
+        let now = Instant::now();
         let mut report = Report { is_new: now < *self.new_until.lock(), ..Report::default() };
         match question {
             Question::Subscribers(app, changed) => {
@@ -396,7 +398,8 @@ impl Subscribers {
                 }
                 lacking.finish(&mut report);
                 let has_acknowledged = |name: &&Name| {
-                    let (table, identity) = (self.table(), Identity::Named((*name).clone()));
+                    let table = self.table();
+                    let identity = Identity::Named((*name).clone());
                     let mut numbers = table.numbers_of(&identity);
                     numbers.any(|number| table.entries[&number].known() >= *revision)
                 };
@@ -428,7 +431,8 @@ impl Subscribers {
 
     /// Returns the table, without those who did not come back in time.
     fn table(&self) -> MutexGuard<'_, Table> {
-        let (mut table, now) = (self.table.lock(), Instant::now());
+        let mut table = self.table.lock();
+        let now = Instant::now();
         while let Some(&(_, number)) = table.by_deadline.first().filter(|(until, _)| *until <= now)
         {
             table.remove(number);
@@ -451,7 +455,8 @@ struct Scan<'a> {
 impl Scan<'_> {
     async fn following(&mut self, app: &AppName, mut visit: impl FnMut(u64, &mut Entry)) {
         for key in [Some(app.clone()), None] {
-            let (from, to) = (Included((key.clone(), 0)), Included((key, u64::MAX)));
+            let from = Included((key.clone(), 0));
+            let to = Included((key, u64::MAX));
             let visit = |(_, number): &Key, entry: &mut Entry| {
                 let is_shown = entry.readable.covers(app.as_str()) && (entry.protocol.shows)(app);
                 if is_shown && entry.is_expected_for(app) {
@@ -639,7 +644,8 @@ impl Entry {
         if self.lacks_since().is_none() {
             self.lacked = Some((revision, now));
         }
-        let (Progress { asked, ask, .. }, reached) = (&*self.progress, self.progress.reached());
+        let Progress { asked, ask, .. } = &*self.progress;
+        let reached = self.progress.reached();
         let is_new = asked.load(Ordering::Relaxed) < revision.0;
         if self.subscriber.id.is_some() && reached >= revision && is_new {
             asked.store(reached.0, Ordering::Relaxed);
@@ -717,14 +723,16 @@ struct Table {
 
 impl Table {
     fn acknowledge(&mut self, name: &Name, revision: Revision, relayed: Option<&Relayed>) -> bool {
-        let (mut is_connected, mut apps) = (false, 0);
+        let mut is_connected = false;
+        let mut apps = 0;
         let numbers = Vec::from_iter(self.numbers_of(&Identity::Named(name.clone())));
         let listed = relayed.map(|it| &it.callers[..]).unwrap_or_default();
         let callers = (!listed.is_empty() && !numbers.is_empty()).then(|| {
             self.caller_bytes.retain(|_, used| Arc::strong_count(used) > 1);
             Callers::new(revision, listed, self.caller_bytes.entry(name.token.clone()).or_default())
         });
-        let (callers, known) = (callers.flatten().map(Arc::new), known_to_all(revision, listed));
+        let callers = callers.flatten().map(Arc::new);
+        let known = known_to_all(revision, listed);
         for number in numbers.into_iter().rev() {
             let Some(entry) = self.entries.get_mut(&number) else { continue };
             if relayed.is_some() {
@@ -762,7 +770,8 @@ impl Table {
             return self.remove(number);
         }
         *used += subscriber.bytes();
-        let (since, usual) = (Instant::now(), entry.protocol.expected_back_within);
+        let since = Instant::now();
+        let usual = entry.protocol.expected_back_within;
         let until = since + if entry.callers.is_some() { CALLERS_RETURN_WITHIN } else { usual };
         self.by_identity.insert((subscriber.identity(), number));
         self.by_deadline.insert((until, number));

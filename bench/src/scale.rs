@@ -411,7 +411,8 @@ async fn evictions(plan: &Plan, servers: &mut Servers, sink: &Sink) {
 }
 
 fn extremes(late: &[f64]) -> String {
-    let (first, last) = (percentile(late, 0.0) * 1e3, percentile(late, 1.0) * 1e3);
+    let first = percentile(late, 0.0) * 1e3;
+    let last = percentile(late, 1.0) * 1e3;
     let early = if first < 0.0 { "; NEGATIVE: EVICTED TOO EARLY" } else { "" };
     format!("of {} instances, from {first:.0} to {last:.0} ms late{early}", late.len())
 }
@@ -479,7 +480,8 @@ async fn backup_and_restore(plan: &Plan, servers: &mut Servers, sink: &Sink) {
     let backup = operations::back_up(servers, plan.duration).await;
     let file = backup.as_ref().map(|backup| backup.file.clone()).map_err(String::clone);
     sink.put(&[BackupTime, BackupWrites, BackupSize], backup, |backup, measured| {
-        let (during, usual) = (backup.writes_per_second, backup.usual_writes_per_second);
+        let during = backup.writes_per_second;
+        let usual = backup.usual_writes_per_second;
         measured.set(BackupTime, backup.seconds);
         measured.set(BackupWrites, (1.0 - during / usual) * 100.0);
         let note = format!("{} per second instead of {}", grouped(during), grouped(usual));

@@ -46,7 +46,8 @@ pub async fn run(options: &Options) -> Result<(), String> {
 /// Runs a load on pairs of new clusters. Returns a line that says how much more CPU time an
 /// operation takes on the second side than on the first.
 async fn compare(sides: [&Path; 2], choice: Choice, options: &Options) -> Result<String, String> {
-    let (mut name, mut costs) = (String::new(), Vec::new());
+    let mut name = String::new();
+    let mut costs = Vec::new();
     for _ in 0..options.pairs {
         let mut first = Side::start(sides[0], choice).await?;
         let mut second = Side::start(sides[1], choice).await?;
@@ -65,7 +66,8 @@ async fn compare(sides: [&Path; 2], choice: Choice, options: &Options) -> Result
         [0.25, 0.50, 0.75].map(|part| percentile(&values, part))
     };
     let [low, median, high] = quartiles(|(first, second)| (second / first - 1.0) * 100.0);
-    let ([_, first, _], [_, second, _]) = (quartiles(|pair| pair.0), quartiles(|pair| pair.1));
+    let [_, first, _] = quartiles(|pair| pair.0);
+    let [_, second, _] = quartiles(|pair| pair.1);
     Ok(format!(
         "{name}: {median:+.1} % CPU (half of the pairs: {low:+.1} to {high:+.1} %), {second:.1} µs \
          instead of {first:.1}"

@@ -49,7 +49,8 @@ impl Balancer {
             let mut connections = JoinSet::new();
             for node in nodes.iter().cycle() {
                 let Ok((client, _)) = listener.accept().await else { return };
-                let (node, count) = (*node, count.clone());
+                let node = *node;
+                let count = count.clone();
                 connections.spawn(async move {
                     let Ok(node) = roster_world::connect(&[node], READY_WITHIN).await else {
                         return;
@@ -74,7 +75,8 @@ async fn relay(
     then: Silent,
     silenced: &AtomicUsize,
 ) {
-    let (mut asked, mut answered) = ([0; 16 * 1024], [0; 16 * 1024]);
+    let mut asked = [0; 16 * 1024];
+    let mut answered = [0; 16 * 1024];
     loop {
         let passed = tokio::select! {
             read = client.read(&mut asked) => pass_on(read, &asked, &mut node).await,

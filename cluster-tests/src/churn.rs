@@ -180,7 +180,8 @@ impl ChurnClient {
 
     fn record_write(&self, app: &str, id: &str, event: &'static str, answer: &Answer) {
         let revision = answer.json()["revision"].as_u64().expect("a write has a revision");
-        let (app, id) = (app.to_owned(), id.to_owned());
+        let app = app.to_owned();
+        let id = id.to_owned();
         self.watch_history.acknowledged(Write { app, id, revision, event });
     }
 }

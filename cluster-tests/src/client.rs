@@ -78,7 +78,8 @@ pub struct Problem {
 
 impl Problem {
     pub(crate) fn unanswered(code: &str, cause: impl fmt::Debug) -> Self {
-        let (code, detail) = (code.into(), format!("{cause:?}"));
+        let code = code.into();
+        let detail = format!("{cause:?}");
         Self { status: None, code, detail, body: Value::Null, retry_after: None }
     }
 }
@@ -249,7 +250,8 @@ impl NodeClient<'_> {
 
     pub async fn send(&self, request: RequestBuilder) -> CallResult {
         let response = self.begin(request).await?;
-        let (status, headers) = (response.status(), response.headers().clone());
+        let status = response.status();
+        let headers = response.headers().clone();
         let text = self.text_of(response).await?;
         Ok(Answer {
             status: status.as_u16(),
@@ -345,7 +347,8 @@ impl NodeClient<'_> {
 
     /// Lists all instances of all apps (a linearizable read), page by page at one revision.
     pub async fn list_all(&self) -> Result<(u64, Vec<InstanceView>), CallError> {
-        let (mut listed, mut cursor) = (Vec::new(), String::new());
+        let mut listed = Vec::new();
+        let mut cursor = String::new();
         loop {
             let answer = self.get(&format!("/v1/instances?limit=1000{cursor}")).await?;
             let list: InstanceList = answer.parse();
@@ -377,7 +380,8 @@ impl NodeClient<'_> {
     /// Reads all events that match `query`, the oldest first. A busy node can need many pages for
     /// few events.
     pub async fn events(&self, query: &str) -> Result<Vec<Value>, CallError> {
-        let (mut events, mut cursor) = (Vec::new(), String::new());
+        let mut events = Vec::new();
+        let mut cursor = String::new();
         loop {
             let path = format!("/v1/events?{query}&order=asc&limit=1000{cursor}");
             let page: EventList<Value> = self.get(&path).await?.parse();

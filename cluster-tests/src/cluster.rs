@@ -448,7 +448,8 @@ impl Cluster {
     }
 
     fn start_with(&mut self, id: u64, usual: &[(&str, String)], more: &[&str]) {
-        let (plan, node) = (&self.plan, self.node(id));
+        let plan = &self.plan;
+        let node = self.node(id);
         assert!(!node.is_running, "node {id} runs already");
         let usual = usual.iter().flat_map(|(flag, value)| [*flag, value]);
         let planned = plan.settings.iter().chain(plan.own_settings.get(&id).into_iter().flatten());

@@ -64,8 +64,8 @@ pub fn stall_file(folder: &Path, part: impl std::fmt::Display) -> PathBuf {
 /// Compiles C source into a library for `LD_PRELOAD`. Uses `cc`, which Rust needs anyway as its
 /// linker.
 pub fn preload(folder: &Path, name: &str, source: &str) -> PathBuf {
-    let (file, library) =
-        (folder.join(name).with_extension("c"), folder.join(name).with_extension("so"));
+    let file = folder.join(name).with_extension("c");
+    let library = folder.join(name).with_extension("so");
     fs::write(&file, source).expect("the source is written");
     let mut cc = Command::new("cc");
     cc.args(["-shared", "-fPIC", "-o"]).args([&library, &file]).arg("-ldl");

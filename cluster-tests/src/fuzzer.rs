@@ -210,9 +210,10 @@ impl Fuzzer {
         let pauses = Vec::from_iter((0..fastrand::usize(1..=faults_max)).map(|_| any_short_time()));
         let is_long = one_in(if self.setup.has_callers { 6 } else { 20 });
         let after = any_ms(if is_long { LONG_ROUND_MS } else { 0..=4_000 });
-        let (before, elects) = (any_ms(0..=1_500), fastrand::bool());
-        let (operates_at, head_start) =
-            (fastrand::usize(..pauses.len()), any_ms(0..=any([0, 10, 100])));
+        let before = any_ms(0..=1_500);
+        let elects = fastrand::bool();
+        let operates_at = fastrand::usize(..pauses.len());
+        let head_start = any_ms(0..=any([0, 10, 100]));
         self.pass(before).await;
         let has_operation = self.probe.has(&format!("operation{round}"));
         let operation = if has_operation { self.prepare_operation().await } else { None };

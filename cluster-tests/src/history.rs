@@ -151,7 +151,8 @@ impl History {
             Err(failed) => return Err(failed),
         };
         let is_present = found.is_some();
-        let (app, id) = (app.to_owned(), id.to_owned());
+        let app = app.to_owned();
+        let id = id.to_owned();
         self.lock().reads.push(Read { node, app, id, revision, acknowledged, found });
         Ok(is_present)
     }

@@ -44,7 +44,8 @@ impl Metrics {
 
     fn describe(&mut self, metadata: &str) {
         let mut words = metadata.splitn(3, ' ');
-        let (what, name) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
+        let what = words.next().unwrap_or_default();
+        let name = words.next().unwrap_or_default();
         let family = self.families.entry(name.to_owned()).or_default();
         let rest = words.next().unwrap_or_default().to_owned();
         match what {

@@ -91,7 +91,9 @@ pub fn certificates() -> String {
     let folder = simulator::folder().join("certs");
     if !folder.exists() {
         let new_key = || KeyPair::generate_for(&PKCS_ED25519).expect("a key");
-        let (ca_key, key, mut ca) = (new_key(), new_key(), CertificateParams::default());
+        let ca_key = new_key();
+        let key = new_key();
+        let mut ca = CertificateParams::default();
         ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let ca_pem = ca.self_signed(&ca_key).expect("it is signed").pem();
         let node = CertificateParams::new(["node.roster".to_owned()]).expect("a name");

@@ -198,7 +198,10 @@ impl Stream {
 
     /// Reads one Server-Sent Event and checks its name and id against its data.
     async fn event(&mut self) -> Result<Line, End> {
-        let (mut name, mut id, mut data, mut reset) = (None, None, None, false);
+        let mut name = None;
+        let mut id = None;
+        let mut data = None;
+        let mut reset = false;
         while data.is_none() {
             // Take the whole event from the buffer in one step, so that a cancelled call loses no
             // part of it.

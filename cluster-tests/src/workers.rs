@@ -64,7 +64,8 @@ impl Workers {
 
     /// Starts a worker of a shard set, which registers as the instance `app/id`.
     pub fn start_on_shards(&mut self, set: &str, app: &str, id: &str, zone: &str) -> Worker {
-        let (ip, zone) = ("192.0.2.1".into(), zone.into());
+        let ip = "192.0.2.1".into();
+        let zone = zone.into();
         let registration = Registration { ip, port: 1, zone, ttl: Some(TTL), ..Default::default() };
         let settings =
             ShardWorkerSettings { set: set.into(), app: app.into(), id: id.into(), registration };
@@ -85,7 +86,8 @@ impl Workers {
         self.started += 1;
         let stop = CancellationToken::new();
         let main = {
-            let (work, stop) = (work.clone(), stop.clone());
+            let work = work.clone();
+            let stop = stop.clone();
             move || main(Client::new(&endpoints).expect("a client"), work.clone(), stop.clone())
         };
         let process = simulator::spawn(work.host, &format!("worker {}", work.host), main);
@@ -163,7 +165,8 @@ struct Work {
 
 impl Work {
     fn begin(&self, object: &str, fencing_token: u64) {
-        let (host, mut holds) = (self.host, self.holds.lock());
+        let host = self.host;
+        let mut holds = self.holds.lock();
         for earlier in holds.iter().filter(|hold| hold.object == object) {
             let is_over = earlier.has_ended || earlier.is_excused;
             let is_older = earlier.fencing_token < fencing_token

@@ -97,10 +97,12 @@ impl Hostile {
         request: impl Fn(u64) -> Vec<u8> + Clone + Send + 'static,
     ) {
         for _ in 0..count {
-            let (refusals, request) = (self.refusals.clone(), request.clone());
+            let refusals = self.refusals.clone();
+            let request = request.clone();
             self.tasks.spawn(async move {
                 for round in 0.. {
-                    let (next, request) = (Instant::now() + pause, request(round));
+                    let next = Instant::now() + pause;
+                    let request = request(round);
                     let mut stream = None;
                     let exchange = async {
                         let socket = TcpSocket::new_v4()?;
@@ -141,7 +143,8 @@ impl Hostile {
     }
 
     fn attack(&mut self, (plain, peer): (SocketAddr, SocketAddr)) {
-        let (slowly, again) = (SLOWLY, Duration::from_secs(2));
+        let slowly = SLOWLY;
+        let again = Duration::from_secs(2);
         let watch = format!("/v1/watch?app=a-hot&filter={FILTER}");
         self.repeat((150, plain), (slowly, true), move |_| get(WRITER, &watch));
         // On a slow machine, the quota of background threads refuses most filters first. These
@@ -168,7 +171,8 @@ impl Hostile {
 
     /// Sends small requests that mean much work for all nodes.
     fn give_work(&mut self, [first, second, third]: [SocketAddr; 3]) {
-        let (slowly, again) = ((SLOWLY, true), (Duration::from_secs(1), false));
+        let slowly = (SLOWLY, true);
+        let again = (Duration::from_secs(1), false);
         for shards in [1, STATIC_SHARDS_MAX] {
             let set = json!({"workers": "a-big", "shards": shards});
             self.repeat((10, first), again, move |_| send("PUT /v1/shard-sets/a-set", &set));
@@ -266,7 +270,8 @@ async fn a_team_works_undisturbed_beside_one_that_tries_to_use_up_everything() {
     let lists_and_events = async {
         for (round, id) in nodes().enumerate() {
             let client = decent.reconnected();
-            let (at, id) = (client.at(id), round.to_string());
+            let at = client.at(id);
+            let id = round.to_string();
             let new = at.register("b-new", &id, "1h").await.expect("registered");
             let query = format!("app=b-new&filter=id&from={}", new.incarnation.0 - 1);
             let mut watch = Stream::open(&at, &query, Form::Lines).await.expect("it begins");

@@ -349,7 +349,8 @@ impl History {
         let mut coverage = Coverage::default();
         for row in rows {
             if let Err(row) = coverage.insert(row) {
-                let (from, folder) = (row.from, folder.display());
+                let from = row.from;
+                let folder = folder.display();
                 notes.push(format!(
                     "the history in {folder} has two blocks with changes after revision {from}: \
                      one is left out"
@@ -672,7 +673,8 @@ impl History {
     /// empty. Fails if the revisions directly after `revision` are missing.
     pub fn after(&self, revision: Revision, interest: &EventFilter, count: usize) -> ChangesRead {
         let marks = marks(interest);
-        let (mut visible, mut upto) = (Vec::new(), revision);
+        let mut visible = Vec::new();
+        let mut upto = revision;
         let mut looked_at = 0;
         while events_in(&visible) < count.max(1) && looked_at < limit!(BLOCKS_PER_READ_MAX) {
             let row = match self.following(upto) {
@@ -714,7 +716,8 @@ impl History {
     pub fn before(&self, revision: Revision, interest: &EventFilter, count: usize) -> ChangesRead {
         let marks = marks(interest);
         let start = before(revision).unwrap_or_default();
-        let (mut visible, mut downto) = (Vec::new(), start);
+        let mut visible = Vec::new();
+        let mut downto = start;
         let mut looked_at = 0;
         while events_in(&visible) < count.max(1)
             && looked_at < limit!(BLOCKS_PER_READ_MAX)
@@ -838,7 +841,8 @@ impl History {
         let changes: Arc<[_]> = changes.into();
         let mut decoded = self.decoded.lock();
         decoded.truncate(limit!(DECODED_MAX) - 1);
-        let (from, upto) = (row.from, row.upto);
+        let from = row.from;
+        let upto = row.upto;
         decoded.push_front(Decoded { from, upto, changes: changes.clone() });
         Ok(changes)
     }

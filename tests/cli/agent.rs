@@ -13,8 +13,10 @@ async fn watch(endpoints: &str) -> Running {
 
 #[tokio::test]
 async fn a_program_is_registered_drained_before_it_gets_the_signal_and_deregistered() {
-    let (cluster, folder) = (Cluster::start(1).await, tempfile::tempdir().expect("a folder"));
-    let (endpoints, ready) = (cluster.endpoints(), folder.path().join("ready"));
+    let cluster = Cluster::start(1).await;
+    let folder = tempfile::tempdir().expect("a folder");
+    let endpoints = cluster.endpoints();
+    let ready = folder.path().join("ready");
     let mut watch = watch(&endpoints).await;
     let program = format!(
         "trap '{} instance list pay --state draining -o name; exit 7' TERM; echo runs; sleep 600 & wait",
@@ -73,8 +75,10 @@ async fn options_that_cannot_work_together_start_nothing() {
 
 #[tokio::test]
 async fn an_agent_reads_its_file_again_and_keeps_the_old_one_if_the_new_one_is_wrong() {
-    let (cluster, folder) = (Cluster::start(1).await, tempfile::tempdir().expect("a folder"));
-    let (endpoints, file) = (cluster.endpoints(), folder.path().join("agent.toml"));
+    let cluster = Cluster::start(1).await;
+    let folder = tempfile::tempdir().expect("a folder");
+    let endpoints = cluster.endpoints();
+    let file = folder.path().join("agent.toml");
     let write = |text: &str| std::fs::write(&file, text).expect("it is written");
     let command = ["agent", "--no-listen", "--hostname=h", "--file", file.to_str().expect("text")];
     let mut watch = watch(&endpoints).await;

@@ -47,7 +47,8 @@ async fn more_nodes_get_the_same_ca_and_nothing_is_replaced_unasked() {
     let folder = tempfile::tempdir().expect("a folder");
     let certs = folder.path();
     assert_eq!(create(certs, &["1=a.example"]).await.code, Some(0));
-    let (ca, first) = (read(certs, "ca.crt"), read(certs, "1/tls.crt"));
+    let ca = read(certs, "ca.crt");
+    let first = read(certs, "1/tls.crt");
 
     let refused = create(certs, &["2=b.example", "1=c.example"]).await;
     assert_eq!(refused.code, Some(1), "{refused:?}");
@@ -67,7 +68,8 @@ async fn more_nodes_get_the_same_ca_and_nothing_is_replaced_unasked() {
 
 #[tokio::test]
 async fn a_ca_that_cannot_sign_is_refused() {
-    let (one, other) = (tempfile::tempdir().expect("one"), tempfile::tempdir().expect("another"));
+    let one = tempfile::tempdir().expect("one");
+    let other = tempfile::tempdir().expect("another");
     for folder in [&one, &other] {
         assert_eq!(create(folder.path(), &["1=a.example"]).await.code, Some(0));
     }

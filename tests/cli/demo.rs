@@ -24,7 +24,8 @@ async fn the_demo_succeeds_and_leaves_nothing_behind() {
         .output();
     let run = tokio::time::timeout(LIMIT, run).await.expect("in time").expect("it starts");
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    let (out, error) = (text(&run.stdout), text(&run.stderr));
+    let out = text(&run.stdout);
+    let error = text(&run.stderr);
     assert!(run.status.success(), "{out}{error}");
     assert!(out.contains("A cluster of 3 nodes was started"), "{out}");
     assert!(out.contains("work on all 7 remaining shards"), "{out}");

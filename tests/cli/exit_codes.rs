@@ -200,7 +200,8 @@ async fn a_cluster_without_a_majority_gives_5_and_a_conflict_4() {
 async fn without_a_leader_commands_that_only_read_show_old_data_and_say_so() {
     const NOTE: &str = "what follows may be outdated";
     let cluster = Cluster::start(3).await;
-    let (endpoints, last) = (cluster.endpoints(), &cluster.nodes[2]);
+    let endpoints = cluster.endpoints();
+    let last = &cluster.nodes[2];
     let words = |command: &'static str| command.split(' ').collect::<Vec<_>>();
     let document = NamedTempFile::new().expect("a file");
     std::fs::write(&document, r#"{"limit": 77}"#).expect("it is written");

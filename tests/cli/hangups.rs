@@ -59,7 +59,8 @@ async fn node() -> Scripted {
 #[tokio::test]
 async fn a_command_whose_terminal_is_closed_leaves_nothing_behind() {
     unignore_hangups();
-    let (instance, session) = ("DELETE /v1/apps/pay/instances/a", "DELETE /v1/sessions/4");
+    let instance = "DELETE /v1/apps/pay/instances/a";
+    let session = "DELETE /v1/sessions/4";
     let works = ["lock", "run", "db", "--", "sh", "-c", "echo begun; exec sleep 600"];
     let cases = [
         (&["instance", "register", "pay", "a", "--keep-alive"][..], instance, 0),
@@ -68,7 +69,8 @@ async fn a_command_whose_terminal_is_closed_leaves_nothing_behind() {
         (&works, session, 128 + 1),
     ];
     for (command, end, expected) in cases {
-        let (node, terminal) = (node().await, Terminal::open());
+        let node = node().await;
+        let terminal = Terminal::open();
         let mut process = roster(command, &endpoints(&[&node]))
             .stdin(terminal.user_side())
             .stderr(terminal.user_side())
@@ -103,7 +105,8 @@ async fn a_command_under_nohup_ignores_hangups_and_so_does_what_it_runs() {
 #[tokio::test]
 async fn a_local_cluster_whose_terminal_is_closed_leaves_no_folder() {
     unignore_hangups();
-    let (temporary, terminal) = (tempfile::tempdir().expect("a folder"), Terminal::open());
+    let temporary = tempfile::tempdir().expect("a folder");
+    let terminal = Terminal::open();
     let arguments = ["dev", "--nodes", "1", "--api-port", "0", "--peer-port", "0"];
     let mut dev = roster(&arguments, "")
         .env("TMPDIR", temporary.path())

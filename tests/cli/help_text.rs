@@ -15,17 +15,16 @@ async fn roster(arguments: &[&str]) -> (i32, String, String) {
 #[tokio::test]
 async fn health_checks_each_node_and_fails_if_one_is_not_ready() {
     let ready = || Action::Answer(200, json!("ok"));
-    let (first, second) = (Scripted::start([ready()]).await, Scripted::start([ready()]).await);
+    let first = Scripted::start([ready()]).await;
+    let second = Scripted::start([ready()]).await;
     let all = endpoints(&[&first, &second]);
     let (code, printed, _) = roster(&["health", "--endpoint", &all]).await;
     assert_eq!(code, 0, "{printed}");
     assert_eq!(printed.lines().filter(|line| line.ends_with("ok")).count(), 2, "{printed}");
     assert_eq!([first.lines(), second.lines()], [["GET /readyz"], ["GET /readyz"]]);
 
-    let (first, second) = (
-        Scripted::start([ready()]).await,
-        Scripted::start([problem(503, "not-ready", "none")]).await,
-    );
+    let first = Scripted::start([ready()]).await;
+    let second = Scripted::start([problem(503, "not-ready", "none")]).await;
     let all = endpoints(&[&first, &second]);
     let (code, printed, _) = roster(&["health", "-o", "json", "--endpoint", &all]).await;
     assert_eq!(code, 5, "{printed}");

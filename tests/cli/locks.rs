@@ -20,7 +20,8 @@ const BROKEN: &str = r#"{"event":"delete","kind":"lock","lock":"lock","id":"db",
 const OTHER_HOLDER_EVENT: &str = r#"{"event":"delete","kind":"lock","lock":"lock","id":"db","revision":8,"value":{"session":"3","owner":"","mode":"shared","fencing_token":5},"reason":"released"}"#;
 
 fn opened(ttl_ms: u64) -> Action {
-    let (ttl, every) = (format!("{ttl_ms}ms"), format!("{}ms", ttl_ms / 3));
+    let ttl = format!("{ttl_ms}ms");
+    let every = format!("{}ms", ttl_ms / 3);
     Action::Answer(
         201,
         json!({"session": "4", "ttl": ttl, "heartbeat_interval": every, "revision": 4}),
@@ -118,7 +119,8 @@ async fn a_signal_reaches_the_command_and_the_lock_is_released_after_its_end() {
 
 #[tokio::test]
 async fn a_lock_is_held_until_the_program_behind_a_stopped_shell_has_ended() {
-    let (node, folder) = (free_lock(&[]).await, tempfile::tempdir().expect("a folder"));
+    let node = free_lock(&[]).await;
+    let folder = tempfile::tempdir().expect("a folder");
     let done = folder.path().join("done");
     // Perl is no shell, so its child gets no signal. It takes its time after the shell has ended.
     let perl = r#"$| = 1; $shell = getppid; $child = fork or exec "sleep", 600;

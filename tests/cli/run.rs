@@ -132,16 +132,19 @@ impl Cluster {
 
     /// Starts a cluster on free ports. Returns `None` if another process took one of them first.
     async fn try_start(nodes: u16) -> Option<Self> {
-        let (api, peer) = (free_ports(nodes), free_ports(nodes));
+        let api = free_ports(nodes);
+        let peer = free_ports(nodes);
         let count = nodes.to_string();
-        let (api_port, peer_port) = (api.to_string(), peer.to_string());
+        let api_port = api.to_string();
+        let peer_port = peer.to_string();
         let ports = ["--api-port", &api_port, "--peer-port", &peer_port];
         let few = ["dev", "--nodes", &count, "--log", "error"];
         let mut command = roster(&[few.as_slice(), &ports].concat(), "");
         let mut process = command.stderr(Stdio::null()).spawn().expect("it starts");
         let lines = BufReader::new(process.stdout.take().expect("its output")).lines();
         let nodes = (api..api + nodes).map(|port| format!("127.0.0.1:{port}")).collect();
-        let (pids, welcome) = (Vec::new(), Vec::new());
+        let pids = Vec::new();
+        let welcome = Vec::new();
         let mut cluster = Self { process, lines, nodes, pids, welcome };
         within("a ready cluster", cluster.read_welcome()).await.then_some(cluster)
     }

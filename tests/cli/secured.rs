@@ -245,7 +245,8 @@ async fn the_socket_and_the_data_folder_of_another_user_are_refused() {
     let folder = tempfile::tempdir().expect("a folder");
     let _planted = std::os::unix::net::UnixListener::bind(folder.path().join("admin.sock"));
     std::os::unix::fs::chown(folder.path(), Some(1), None).expect("another owner");
-    let (data, backups) = (folder.path().display().to_string(), tempfile::tempdir().expect("one"));
+    let data = folder.path().display().to_string();
+    let backups = tempfile::tempdir().expect("one");
     let backups = backups.path().display().to_string();
     let asked = end(roster(&["whoami"], "").env("ROSTER_DATA_DIR", &data)).await;
     assert_exit(&asked, 2, "a process of user 0 answers at this socket");

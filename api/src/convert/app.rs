@@ -27,8 +27,8 @@ pub(crate) fn policy(body: PolicyBody) -> Result<AppPolicy, Invalid> {
     if policy.warm_up_ms > Some(WARM_UP_MS_MAX) {
         return Err(Invalid::new("warm_up", "must not be over 1h"));
     }
-    let (min, max) =
-        (policy.ttl_min_ms.unwrap_or(TTL_MS_MIN), policy.ttl_max_ms.unwrap_or(TTL_MS_MAX));
+    let min = policy.ttl_min_ms.unwrap_or(TTL_MS_MIN);
+    let max = policy.ttl_max_ms.unwrap_or(TTL_MS_MAX);
     if min > max {
         return Err(Invalid::new("ttl_min", "must not be over ttl_max"));
     }

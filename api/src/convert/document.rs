@@ -51,7 +51,8 @@ fn without_whitespace(json: &str) -> String {
 /// Returns the maximum nesting of arrays and objects.
 fn depth(json: &str) -> usize {
     let mut strings = Strings::default();
-    let (mut depth, mut deepest) = (0_usize, 0);
+    let mut depth = 0_usize;
+    let mut deepest = 0;
     for c in json.chars().filter(|c| !strings.take_in(*c)) {
         match c {
             '[' | '{' => depth += 1,

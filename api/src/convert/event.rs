@@ -242,7 +242,8 @@ pub(crate) enum Matching {
 
 /// Renders one of the events of a change.
 fn view_in(change: &Change, notification: Notification<'_>) -> Option<EventView> {
-    let (revision, wall_ms) = (change.at.revision, Some(change.at.stamp.wall_ms));
+    let revision = change.at.revision;
+    let wall_ms = Some(change.at.stamp.wall_ms);
     let view = event_view(revision, wall_ms, notification.kind(), notification.event)?;
     let by = view.by.or_else(|| change.by.as_ref().map(TokenName::to_string));
     Some(EventView { by, ..view })
@@ -414,7 +415,8 @@ impl Mark {
                 (None, None, Some(detail))
             }
         };
-        let (revision, restart_from) = (revision.copied(), restart_from.copied());
+        let revision = revision.copied();
+        let restart_from = restart_from.copied();
         MarkView { event: self.kind(), revision, restart_from, detail: detail.map(Into::into) }
     }
 }
@@ -454,7 +456,8 @@ impl HistoryView {
         covered: &[(Revision, Revision)],
         first: Revision,
     ) -> Bytes {
-        let (events, covered) = (self.events, covered.to_vec());
+        let events = self.events;
+        let covered = covered.to_vec();
         json(&EventList { events, next_cursor, covered, first_revision: first })
     }
 }
@@ -462,7 +465,8 @@ impl HistoryView {
 /// Returns the object that an event is about; `None` only for internal events, which clients never
 /// see.
 pub(crate) fn changed(notification: Notification<'_>) -> Option<Changed> {
-    let (event, kind) = (notification.event, notification.kind());
+    let event = notification.event;
+    let kind = notification.kind();
     let app = event.app().map(AppName::to_string);
     Some(Changed { kind: kind.as_str().into(), app, id: id(event, kind)?.into() })
 }

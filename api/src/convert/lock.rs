@@ -28,7 +28,8 @@ pub(crate) fn acquire_request(
     let wait = body.wait.map(wait).transpose()?.unwrap_or_default();
     let mode = body.mode.unwrap_or_default().into();
     let by = lock_owner(session_ids, &body.session, body.owner.unwrap_or_default())?;
-    let (waits, request_id) = (!wait.is_zero(), request_id());
+    let waits = !wait.is_zero();
+    let request_id = request_id();
     let command = AcquireLock { lock, by, mode, value: "".into(), waits, request_id };
     Ok(AcquireRequest { command, wait })
 }
@@ -46,7 +47,8 @@ pub(crate) fn campaign_request(
 ) -> Result<AcquireRequest, ApiError> {
     let value = body.value.unwrap_or_default();
     if value.len() > CAMPAIGN_VALUE_BYTES_MAX {
-        let (bytes, max) = (value.len(), CAMPAIGN_VALUE_BYTES_MAX);
+        let bytes = value.len();
+        let max = CAMPAIGN_VALUE_BYTES_MAX;
         return Err(Invalid::new("value", format!("has {bytes} bytes; the limit is {max}")).into());
     }
     let wait = body.wait.map(wait).transpose()?.unwrap_or_default();
@@ -119,7 +121,8 @@ fn lock_owner(
 ) -> Result<LockOwner, ApiError> {
     let session = session_ids.read(session)?;
     if owner.len() > OWNER_BYTES_MAX {
-        let (bytes, max) = (owner.len(), OWNER_BYTES_MAX);
+        let bytes = owner.len();
+        let max = OWNER_BYTES_MAX;
         return Err(Invalid::new("owner", format!("has {bytes} bytes; the limit is {max}")).into());
     }
     Ok(LockOwner { session, owner })

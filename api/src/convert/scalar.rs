@@ -34,7 +34,8 @@ pub(crate) fn wait(wait: Millis) -> Result<Duration, Invalid> {
 pub(crate) fn ttl(field: &'static str, named: Option<Millis>) -> Result<Option<u64>, Invalid> {
     match named {
         Some(Millis(ms)) if !(TTL_MS_MIN..=TTL_MS_MAX).contains(&ms) => {
-            let (min, max) = (Millis(TTL_MS_MIN), Millis(TTL_MS_MAX));
+            let min = Millis(TTL_MS_MIN);
+            let max = Millis(TTL_MS_MAX);
             Err(Invalid::new(field, format!("must be between {min} and {max}")))
         }
         Some(Millis(ms)) => Ok(Some(ms)),

@@ -188,7 +188,8 @@ pub(crate) fn simulate(
     catalog: &Catalog,
 ) -> Result<Simulation, ApiError> {
     let table = &set.table;
-    let (join, leave) = (body.join.unwrap_or_default(), body.leave.unwrap_or_default());
+    let join = body.join.unwrap_or_default();
+    let leave = body.leave.unwrap_or_default();
     let named = join.len() + leave.len();
     if named > SIMULATED_MAX {
         let detail = format!("{named} workers are over the limit of {SIMULATED_MAX}");

@@ -245,7 +245,8 @@ pub(crate) fn too_many_connections(
          try again later"
     );
     let error = ApiError::from(Unavailable::Overloaded(why));
-    let (status, response_header) = (error.status(), registry.response_header());
+    let status = error.status();
+    let response_header = registry.response_header();
     let body = error.body("-", registry.leader(), response_header.applied);
     let head = format!(
         "HTTP/1.1 {status}\r\ncontent-type: application/problem+json\r\nroster-node: {}\r\n\

@@ -20,7 +20,8 @@ pub(crate) struct FailureLog(LogLimiter<()>);
 
 impl Default for FailureLog {
     fn default() -> Self {
-        let (lines_max, period) = (LINES_PER_SECOND_MAX, Duration::from_secs(1));
+        let lines_max = LINES_PER_SECOND_MAX;
+        let period = Duration::from_secs(1);
         Self(LogLimiter::new(LogLimits { lines_max, period, keys_max: 1 }))
     }
 }
@@ -33,9 +34,11 @@ impl FailureLog {
         let Some(suppressed_lines) = self.0.admit(()) else { return };
         let suppressed_lines = Some(suppressed_lines).filter(|count| *count > 0);
         let status = error.status().as_u16();
-        let (code, detail, outcome) =
-            (error.code().as_str(), error.detail(), error.outcome().as_str());
-        let (term, revision) = (header.term, header.applied.0);
+        let code = error.code().as_str();
+        let detail = error.detail();
+        let outcome = error.outcome().as_str();
+        let term = header.term;
+        let revision = header.applied.0;
         tracing::warn!(
             request_id,
             route,

@@ -72,7 +72,8 @@ impl Drain {
         };
         let unknown = Round { has_unknown: true, ..Round::default() };
         let first = timeout_at(self.deadline.max(Instant::now() + FIRST_ROUND_MIN), ask(&unknown));
-        let (mut round, mut pause) = (first.await.map_or(unknown, Round::from), PAUSE_MIN);
+        let mut round = first.await.map_or(unknown, Round::from);
+        let mut pause = PAUSE_MIN;
         let (mut has_waited_for_named, mut direct, mut relayed) = Default::default();
         let (complete, settling) = loop {
             let now = Instant::now();
@@ -249,7 +250,8 @@ impl Api {
         if !follows_apps || self.registry.authorize(Subject::from(interest)).is_err() {
             return None;
         }
-        let (address, token) = (self.registry.caller_address(), self.registry.caller_name());
+        let address = self.registry.caller_address();
+        let token = self.registry.caller_name();
         let follows = interest.apps.clone();
         let subscriber = Subscriber { address, protocol: protocol.name, token, id, app, follows };
         Some(self.options.subscribers.subscribe(subscriber, protocol, interest.readable.clone()))

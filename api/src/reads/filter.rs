@@ -87,7 +87,8 @@ fn found(text: &str, app: &AppName, id: &InstanceId, instance: &Instance) -> boo
 /// Returns true if `hay` contains the lower-case `needle`, ignoring case.
 fn contains_folded(hay: &str, needle: &str) -> bool {
     if hay.len() <= SEARCH_BYTES_MAX && hay.is_ascii() {
-        let (hay, needle) = (hay.as_bytes(), needle.as_bytes());
+        let hay = hay.as_bytes();
+        let needle = needle.as_bytes();
         return hay.len() >= needle.len()
             && hay.windows(needle.len()).any(|window| window.eq_ignore_ascii_case(needle));
     }
@@ -128,7 +129,8 @@ mod tests {
 
     fn matched(filter: Option<&str>, search: Option<&str>) -> Result<bool, String> {
         let wanted = Wanted::new(filter, search).map_err(|e| e.why)?;
-        let (app, id) = ("pay".parse().expect("app"), "10.0.0.1:8719".parse().expect("id"));
+        let app = "pay".parse().expect("app");
+        let id = "10.0.0.1:8719".parse().expect("id");
         Ok(wanted.matches(&app, &id, &instance(), "up"))
     }
 

@@ -52,12 +52,14 @@ impl KeptVersions {
         if let Some(known) = kept.get(&version.revision()).and_then(Weak::upgrade) {
             return known;
         }
-        let (usage, freed_bytes) = (version.catalog.usage(), version.catalog.freed_bytes());
+        let usage = version.catalog.usage();
+        let freed_bytes = version.catalog.freed_bytes();
         let bytes = usage.bytes + usage.response_bytes;
         let new =
             Arc::new(KeptVersion { version: Some(version.clone()).into(), bytes, freed_bytes });
         kept.insert(version.revision(), Arc::downgrade(&new));
-        let (mut total, mut freed_after) = (0, None);
+        let mut total = 0;
+        let mut freed_after = None;
         for known in kept.values().rev().filter_map(Weak::upgrade) {
             let next = freed_after.replace(known.freed_bytes).unwrap_or(known.freed_bytes);
             total += next.abs_diff(known.freed_bytes).min(known.bytes);

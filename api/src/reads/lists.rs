@@ -286,7 +286,9 @@ impl Pins {
         let Pinned { number, version, consistency, .. } = pin;
         let version = version.get().ok_or_else(|| ApiError::compacted(restart_from))?;
         sometimes!("a list went on at its pinned revision");
-        let (after, pins, pin) = (Some(after), self.clone(), Some(number));
+        let after = Some(after);
+        let pins = self.clone();
+        let pin = Some(number);
         Ok(Page { listed, version, consistency, limit, after, pins, pin })
     }
 
@@ -301,7 +303,8 @@ impl Pins {
         }
         table.last += 1;
         let number = table.last;
-        let (listed, version) = (page.listed.clone(), self.versions.keep(&page.version));
+        let listed = page.listed.clone();
+        let version = self.versions.keep(&page.version);
         let consistency = page.consistency;
         table.pins.insert(number, Pinned { number, listed, version, consistency, used });
         number
@@ -333,7 +336,9 @@ impl Pins {
 fn read_cursor(cursor: &str) -> Option<(String, u64, String)> {
     let text = String::from_utf8(URL_SAFE_NO_PAD.decode(cursor).ok()?).ok()?;
     let mut parts = text.splitn(3, '/');
-    let (run, number, after) = (parts.next()?, parts.next()?, parts.next()?);
+    let run = parts.next()?;
+    let number = parts.next()?;
+    let after = parts.next()?;
     Some((run.to_owned(), u64::from_str_radix(number, 16).ok()?, after.to_owned()))
 }
 
@@ -611,7 +616,8 @@ mod tests {
         let mut page = page(INSTANCES, INSTANCES);
         let whole = page.matches(&wanted).await.unwrap_or_else(|_| panic!("it is found"));
         assert_eq!(whole.continue_after, None);
-        let (mut found, mut pages) = (Vec::new(), 0);
+        let mut found = Vec::new();
+        let mut pages = 0;
         loop {
             let searched = page.matches_within(Duration::ZERO, &wanted).await;
             let matches = searched.unwrap_or_else(|_| panic!("it is found"));

@@ -78,12 +78,15 @@ impl Api {
 }
 
 async fn search(version: Arc<Version>) -> Result<Search, TimeLimitExceeded> {
-    let (begun, mut timer) = (Instant::now(), YieldTimer::default());
-    let (mut first, mut found) = (HashMap::new(), HashMap::new());
+    let begun = Instant::now();
+    let mut timer = YieldTimer::default();
+    let mut first = HashMap::new();
+    let mut found = HashMap::new();
     for (app, known) in version.catalog.apps_after(None) {
         for (id, instance) in &known.instances {
             timer.maybe_yield().await?;
-            let (ip, port) = (instance.profile.ip(), instance.profile.port());
+            let ip = instance.profile.ip();
+            let port = instance.profile.port();
             if ip.is_empty() || port == 0 {
                 continue;
             }

@@ -93,7 +93,8 @@ impl Selector {
         instance: &Instance,
         state: &str,
     ) -> bool {
-        let (profile, mut digits) = (&instance.profile, itoa::Buffer::new());
+        let profile = &instance.profile;
+        let mut digits = itoa::Buffer::new();
         self.0.iter().all(|Requirement { key, values, is_negated }| {
             let is_wanted = |value: &str| {
                 values.as_ref().is_none_or(|values| values.iter().any(|one| one == value))

@@ -118,7 +118,8 @@ impl Api {
         read: Arc<Version>,
         answer: Box<Render>,
     ) -> HandlerResult {
-        let (asked, wanted) = (Instant::now(), read.revision());
+        let asked = Instant::now();
+        let wanted = read.revision();
         let access = read.catalog.access().clone();
         // A request may wait long, and must not keep all that changes meanwhile.
         let kept = self.kept_versions().keep(&read);
@@ -134,7 +135,8 @@ impl Api {
             last.result.clone()
         } else {
             // Where requests queue, only the newest state is new enough for all of them.
-            let (api, kept) = (self.clone(), last.is_none().then_some(kept));
+            let api = self.clone();
+            let kept = last.is_none().then_some(kept);
             let work = async move {
                 let version = kept.and_then(|kept| kept.get());
                 let version = version.unwrap_or_else(|| api.registry.newest());

@@ -184,7 +184,8 @@ impl WatchStream {
     /// here, before the stream begins, become ordinary error answers.
     pub async fn begin(api: Api, options: WatchOptions) -> Result<(Self, Revision), ApiError> {
         // This comes before the initial state is read, so no drain of a later revision overlooks it.
-        let (id, app) = (options.subscriber.clone(), options.subscriber_app.clone());
+        let id = options.subscriber.clone();
+        let app = options.subscriber_app.clone();
         let subscription = api.subscribe(Protocol::WATCH, &options.interest, id, app);
         let mut frames = Frames::new(options.format);
         // An `EventSource` knows no other node, and would never ask again after an error. It gets `bye`.
@@ -260,11 +261,14 @@ impl WatchStream {
     /// thousands of watchers may request the initial state at the same time.
     async fn continue_initial_state(&mut self) {
         let Phase::Snapshot { version, position, .. } = &mut self.phase else { return };
-        let (options, version, position) = (self.options.clone(), version.clone(), take(position));
+        let options = self.options.clone();
+        let version = version.clone();
+        let position = take(position);
         let budget = self.api.registry.budget.clone();
         let write = async move {
             let version = version.get()?;
-            let (catalog, frames) = (&version.catalog, Frames::new(options.format));
+            let catalog = &version.catalog;
+            let frames = Frames::new(options.format);
             let mut state = InitialState { options: &options, catalog, position, frames };
             let done = state.write_chunk().await;
             state.position.work.claim(&budget).ok()?;
@@ -427,7 +431,8 @@ struct InitialState<'a> {
 impl<'a> InitialState<'a> {
     /// Writes about [`CHUNK_BYTES`] of the initial state; returns true if nothing is left to write.
     async fn write_chunk(&mut self) -> bool {
-        let (began, mut timer) = (Instant::now(), YieldTimer::within(Duration::MAX));
+        let began = Instant::now();
+        let mut timer = YieldTimer::within(Duration::MAX);
         // A filter may match little. Then the token's other work gets its turn in between.
         while self.frames.len() < limit!(CHUNK_BYTES) && began.elapsed() < CHUNK_TIME {
             let _ = timer.maybe_yield().await;
@@ -474,7 +479,8 @@ impl<'a> InitialState<'a> {
         }
         let Some((name, app)) = self.next_app() else { return false };
         if self.wants(Kind::App) {
-            let (policy, created) = (app.record.policy.clone(), false);
+            let policy = app.record.policy.clone();
+            let created = false;
             let put = Event::AppPut { app: name.clone(), policy, created };
             self.frames.initial_event(app.record.revision, Kind::App, &put);
         }
@@ -510,7 +516,8 @@ impl<'a> InitialState<'a> {
             Some(id) => app.instances.get_key_value(id.as_str()).filter(|_| after.is_none()),
         };
         let Some((id, instance)) = next else { return false };
-        let (revision, incarnation) = (instance.revision, Revision(instance.incarnation.0));
+        let revision = instance.revision;
+        let incarnation = Revision(instance.incarnation.0);
         let key = InstanceKey::new(name.clone(), id.clone());
         let state = self.catalog.state_of(&key);
         let wanted = &self.options.wanted;
@@ -546,7 +553,9 @@ impl<'a> InitialState<'a> {
             Some(id) => app.documents.get_key_value(id.as_str()).filter(|_| after.is_none()),
         };
         let Some((name, document)) = next else { return false };
-        let (app, name, document) = (app_name.clone(), name.clone(), document.clone());
+        let app = app_name.clone();
+        let name = name.clone();
+        let document = document.clone();
         self.position.document = Some(name.clone());
         let revision = document.revision;
         let put = Event::DocumentPut { app, name, document };
@@ -628,7 +637,8 @@ impl<'a> InitialState<'a> {
     fn write_next_alarm(&mut self) -> bool {
         let scopes = self.catalog.preserved_scopes_after(self.position.alarm.as_ref());
         let mut alarms = scopes.map(|(scope, self_preservation)| {
-            let (scope, self_preservation) = (scope.clone(), self_preservation.clone());
+            let scope = scope.clone();
+            let self_preservation = self_preservation.clone();
             (scope.clone(), self_preservation.since, Event::AlarmPut { scope, self_preservation })
         });
         let next = alarms.find(|(.., put)| self.options.interest.matches_event(put));
@@ -765,7 +775,8 @@ impl ChangeStream {
 
 /// Selects the matching events of a change, yielding regularly.
 async fn filter_change(change: Arc<Change>, options: Arc<WatchOptions>) -> FilteredChange {
-    let (mut timer, mut events) = (YieldTimer::within(Duration::MAX), Vec::new());
+    let mut timer = YieldTimer::within(Duration::MAX);
+    let mut events = Vec::new();
     for notification in change.notifications() {
         if options.interest.wants(notification) && options.is_of_set(notification.event) {
             events.extend(filter_event(notification, &options.wanted));

@@ -63,7 +63,8 @@ async fn spellings(
 ) -> HandlerResult {
     let readable = api.registry.readable()?;
     let version = api.read(Subject::Readable(&readable), reading).await?;
-    let (catalog, mut names) = (&version.catalog, BTreeMap::new());
+    let catalog = &version.catalog;
+    let mut names = BTreeMap::new();
     for name in params.app {
         api.registry.budget.take_turn().await;
         let mut apps = catalog.spellings(&name);
@@ -140,7 +141,8 @@ impl Wanted {
 }
 
 fn render(page: &Page, wanted: &Wanted) -> HandlerResult {
-    let (catalog, after) = (page.catalog(), page.after(AppName::new)?);
+    let catalog = page.catalog();
+    let after = page.after(AppName::new)?;
     let apps = catalog.apps_after(after.as_ref());
     let apps = apps.filter(|(name, _)| page.shows(name.as_str()) && wanted.matches(catalog, name));
     let (apps, next_cursor) = page.take(apps, |(name, _)| name.as_str());

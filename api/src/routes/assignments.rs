@@ -204,7 +204,8 @@ fn merged(
     one: impl Iterator<Item = ShardId>,
     other: impl Iterator<Item = ShardId>,
 ) -> impl Iterator<Item = ShardId> {
-    let (mut one, mut other) = (one.peekable(), other.peekable());
+    let mut one = one.peekable();
+    let mut other = other.peekable();
     std::iter::from_fn(move || match (one.peek(), other.peek()) {
         (Some(next), Some(rival)) if rival < next => other.next(),
         (Some(_), _) => one.next(),
@@ -295,7 +296,8 @@ async fn worker(
     SetWorker { set: name, worker }: SetWorker,
     Query((reading, poll, params)): Query<(ReadParams, PollParams, IncarnationParams)>,
 ) -> HandlerResult {
-    let (poll, incarnation) = (Poll::asked(poll, reading)?, params.incarnation);
+    let poll = Poll::asked(poll, reading)?;
+    let incarnation = params.incarnation;
     if let Some(poll) = poll {
         let version = api.read(&name, reading).await?;
         let set = known(&version, &name)?;

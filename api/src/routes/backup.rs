@@ -69,7 +69,8 @@ async fn read(api: Api, Query(reading): Query<ReadParams>) -> HandlerResult {
     let version = api.read(Subject::Backup, reading).await?;
     let slot = api.backup_slot.clone().try_acquire_owned();
     let slot = slot.map_err(|_| ApiError::backup_is_running())?;
-    let (revision, traffic) = (version.revision(), api.options.traffic.clone());
+    let revision = version.revision();
+    let traffic = api.options.traffic.clone();
     let registry = api.registry.clone();
     let (sender, pieces) = mpsc::channel(PIECES_AHEAD);
     // The backup thread ends early if the client closes the connection, since its writes fail.
@@ -94,7 +95,8 @@ async fn read(api: Api, Query(reading): Query<ReadParams>) -> HandlerResult {
 /// Passes on the pieces that this thread encodes, and sleeps before each to limit the thread's CPU
 /// use, see [`SLOWDOWN`]. Returns false if the client has gone.
 async fn pace(mut pieces: mpsc::Receiver<Bytes>, client: &mpsc::Sender<Bytes>) -> bool {
-    let (mut used_before, mut due) = (Duration::ZERO, Instant::now());
+    let mut used_before = Duration::ZERO;
+    let mut due = Instant::now();
     while let Some(piece) = pieces.recv().await {
         let used = world::thread_cpu_time();
         due += due.elapsed().saturating_sub(CATCH_UP_MAX);

@@ -57,8 +57,8 @@ pub(super) fn routes() -> Routes {
     ),
 ))]
 async fn batch(api: Api, _: Query<()>, content: Content) -> HandlerResult {
-    let (mut request, session_ids) =
-        (content.idempotency_key(api.registry.caller_name())?, api.registry.session_ids());
+    let mut request = content.idempotency_key(api.registry.caller_name())?;
+    let session_ids = api.registry.session_ids();
     let read = items(&content, session_ids)?;
     content.reserve_answer(read.len() * RESULT_BYTES)?;
     let mut good = Vec::with_capacity(read.len());
@@ -123,9 +123,11 @@ fn key_of(item: &BatchItem) -> &InstanceKey {
 /// registrations in one entry could not be told apart.
 fn entries(items: Vec<BatchItem>, request: Option<Request>) -> Vec<(usize, Batch)> {
     let mut entries: Vec<Vec<BatchItem>> = Vec::new();
-    let (mut keys, mut bytes) = (HashSet::new(), 0);
+    let mut keys = HashSet::new();
+    let mut bytes = 0;
     for item in items {
-        let (key, item_bytes) = (key_of(&item).clone(), item.encoded_bytes_max());
+        let key = key_of(&item).clone();
+        let item_bytes = item.encoded_bytes_max();
         let fits = bytes + item_bytes <= limit!(COMMAND_BYTES_MAX) && !keys.contains(&key);
         match entries.last_mut().filter(|_| fits) {
             Some(entry) => entry.push(item),
@@ -158,7 +160,8 @@ pub(super) async fn propose_sequentially<T>(
     api: &Api,
     commands: Vec<(usize, impl Operation<Reply = Vec<T>>)>,
 ) -> Result<(Option<Revision>, Vec<ItemResult<T>>), ApiError> {
-    let (mut revision, mut each) = (None, Vec::new());
+    let mut revision = None;
+    let mut each = Vec::new();
     let mut commands = commands.into_iter();
     while let Some((count, command)) = commands.next() {
         match api.propose(command).await {

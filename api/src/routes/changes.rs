@@ -105,7 +105,8 @@ async fn collect(
     let give_up_at = deadline + LAG_MAX;
     let followed = api.registry.follow(interest.clone(), after, wait).await?;
     let mut feed = followed.map_err(|why| ApiError::not_followed(why, after))?;
-    let (mut changed, mut claims) = (BTreeSet::new(), Vec::new());
+    let mut changed = BTreeSet::new();
+    let mut claims = Vec::new();
     let mut revision = after;
     loop {
         let left = deadline.saturating_duration_since(Instant::now());

@@ -178,7 +178,8 @@ async fn node(api: Api, _: Query<()>) -> HandlerResult {
 ))]
 async fn diagnostics(api: Api, _: Query<()>) -> HandlerResult {
     api.registry.check_grants(|grants| grants.require_for_all(Level::Admin))?;
-    let (settings, log) = (api.options.settings.clone(), (api.options.log)());
+    let settings = api.options.settings.clone();
+    let log = (api.options.log)();
     Ok(Answer::json(&DiagnosticsView { time: Moment(wall_ms()), settings, log }))
 }
 
@@ -224,7 +225,8 @@ async fn readyz(
     caller: Result<Api, ApiError>,
     Query(params): Query<ReadinessParams>,
 ) -> Result<Response, ApiError> {
-    let (verbose, stale) = (params.verbose.is_some(), params.stale.is_some());
+    let verbose = params.verbose.is_some();
+    let stale = params.stale.is_some();
     let mut status = state.node().node();
     if stale {
         status.checks.retain(|check| check.name == CheckName::InService);

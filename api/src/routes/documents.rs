@@ -58,7 +58,8 @@ async fn list(
     App(name): App,
     Query((reading, poll, paging)): Query<(ReadParams, PollParams, PageParams)>,
 ) -> HandlerResult {
-    let (paging, poll) = (Paging::new(paging)?, Poll::asked(poll, reading)?);
+    let paging = Paging::new(paging)?;
+    let poll = Poll::asked(poll, reading)?;
     if let Some(poll) = poll {
         paging.require_first_page()?;
         let known = |version: &Version, _| Some(version.catalog.app(&name)?.documents_changed());

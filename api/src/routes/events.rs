@@ -70,11 +70,13 @@ async fn events(
     let HistoryParams { instance, since, until, by, reason, order } = params;
     let paging = Paging::new(paging)?;
     let interest = api.registry.narrowed(interest(events, instance)?)?;
-    let (reasons, newest_first) = (reasons(&reason)?, order == Order::Desc);
+    let reasons = reasons(&reason)?;
+    let newest_first = order == Order::Desc;
     let since = since.map(|text| bound("since", &text)).transpose()?;
     let until = until.map(|text| bound("until", &text)).transpose()?;
     let version = api.read(&interest, reading).await?;
-    let (newest, began_after) = (version.revision(), version.catalog.clock().began_after);
+    let newest = version.revision();
+    let began_after = version.catalog.clock().began_after;
     let here = api.clone();
     let asked = EventsRequest { interest, by, reasons, newest_first, since, until, paging };
     let read = async move { read(&here, asked, began_after, newest).await };
@@ -153,7 +155,9 @@ impl Next {
     fn read(cursor: &str, newest_first: bool) -> Option<Self> {
         let text = String::from_utf8(URL_SAFE_NO_PAD.decode(cursor).ok()?).ok()?;
         let mut parts = text.split('/');
-        let (order, revision, ordinal) = (parts.next()?, parts.next()?, parts.next()?);
+        let order = parts.next()?;
+        let revision = parts.next()?;
+        let ordinal = parts.next()?;
         (order == if newest_first { "d" } else { "a" })
             .then_some(Self { revision: revision.parse().ok()?, ordinal: ordinal.parse().ok()? })
     }

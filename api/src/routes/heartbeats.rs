@@ -138,7 +138,8 @@ async fn renew(api: &Api, heartbeat: Heartbeat) -> HandlerResult {
 
 /// Renders the answer to a heartbeat of an instance, or of a session if `key` is `None`.
 fn answered(api: &Api, key: Option<&InstanceKey>, renewal: Renewal) -> HandlerResult {
-    let (Renewal { revision, result }, newest) = (renewal, api.registry.newest());
+    let Renewal { revision, result } = renewal;
+    let newest = api.registry.newest();
     match (result, key) {
         (Ok(renewed), key) => {
             let view = RenewedView {

@@ -59,7 +59,8 @@ async fn list(
     let answer = async move {
         let names = page.catalog().hosts_after(after.as_ref());
         let (names, next_cursor) = page.take(names, |name| name.as_str());
-        let (mut timer, mut hosts) = (YieldTimer::within(Duration::MAX), Vec::new());
+        let mut timer = YieldTimer::within(Duration::MAX);
+        let mut hosts = Vec::new();
         for name in names {
             // It cannot fail, since this timer has no time limit.
             drop(timer.maybe_yield().await);

@@ -116,7 +116,8 @@ pub(super) async fn propose(
     let decided = decided_with_session(outcome, &newest.catalog);
     let (revision, registered) =
         decided.map_err(|refused| refused.with_current_owner(&newest.catalog, &key))?;
-    let (session_ids, catalog) = (api.registry.session_ids(), &newest.catalog);
+    let session_ids = api.registry.session_ids();
+    let catalog = &newest.catalog;
     let view = registered_view(&key, registered, revision, session_ids, catalog);
     Ok(Answer::json(&view).created(registered.created).at(revision).etag(revision))
 }
@@ -300,7 +301,8 @@ async fn deregister(
     let incarnation = params.incarnation;
     // A `reason` marks this as a removal by an operator, not by the instance itself.
     let given_reason = params.reason.map(reason).transpose()?;
-    let (by_operator, reason) = (given_reason.is_some(), given_reason.unwrap_or_default());
+    let by_operator = given_reason.is_some();
+    let reason = given_reason.unwrap_or_default();
     let command = Deregister { key: key.clone(), incarnation, by_operator, reason, condition };
     let (revision, incarnation) = api.propose(command).await?;
     Ok(Answer::json(&ChangedView::new(&key, incarnation, revision)).at(revision))
@@ -380,7 +382,8 @@ async fn render_app(
     heartbeats: bool,
 ) -> HandlerResult {
     let app = page.catalog().app(&name).ok_or_else(|| Refusal::UnknownApp(name.clone()))?;
-    let (count, all) = (app.instances.len(), wanted.is_all());
+    let count = app.instances.len();
+    let all = wanted.is_all();
     if page.after.is_none() && count <= page.limit && all && !heartbeats {
         return whole(&api, name, page).await;
     }
@@ -406,7 +409,8 @@ async fn whole(api: &Api, name: AppName, page: Page) -> HandlerResult {
         Some(known) => known,
         None if is_small(app) => api.lists().encoded(page.catalog(), &name, app),
         None => {
-            let (limit, read) = (page.limit, page.version.clone());
+            let limit = page.limit;
+            let read = page.version.clone();
             drop(page);
             let question = Question::long(format!("instances {name:?} {limit}"), Compression::None);
             let answer = move |api: Api, version: Arc<Version>| async move {

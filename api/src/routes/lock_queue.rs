@@ -228,7 +228,8 @@ impl QueueEntry {
     /// Returns `why`, and withdraws the lock request after [`RESUMES_WITHIN`]. Until then, an owner
     /// whose access token was rotated can repeat the request with the new one and keep its place.
     fn refuse(&mut self, why: ApiError) -> ApiError {
-        let (api, withdrawal) = (self.api.clone(), self.withdrawal(true));
+        let api = self.api.clone();
+        let withdrawal = self.withdrawal(true);
         tokio::spawn(async move {
             sleep(RESUMES_WITHIN).await;
             withdraw(&api, withdrawal, false).await;
@@ -379,7 +380,9 @@ impl QueueEntry {
     /// has repeated the request since. If the owner holds the lock by then, the command releases it
     /// only if `if_acquired` is true and the owner has sent no other request.
     fn withdrawal(&self, if_acquired: bool) -> LeaveQueue {
-        let (lock, by, last_request) = (self.lock.clone(), self.by.clone(), Some(self.request_id));
+        let lock = self.lock.clone();
+        let by = self.by.clone();
+        let last_request = Some(self.request_id);
         LeaveQueue { lock, by, last_request, if_acquired, request: None }
     }
 
@@ -439,7 +442,8 @@ impl Drop for QueueEntry {
             return;
         }
         let Ok(runtime) = Handle::try_current() else { return };
-        let (api, withdrawal) = (self.api.clone(), self.withdrawal(true));
+        let api = self.api.clone();
+        let withdrawal = self.withdrawal(true);
         sometimes!("a client left without the answer to its lock request");
         let late = self.stage == Stage::Proposed;
         runtime.spawn(async move {

@@ -111,9 +111,11 @@ async fn put(
     content: Content,
 ) -> HandlerResult {
     let command = put_override(content.json::<OverrideBody>()?, key.clone())?;
-    let (state, drain) = (command.state.into(), Drain::asked(&api, params)?);
+    let state = command.state.into();
+    let drain = Drain::asked(&api, params)?;
     let (revision, ()) = api.propose(command).await?;
-    let (app, id) = (key.app.to_string(), key.id.to_string());
+    let app = key.app.to_string();
+    let id = key.id.to_string();
     let mut view = OverrideChanged { app, id, state: Some(state), revision, drain: None };
     if let Some(drain) = drain {
         view.drain = Some(drain.wait(&api, &key.app, revision).await);
@@ -143,7 +145,8 @@ async fn clear(
     let reason = given_reason.unwrap_or_default();
     let command = ClearOverride { key: key.clone(), reason };
     let (revision, ()) = api.propose(command).await?;
-    let (app, id) = (key.app.to_string(), key.id.to_string());
+    let app = key.app.to_string();
+    let id = key.id.to_string();
     let view = OverrideChanged { app, id, state: None, revision, drain: None };
     Ok(Answer::json(&view).at(revision))
 }

@@ -297,7 +297,8 @@ async fn owners_of_many(
     let ring = known(&version, &app)?.clone();
     drop(version);
     epoch_is(&ring, body.epoch.map(|Integer(epoch)| epoch))?;
-    let (count, replicas) = (body.keys.len(), usize::from(named.unwrap_or(ring.replicas())));
+    let count = body.keys.len();
+    let replicas = usize::from(named.unwrap_or(ring.replicas()));
     let is_short = count * replicas <= INLINE_ITEMS_MAX && count * ring.slots() <= INLINE_STEPS_MAX;
     let answer = async move {
         let results = look_up(&ring, &body.keys, replicas).await?;

@@ -62,7 +62,8 @@ async fn read(api: Api, Query(reading): Query<ReadParams>) -> HandlerResult {
 ))]
 async fn put(api: Api, _: Unconditional, _: Query<()>, content: Content) -> HandlerResult {
     let command = put_eviction_override(content.json::<EvictionOverrideBody>()?)?;
-    let (scope, mode) = (command.scope.clone(), command.mode);
+    let scope = command.scope.clone();
+    let mode = command.mode;
     let (revision, ()) = api.propose(command).await?;
     let view = EvictionOverrideChanged::new(&scope, Some(mode), revision);
     Ok(Answer::json(&view).at(revision))

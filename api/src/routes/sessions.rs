@@ -107,8 +107,10 @@ async fn list(
 async fn list_page(page: &Page) -> HandlerResult {
     let after = page.after.as_deref().map(str::parse).transpose();
     let after = after.map_err(|_| Invalid::new("cursor", "is not a cursor returned by Roster"))?;
-    let (mut timer, mut sessions) = (YieldTimer::within(Duration::MAX), Vec::new());
-    let (mut last, mut next_cursor) = (None, None);
+    let mut timer = YieldTimer::within(Duration::MAX);
+    let mut sessions = Vec::new();
+    let mut last = None;
+    let mut next_cursor = None;
     for (id, session) in page.catalog().sessions_after(after) {
         if session.is_private() {
             // `maybe_yield` cannot fail here, since this timer has no time limit.

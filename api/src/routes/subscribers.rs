@@ -82,7 +82,8 @@ async fn list(api: Api, App(app): App, Query(params): Query<DrainWaitParams>) ->
 async fn dependencies(api: Api, _: Query<()>) -> HandlerResult {
     let reports = api.ask_in_turn(Question::Dependencies(api.registry.readable()?)).await;
     let render = async move {
-        let (unanswered_nodes, mut sums) = (unanswered(&reports), BTreeMap::new());
+        let unanswered_nodes = unanswered(&reports);
+        let mut sums = BTreeMap::new();
         let of_nodes = reports.into_iter().filter_map(|(_, asked)| match asked {
             Asked::Answered(report) => Some(report.dependencies.fair_share()),
             Asked::Silent | Asked::Lapsed => None,
@@ -120,7 +121,8 @@ async fn acknowledge(
     content: Content,
 ) -> HandlerResult {
     let AckBody { revision, settling, callers } = content.json()?;
-    let (settling, mut callers) = (settling.unwrap_or_default(), callers.unwrap_or_default());
+    let settling = settling.unwrap_or_default();
+    let mut callers = callers.unwrap_or_default();
     for (field, count) in [("settling", settling.len()), ("callers", callers.len())] {
         if count > VALUES_MAX {
             return Err(Invalid::new(field, format!("must have at most {VALUES_MAX} items")).into());

@@ -41,7 +41,8 @@ impl Callers {
         if used.load(Ordering::Relaxed) >= BYTES_MAX {
             return None;
         }
-        let (mut by_app, mut bytes) = (BTreeMap::<_, Vec<_>>::new(), 0);
+        let mut by_app = BTreeMap::<_, Vec<_>>::new();
+        let mut bytes = 0;
         for caller in callers {
             let CallerBody { follows, id, app, address, protocol, detail, .. } = caller;
             let texts = [follows, follows, id, protocol].into_iter().chain(app).chain(address);
@@ -50,7 +51,8 @@ impl Callers {
         }
         by_app.values_mut().for_each(Vec::shrink_to_fit);
         used.fetch_add(bytes, Ordering::Relaxed);
-        let (told_at, count) = (Instant::now(), callers.len());
+        let told_at = Instant::now();
+        let count = callers.len();
         Some(Self { revision, told_at, by_app, count, bytes, used: used.clone() })
     }
 

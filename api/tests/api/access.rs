@@ -150,8 +150,8 @@ async fn no_other_method_or_spelling_of_a_path_gets_around_the_token() {
         if PUBLIC.contains(&operation.id()) {
             continue;
         }
-        let (method, path) =
-            (operation.method.to_uppercase(), operation.path.replace(['{', '}'], ""));
+        let method = operation.method.to_uppercase();
+        let path = operation.path.replace(['{', '}'], "");
         let encoded = operation.path.replace('{', "%61").replace('}', "%2F..");
         // These spellings still match the operation's route, so they must require a token.
         for path in [encoded, format!("{path}?next=/readyz"), format!("http://localhost{path}")] {
@@ -552,7 +552,8 @@ async fn the_grants_of_anonymous_are_those_of_callers_without_a_token() {
 
 #[tokio::test(start_paused = true)]
 async fn a_page_whose_name_resolves_to_the_node_does_not_get_the_grants_of_anonymous() {
-    let (authentication, host_names) = (Authentication::Required, Some(vec!["roster".into()]));
+    let authentication = Authentication::Required;
+    let host_names = Some(vec!["roster".into()]);
     let server = Server::with(ApiOptions { authentication, host_names, ..ApiOptions::default() });
     server.as_admin("PUT /v1/tokens/anonymous", json!({"grants": ["join legacy"]})).await;
     for (host, status) in [("rebound.example", 403), ("roster", 201)] {
@@ -595,7 +596,8 @@ async fn nothing_outlives_its_token_on_the_session_of_another() {
     let side = server.token("side", "1", &["join pay"]).await;
     let leaked = server.token("leaked", "1", &["join pay"]).await;
     let session = server.call_as(&side, "POST /v1/sessions", "{}").await.json()["session"].take();
-    let (on_session, put) = (json!({"session": session}).to_string(), "PUT /v1/apps/pay/instances");
+    let on_session = json!({"session": session}).to_string();
+    let put = "PUT /v1/apps/pay/instances";
     for line in [&format!("{put}/a"), "POST /v1/locks/pay/acquire"] {
         let reply = server.call_as(&leaked, line, &on_session).await;
         assert_eq!(reply.problem(), (403, "forbidden".into()), "{line}");
@@ -671,8 +673,8 @@ async fn settings_and_log_lines_are_for_administrators() {
 #[tokio::test(start_paused = true)]
 async fn each_token_has_its_own_idempotency_keys() {
     let server = secured();
-    let (one, two) =
-        (server.token("one", "1", &["join *"]).await, server.token("two", "1", &["join *"]).await);
+    let one = server.token("one", "1", &["join *"]).await;
+    let two = server.token("two", "1", &["join *"]).await;
     let open = async |token: &str| {
         let authorization = format!("Bearer {token}");
         let headers = [
@@ -709,10 +711,8 @@ async fn health_checks_need_no_token_and_give_no_reasons_without_one() {
 async fn who_may_change_an_instance_does_not_get_its_shared_session() {
     let server = secured();
     server.registry.sign_session_ids();
-    let (owner, other) = (
-        server.token("owner", "1", &["join *"]).await,
-        server.token("other", "1", &["join a"]).await,
-    );
+    let owner = server.token("owner", "1", &["join *"]).await;
+    let other = server.token("other", "1", &["join a"]).await;
     let session = server.call_as(&owner, "POST /v1/sessions", "{}").await.json()["session"].clone();
     let on_session = json!({ "session": session }).to_string();
     let made = server.call_as(&owner, "PUT /v1/apps/a/instances/x", &on_session).await.json();

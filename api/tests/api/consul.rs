@@ -360,7 +360,8 @@ async fn a_host_is_a_node_and_a_member_and_another_instance_only_a_node() {
 
 #[tokio::test(start_paused = true)]
 async fn tags_keep_their_order_and_a_patch_replaces_them() {
-    let (server, path) = (Server::new(), "/v1/apps/pay/instances/a");
+    let server = Server::new();
+    let path = "/v1/apps/pay/instances/a";
     let tags = async || server.get(path).await.json()["tags"].clone();
     put(&server, "pay/instances/a", r#"{"ip":"10.0.0.1","port":1,"tags":["b","","A","b"]}"#).await;
     server.call(&format!("PATCH {path}"), r#"{"weight":2}"#).await;

@@ -186,8 +186,10 @@ async fn other_content_types_are_refused_with_415() {
 #[tokio::test(start_paused = true)]
 async fn json_may_have_the_type_that_fetch_gives_to_strings_unless_a_page_sent_it() {
     let server = Server::new();
-    let (put, body) = (format!("PUT {INSTANCE}"), r#"{"ip":"10.0.0.1"}"#);
-    let (text, mode) = (("content-type", "text/plain;charset=UTF-8"), ("sec-fetch-mode", "cors"));
+    let put = format!("PUT {INSTANCE}");
+    let body = r#"{"ip":"10.0.0.1"}"#;
+    let text = ("content-type", "text/plain;charset=UTF-8");
+    let mode = ("sec-fetch-mode", "cors");
     let of_page = [text, mode, ("host", "roster:7400"), ("origin", "http://roster:7400")];
     let refused = server.call_with(&put, &of_page, body).await;
     assert_eq!(refused.problem(), (415, "invalid-content-type".into()));
@@ -260,7 +262,8 @@ async fn every_answer_names_its_node_and_revision() {
         assert_eq!(reply.header("roster-consistency"), consistency);
         assert!(!reply.header("request-id").is_empty());
     }
-    let (a, b) = (server.get("/livez").await, server.get("/livez").await);
+    let a = server.get("/livez").await;
+    let b = server.get("/livez").await;
     assert_ne!(a.header("request-id"), b.header("request-id"));
     for (sent, echoed) in [("mine", true), ("a b", false), (&"x".repeat(129), false)] {
         let reply = server.call_with("GET /livez", &[("request-id", sent)], "").await;

@@ -12,7 +12,8 @@ const FLOW: &str = "/v1/apps/pay/documents/flow";
 #[tokio::test(start_paused = true)]
 async fn conditions_guard_documents() {
     let server = Server::new();
-    let (put, delete) = (format!("PUT {FLOW}"), format!("DELETE {FLOW}"));
+    let put = format!("PUT {FLOW}");
+    let delete = format!("DELETE {FLOW}");
     let create = [JSON, ("if-none-match", "*")];
     assert_eq!(server.call_with(&put, &create, "1").await.status.as_u16(), 201);
     let reply = server.call_with(&put, &create, "2").await;

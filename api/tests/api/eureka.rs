@@ -234,7 +234,8 @@ async fn a_client_on_amazon_registers_in_xml_without_id_and_lease_and_adds_metad
           <dataCenterInfo><name>Amazon</name><metadata><instance-id>i-1</instance-id></metadata></dataCenterInfo>
           <metadata><build__id>a&amp;b</build__id></metadata>
         </instance>"#;
-    let (post, xml) = (format!("POST {APPS}/PAY"), [("content-type", "application/xml")]);
+    let post = format!("POST {APPS}/PAY");
+    let xml = [("content-type", "application/xml")];
     assert_eq!(server.call_with(&post, &xml, body).await.status, 204);
     assert_eq!(send(&server, "PUT", "i-1").await, 200);
     assert_eq!(send(&server, "PUT", "i-1/metadata?color=dark+red").await, 200);

@@ -63,8 +63,8 @@ async fn a_token_that_may_join_may_drain_even_with_a_full_quota() {
     server
         .as_admin("PUT /v1/tokens/pay", json!({"grants": ["join pay"], "quotas": {"bytes": 1}}))
         .await;
-    let (line, body) =
-        (format!("PUT {INSTANCE}/health"), r#"{"status":"draining","detail":"stops"}"#);
+    let line = format!("PUT {INSTANCE}/health");
+    let body = r#"{"status":"draining","detail":"stops"}"#;
     assert_eq!(server.call_as(&token, &line, body).await.status, 200);
     let reader = server.token("reader", "x", &["read *"]).await;
     assert_eq!(server.call_as(&reader, &line, body).await.status, 403);

@@ -1025,8 +1025,10 @@ async fn invalid_input_names_the_field() {
     let server = with_sessions(1).await;
     let long = "x".repeat(1_025);
     let value = "x".repeat(4_097);
-    let (acquire, release) = ("POST /v1/locks/a/acquire", "POST /v1/locks/a/release");
-    let (campaign, resign) = ("POST /v1/elections/a/campaign", "POST /v1/elections/a/resign");
+    let acquire = "POST /v1/locks/a/acquire";
+    let release = "POST /v1/locks/a/release";
+    let campaign = "POST /v1/elections/a/campaign";
+    let resign = "POST /v1/elections/a/resign";
     for (line, body, code) in [
         (acquire, "{}".to_owned(), "invalid-session"),
         (acquire, "".to_owned(), "malformed"),

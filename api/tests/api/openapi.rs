@@ -49,7 +49,8 @@ fn operations_have_unique_ids_and_descriptions() {
     let document = Document::get();
     let mut ids = BTreeSet::new();
     for operation in document.operations() {
-        let (id, described) = (operation.id(), operation.described);
+        let id = operation.id();
+        let described = operation.described;
         assert!(ids.insert(id), "{id} is there twice");
         assert!(described["summary"].as_str().is_some_and(|text| text.len() > 5), "{id}");
         assert_eq!(described["tags"].as_array().map(Vec::len), Some(1), "{id}");

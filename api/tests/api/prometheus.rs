@@ -76,7 +76,8 @@ async fn targets_can_be_selected_by_app_and_filter_and_are_never_paged() {
     let server = Server::new();
     let items: Vec<_> = (0..700)
         .map(|n| {
-            let (app, zone) = (["cart", "pay"][n % 2], ["x", "y"][n / 2 % 2]);
+            let app = ["cart", "pay"][n % 2];
+            let zone = ["x", "y"][n / 2 % 2];
             json!({"op": "register", "app": app, "id": format!("i{n:03}"), "ip": "10.0.0.1", "port": n + 1, "zone": zone})
         })
         .collect();

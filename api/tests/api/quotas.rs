@@ -374,7 +374,8 @@ async fn lists_that_wait_for_a_thread_keep_no_more_of_earlier_states_than_the_st
     let server = Server::with(ApiOptions { limits, authentication, ..ApiOptions::default() });
     let a = server.team("a", json!({})).await;
     let busy = server.registry.background_gate.lock().await;
-    let (mut lists, mut read) = (Vec::new(), Vec::new());
+    let mut lists = Vec::new();
+    let mut read = Vec::new();
     for _ in 0..3 {
         server.register_large(&a, 10).await;
         read.push(Arc::downgrade(&server.registry.version()));
@@ -450,7 +451,9 @@ async fn a_connection_counts_for_its_token_and_is_in_use_only_while_that_is_vali
     let a = server.team("a", json!({"connections": 1})).await;
     server.succeeds(&a, &format!("PUT {INSTANCE}"), "{}").await;
     let status = async |in_use: &InUse, line: &str| server.status_on(in_use, &a, line).await;
-    let (first, second, read) = (InUse::default(), InUse::default(), format!("GET {INSTANCE}"));
+    let first = InUse::default();
+    let second = InUse::default();
+    let read = format!("GET {INSTANCE}");
     assert_eq!(status(&first, &read).await, 200);
     assert_eq!(status(&first, &read).await, 200);
     assert_eq!(status(&second, &read).await, 429);
@@ -463,7 +466,8 @@ async fn a_connection_counts_for_its_token_and_is_in_use_only_while_that_is_vali
 #[tokio::test(start_paused = true)]
 async fn a_flood_ends_the_turn_of_its_own_token_only() {
     let server = secured();
-    let (a, b) = (server.team("a", json!({})).await, server.team("b", json!({})).await);
+    let a = server.team("a", json!({})).await;
+    let b = server.team("b", json!({})).await;
     let of_port = Arc::default();
     let [flood, own, other, new] = [(); 4].map(|()| InUse::new(Arc::clone(&of_port)));
     for (in_use, token) in [(&flood, &a), (&own, &a), (&other, &b)] {
@@ -479,7 +483,8 @@ async fn a_flood_ends_the_turn_of_its_own_token_only() {
 #[tokio::test(start_paused = true)]
 async fn the_searches_of_one_token_wait_for_each_other_and_not_for_those_of_another() {
     let server = secured();
-    let (a, b) = (server.team("a", json!({})).await, server.team("b", json!({})).await);
+    let a = server.team("a", json!({})).await;
+    let b = server.team("b", json!({})).await;
     server.succeeds(&a, &format!("PUT {INSTANCE}"), "{}").await;
     server.succeeds(&b, "PUT /v1/apps/b-pay/instances/one", "{}").await;
     let search = "GET /v1/apps/a-pay/instances?q=one";
@@ -496,7 +501,8 @@ async fn the_searches_of_one_token_wait_for_each_other_and_not_for_those_of_anot
 #[tokio::test(start_paused = true)]
 async fn large_writes_get_a_quarter_of_the_time_and_hold_up_no_other_write() {
     let server = secured();
-    let (a, b) = (server.team("a", json!({})).await, server.team("b", json!({})).await);
+    let a = server.team("a", json!({})).await;
+    let b = server.team("b", json!({})).await;
     server.succeeds(&a, &format!("PUT {INSTANCE}"), "{}").await;
     server.succeeds(&b, "PUT /v1/apps/b-pay/instances/one", "{}").await;
     let seconds_for = async |token: &str, line: &str| {
@@ -520,7 +526,8 @@ async fn large_writes_get_a_quarter_of_the_time_and_hold_up_no_other_write() {
 #[tokio::test(start_paused = true)]
 async fn a_token_has_only_so_many_records_on_their_way_and_what_it_gives_up_waits_for_its_turn() {
     let server = secured();
-    let (a, b) = (server.team("a", json!({})).await, server.team("b", json!({})).await);
+    let a = server.team("a", json!({})).await;
+    let b = server.team("b", json!({})).await;
     server.succeeds(&a, &format!("PUT {INSTANCE}"), "{}").await;
     let session = server.succeeds(&a, "POST /v1/sessions", "{}").await["session"].take();
     let acquire = async |owner: &str| {
@@ -575,7 +582,8 @@ async fn a_search_stops_waiting_once_it_would_keep_a_whole_earlier_state() {
     server.register_large(&a, 10).await;
     let _busy = server.registry.background_gate.lock().await;
     let search = || server.call_as(&a, "GET /v1/apps/a-big/instances?q=1", "").boxed_local();
-    let (mut running, mut waiting) = (search(), search());
+    let mut running = search();
+    let mut waiting = search();
     assert!(is_waiting(&mut running).await && is_waiting(&mut waiting).await);
     server.register_large(&a, 10).await;
     server.register_large(&a, 10).await;
@@ -603,7 +611,8 @@ async fn filters_run_only_in_the_background() {
 #[tokio::test(start_paused = true)]
 async fn the_cursors_of_one_token_do_not_push_out_those_of_another() {
     let server = secured();
-    let (a, b) = (server.team("a", json!({})).await, server.team("b", json!({})).await);
+    let a = server.team("a", json!({})).await;
+    let b = server.team("b", json!({})).await;
     for (token, team) in [(&a, "a"), (&b, "b")] {
         for id in 0..2 {
             server.succeeds(token, &format!("PUT /v1/apps/{team}-x/instances/{id}"), "{}").await;
@@ -623,7 +632,8 @@ async fn cursors_keep_no_more_of_earlier_states_than_the_state_may_have() {
     let authentication = Authentication::Required;
     let server = Server::with(ApiOptions { limits, authentication, ..ApiOptions::default() });
     let a = server.team("a", json!({})).await;
-    let (list, mut next_pages) = ("GET /v1/apps/a-big/instances?limit=1", Vec::new());
+    let list = "GET /v1/apps/a-big/instances?limit=1";
+    let mut next_pages = Vec::new();
     for _ in 0..3 {
         server.register_large(&a, 10).await;
         let cursor = server.succeeds(&a, list, "").await["next_cursor"].take();

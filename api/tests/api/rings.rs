@@ -109,7 +109,8 @@ async fn invalid_input_names_the_field_and_writes_nothing() {
     let many = format!(r#"{{"keys":[{}"a"]}}"#, r#""a","#.repeat(10_000));
     let long = format!(r#"{{"keys":["a","{}"]}}"#, "k".repeat(64 * 1024 + 1));
     let too_many = format!(r#"{{"leave":[{}"a"]}}"#, r#""a","#.repeat(10_000));
-    let (put, many_owners) = (format!("PUT {RING}"), format!("POST {RING}/owners"));
+    let put = format!("PUT {RING}");
+    let many_owners = format!("POST {RING}/owners");
     let simulate = format!("POST {RING}/simulate");
     for (line, body, status, code) in [
         (put.as_str(), r#"{"seed":9007199254740992}"#, 400, "invalid-seed"),
@@ -291,7 +292,8 @@ async fn a_dry_run_predicts_the_moves_and_changes_nothing() {
     let server = ring_of(6).await;
     let keys = keys(4_096);
     let before = owners(&server, &keys, 1).await;
-    let (ring, written) = (server.get(RING).await.text(), server.registry.written());
+    let ring = server.get(RING).await.text();
+    let written = server.registry.written();
     let body = json!({"leave": ["f2"], "join": [{"id": "f7", "weight": 3}], "keys": keys});
     let simulated = server.call(&format!("POST {RING}/simulate"), &body.to_string()).await.json();
     assert_eq!((server.get(RING).await.text(), server.registry.written()), (ring, written));

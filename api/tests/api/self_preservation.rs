@@ -48,10 +48,8 @@ async fn the_status_shows_the_worst_scopes_and_counts_the_others() {
     for missing in 1..=150 {
         let app = format!("app-{missing}");
         ok(&server, &format!("PUT /v1/apps/{app}"), "{}").await;
-        let (scope, change) = (
-            Scope::App(AppName::new(app).expect("a name")),
-            SelfPreservationChange::On { missing, of: 200 },
-        );
+        let scope = Scope::App(AppName::new(app).expect("a name"));
+        let change = SelfPreservationChange::On { missing, of: 200 };
         let on = Command::SetSelfPreservation(SetSelfPreservation { term: 1, scope, change });
         server.registry.propose(on, None).await.expect("decided");
     }

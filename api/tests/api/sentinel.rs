@@ -110,7 +110,9 @@ async fn a_changed_profile_is_written_once_and_keeps_other_fields() {
 #[tokio::test(start_paused = true)]
 async fn refusals_match_the_order_and_wording_of_sentinels_dashboard() {
     let server = Server::new();
-    let (long_app, long_ip, long_host) = ("a".repeat(257), "1".repeat(129), "h".repeat(257));
+    let long_app = "a".repeat(257);
+    let long_ip = "1".repeat(129);
+    let long_host = "h".repeat(257);
     for (form, msg) in [
         ("".to_owned(), "invalid appName".to_owned()),
         ("app=+".into(), "invalid appName".into()),

@@ -181,7 +181,8 @@ async fn invalid_input_names_the_field_and_writes_nothing() {
     let shard = r#"{"shard":"pay/s1","fencing_token":1}"#;
     let many = format!(r#"{{"shards":[{}{shard}]}}"#, format!("{shard},").repeat(10_000));
     let too_many = format!(r#"{{"leave":[{}"a"]}}"#, r#""a","#.repeat(10_000));
-    let (put, plan) = (format!("PUT {SET}"), format!("POST {SET}/plan"));
+    let put = format!("PUT {SET}");
+    let plan = format!("POST {SET}/plan");
     let release = format!("POST {SET}/workers/f1/release");
     for (line, body, status, code) in [
         (put.as_str(), r#"{"apps":["pay"]}"#.to_owned(), 400, "invalid-workers"),
@@ -331,7 +332,8 @@ fn is_gone(id: &str) -> bool {
 }
 
 async fn in_pages_of_one(server: &Server, query: &str) -> Vec<String> {
-    let (mut all, mut cursor) = (Vec::new(), String::new());
+    let mut all = Vec::new();
+    let mut cursor = String::new();
     loop {
         let path = format!("{SET}/shards{query}&limit=1{cursor}");
         let page = server.get(&path).await.json();
@@ -351,7 +353,8 @@ async fn cursors_of_sets_and_workers_continue_after_the_page() {
         ("/v1/shard-sets", "shard_sets", "set", vec!["main", "second"]),
         ("/v1/shard-sets/main/workers", "workers", "id", vec!["f1", "f2", "f3"]),
     ] {
-        let (mut all, mut cursor) = (Vec::new(), String::new());
+        let mut all = Vec::new();
+        let mut cursor = String::new();
         loop {
             let page = server.get(&format!("{path}?limit=1{cursor}")).await.json();
             all.push(page[list][0][member].as_str().expect("a name").to_owned());
@@ -489,7 +492,8 @@ async fn shards_of_suspect_workers_are_counted_and_raise_an_alarm() {
 #[tokio::test(start_paused = true)]
 async fn a_dry_run_predicts_the_plan_and_changes_nothing() {
     let server = set_of(3, 9).await;
-    let (before, written) = (server.get(SET).await.text(), server.registry.written());
+    let before = server.get(SET).await.text();
+    let written = server.registry.written();
     let body = r#"{"leave":["f1"],"join":[{"id":"f4","weight":2,"zone":"b"}]}"#;
     let plan = server.call(&format!("POST {SET}/plan"), body).await.json();
     assert_eq!((server.get(SET).await.text(), server.registry.written()), (before, written));
@@ -534,7 +538,8 @@ async fn a_large_release_is_split_into_entries_and_answered_in_order() {
         shards.insert(n * 1_400, json!({"shard": shard, "fencing_token": fencing_token}));
     }
     let body = json!({"shards": shards}).to_string();
-    let (line, before) = (format!("POST {SET}/workers/f1/release"), server.registry.written());
+    let line = format!("POST {SET}/workers/f1/release");
+    let before = server.registry.written();
     let answer = server.call(&line, &body).await.json();
     let results = answer["results"].as_array().expect("results");
     assert_eq!(results.len(), shards.len());
@@ -776,8 +781,8 @@ async fn a_worker_whose_id_was_taken_over_sees_no_shards_of_its_successor() {
 #[tokio::test(start_paused = true)]
 async fn the_poll_of_a_replaced_worker_ends_at_once_also_if_it_was_out_of_service() {
     let server = set_of(1, 2).await;
-    let (register, starting) =
-        ("PUT /v1/apps/fetchers/instances/f2?takeover=true", r#"{"health":{"status":"starting"}}"#);
+    let register = "PUT /v1/apps/fetchers/instances/f2?takeover=true";
+    let starting = r#"{"health":{"status":"starting"}}"#;
     let first = server.call(register, starting).await.json()["incarnation"].clone();
     let poll = |index| format!("{SET}/workers/f2?incarnation={first}&wait=10m&index={index}");
     let began = Instant::now();
@@ -797,7 +802,8 @@ async fn static_shards_are_listed_in_pages_in_the_order_of_their_ids() {
     let server = set_of(2, 0).await;
     for count in [0, 1, 2, 10, 11, 20, 64, 101, 1_234] {
         put_set(&server, &json!({"workers": "fetchers", "shards": count}).to_string()).await;
-        let (mut listed, mut after) = (Vec::new(), String::new());
+        let mut listed = Vec::new();
+        let mut after = String::new();
         while let page = server.get(&format!("{SET}/shards?limit=100{after}")).await.json()
             && let Some(shards @ [.., last]) = page["shards"].as_array().map(Vec::as_slice)
         {

@@ -246,7 +246,8 @@ async fn a_token_with_too_many_edges_pushes_only_its_own_out_of_the_graph() {
     let queries = (0..11).map(|it| (&wide, format!("{apps}subscriber_app=w{it}")));
     let mut watches = Vec::new();
     for (token, query) in queries.chain([(&shop, "app=pay&subscriber_app=shop".into())]) {
-        let (path, authorization) = (format!("/v1/watch?{query}"), format!("Bearer {token}"));
+        let path = format!("/v1/watch?{query}");
+        let authorization = format!("Bearer {token}");
         watches.push(server.stream(&path, &[("authorization", &authorization)]).await);
     }
     for (token, count) in [(&shop, 1), (&all, 10_000)] {

@@ -59,7 +59,8 @@ impl Fleet {
         let next = || batches.lock().next();
         let begun = Instant::now();
         let writers = nodes.iter().cycle().take(WRITERS).map(async |node| {
-            let (mut connection, mut answers) = (node.connect().await?, Vec::new());
+            let mut connection = node.connect().await?;
+            let mut answers = Vec::new();
             while let Some(request) = next() {
                 answers.push(connection.send(&request).await?.ok()?);
             }

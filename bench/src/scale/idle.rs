@@ -28,7 +28,8 @@ pub async fn memory_when_idle(servers: &Servers) -> Vec<u64> {
 pub async fn wait_until_idle(servers: &Servers) {
     let begun = Instant::now();
     while begun.elapsed() < REST_WITHIN {
-        let (busy, since) = (servers.cpu_seconds(), Instant::now());
+        let busy = servers.cpu_seconds();
+        let since = Instant::now();
         sleep(REST_SAMPLE_TIME).await;
         let cores = (servers.cpu_seconds() - busy) / since.elapsed().as_secs_f64();
         if cores < CORES_AT_REST {

@@ -46,7 +46,8 @@ pub async fn back_up(servers: &mut Servers, duration: Duration) -> Result<Backup
     let ((), before) = write_during(servers, sleep(duration)).await?;
     let begun = Instant::now();
     let (file, writes_per_second) = write_during(servers, run_backup(servers)).await?;
-    let (file, seconds) = (file?, begun.elapsed().as_secs_f64());
+    let file = file?;
+    let seconds = begun.elapsed().as_secs_f64();
     let ((), after) = write_during(servers, sleep(duration)).await?;
     let bytes = fs::metadata(&file).map_err(|e| format!("{}: {e}", file.display()))?.len();
     let usual_writes_per_second = before.midpoint(after);

@@ -109,8 +109,10 @@ async fn longest_outage(
     probed: &mut Probed,
     work: impl Future<Output = Result<(), String>>,
 ) -> Result<Duration, String> {
-    let (mut work, mut is_done) = (pin!(work), false);
-    let (mut last, mut longest) = (Instant::now(), Duration::ZERO);
+    let mut work = pin!(work);
+    let mut is_done = false;
+    let mut last = Instant::now();
+    let mut longest = Duration::ZERO;
     loop {
         tokio::select! {
             done = &mut work, if !is_done => is_done = done.map(|()| true)?,

@@ -32,7 +32,8 @@ pub(super) async fn connect(path: &Path) -> io::Result<UnixStream> {
     let stream = UnixStream::connect(path).await?;
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
     let folder = fs::metadata(folder.unwrap_or(Path::new(".")))?;
-    let (peer, owner) = (stream.peer_cred()?.uid(), folder.uid());
+    let peer = stream.peer_cred()?.uid();
+    let owner = folder.uid();
     if is_expected(peer, (owner, folder.mode()), geteuid().as_raw()) {
         return Ok(stream);
     }

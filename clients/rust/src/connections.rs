@@ -85,7 +85,8 @@ impl HttpClients {
         let Some(address) = request.uri().authority().filter(|_| may_reuse) else {
             return new(0).request(request);
         };
-        let (mut pooled, key) = (self.pooled.lock(), (address.to_string(), keep_alive));
+        let mut pooled = self.pooled.lock();
+        let key = (address.to_string(), keep_alive);
         pooled.entry(key).or_insert_with(|| new(usize::MAX)).request(request)
     }
 

@@ -67,7 +67,8 @@ impl Failures {
         }
         // The sort is stable, so equally informative failures keep the order of the endpoint list.
         groups.sort_by_key(|group| std::cmp::Reverse(group.kind));
-        let (first, others) = (groups.remove(0), groups);
+        let first = groups.remove(0);
+        let others = groups;
         let others: String = others.iter().map(|group| format!("; {}", group.text())).collect();
         summarize(first, &others, endpoints.count() > 1)
     }
@@ -77,7 +78,8 @@ impl Failures {
         let mut groups: Vec<Group> = Vec::new();
         for (at, error) in self.0.iter().enumerate() {
             let Some(error) = error else { continue };
-            let (kind, detail) = (kind(error), detail(error));
+            let kind = kind(error);
+            let detail = detail(error);
             let node = endpoints.get(at).to_string();
             let same = |group: &&mut Group| group.kind == kind && group.detail == detail;
             match groups.iter_mut().find(same) {
@@ -106,7 +108,8 @@ impl Group {
 
     /// Formats these nodes and their failure as text to append to the main error message.
     fn text(&self) -> String {
-        let (nodes, detail) = (self.names(), &self.detail);
+        let nodes = self.names();
+        let detail = &self.detail;
         match self.kind {
             FailureKind::NotReached => format!("not reached: {nodes} ({detail})"),
             FailureKind::Silent | FailureKind::Untrusted | FailureKind::Refused => {

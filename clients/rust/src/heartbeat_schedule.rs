@@ -230,8 +230,8 @@ mod tests {
         let mut schedule = running_schedule(INTERVAL);
         schedule.failed(Some(Duration::from_secs(2)));
         let pauses = pauses(schedule, SAFE);
-        let (soonest, latest) =
-            (pauses.iter().min().expect("some"), pauses.iter().max().expect("some"));
+        let soonest = pauses.iter().min().expect("some");
+        let latest = pauses.iter().max().expect("some");
         assert!(*soonest >= Duration::from_secs(2), "{soonest:?}");
         assert!(*latest - *soonest > Duration::from_millis(400), "{soonest:?} to {latest:?}");
     }
@@ -251,7 +251,8 @@ mod tests {
             schedule.failed(Some(ttl * 2));
             let pauses = pauses(schedule, Duration::ZERO);
             assert!(pauses.iter().all(|pause| *pause <= ttl / 2), "{pauses:?}");
-            let (soonest, latest) = (pauses.iter().min(), pauses.iter().max());
+            let soonest = pauses.iter().min();
+            let latest = pauses.iter().max();
             let apart = latest.expect("some").abs_diff(*soonest.expect("some"));
             assert!(apart > ttl / 5, "they come back as one: {pauses:?}");
         }

@@ -238,7 +238,8 @@ mod tests {
         let (sender, receiver) = mpsc::unbounded();
         let mut watch = Watch::of(receiver);
         let send = |item| sender.unbounded_send(Ok(item)).expect("the watch is there");
-        let (revision, line) = (Revision(7), Box::<str>::default());
+        let revision = Revision(7);
+        let line = Box::<str>::default();
         let mut listed = false;
         let mut ended = || {
             wait_for_end(&mut watch, &mut listed, "4.9f3c2a81b04d5e6f", Revision(5)).now_or_never()

@@ -246,7 +246,8 @@ impl Client {
     }
 
     async fn all_pages(&self, list: &Call, search: &SearchParams) -> Result<Vec<Instance>, Error> {
-        let (mut instances, mut cursor) = (Vec::new(), None);
+        let mut instances = Vec::new();
+        let mut cursor = None;
         loop {
             let call = list.clone().params(&PageParams { limit: Some(PAGE), cursor })?;
             let page: InstanceList = self.send(call.params(search)?).await?.json()?;

@@ -74,7 +74,8 @@ impl Client {
     /// # Errors
     /// See [`Watch::next`](crate::Watch::next).
     pub async fn follow_instances(&self, app: &str) -> Result<InstanceCache, Error> {
-        let (id, list) = (new_subscriber_id(), Arc::<ArcSwap<List>>::default());
+        let id = new_subscriber_id();
+        let list = Arc::<ArcSwap<List>>::default();
         let (report, mut state) = watch::channel(None);
         let request = WatchRequest {
             apps: vec![app.into()],
@@ -84,7 +85,8 @@ impl Client {
             ..WatchRequest::default()
         };
         let (confirm, confirmed) = watch::channel(Instant::now());
-        let (client, former) = (self.clone(), Vec::new());
+        let client = self.clone();
+        let former = Vec::new();
         let follower = Follower { client, request, list: list.clone(), report, confirm, former };
         let task = AbortOnDropHandle::new(tokio::spawn(follower.run()));
         let first = state.wait_for(Option::is_some).await.ok().and_then(|it| it.clone());
@@ -103,7 +105,8 @@ impl InstanceCache {
     /// the own zone by its `own_zone_first`. Makes no request and takes no lock. Returns `None` if there is
     /// no instance.
     pub fn choose(&self) -> Option<Chosen> {
-        let (list, now) = (self.list.load(), Instant::now());
+        let list = self.list.load();
+        let now = Instant::now();
         let weight = |member: &Member| {
             let age = now.saturating_duration_since(member.seen.0) + member.seen.1;
             let warmth = if age < list.warm_up { age.div_duration_f64(list.warm_up) } else { 1.0 };
@@ -169,7 +172,8 @@ impl Follower {
 
     async fn follow(&mut self) -> Result<std::convert::Infallible, Error> {
         let mut watch = self.client.watch(self.request.clone());
-        let (mut events, mut acks) = (Vec::new(), JoinSet::new());
+        let mut events = Vec::new();
+        let mut acks = JoinSet::new();
         loop {
             match watch.next().await? {
                 Item::InitialStateBegin { .. } => events.clear(),
@@ -188,7 +192,8 @@ impl Follower {
                 }
                 Item::AckRequested { subscriber, revision } => {
                     while acks.try_join_next().is_some() {}
-                    let (client, former) = (self.client.clone(), self.former.clone());
+                    let client = self.client.clone();
+                    let former = self.former.clone();
                     acks.spawn(async move {
                         calls_ended(&former).await;
                         // The node asks again if this fails.

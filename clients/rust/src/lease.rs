@@ -210,7 +210,9 @@ mod tests {
         };
         // The uptime has a resolution of 10 ms.
         let hundredth = Duration::from_millis(10);
-        let (before, now, after) = (uptime(), BootTime::now().0, uptime());
+        let before = uptime();
+        let now = BootTime::now().0;
+        let after = uptime();
         assert!(before <= now + hundredth && now <= after + hundredth * 2, "{before:?} {now:?}");
     }
 }

@@ -118,7 +118,8 @@ impl Client {
             sent,
             registered.ttl.duration(),
         ));
-        let (stop, has_drained) = (CancellationToken::new(), Arc::<AtomicBool>::default());
+        let stop = CancellationToken::new();
+        let has_drained = Arc::<AtomicBool>::default();
         let heartbeat_task = HeartbeatTask {
             client: self.clone(),
             again: Registration { takeover: false, only_if_absent: true, ..registration },

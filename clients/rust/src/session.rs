@@ -58,7 +58,8 @@ impl Client {
     /// See [`Client::send`].
     pub async fn open_session(&self, settings: &SessionSettings) -> Result<OpenedSession, Error> {
         let name = Some(settings.name.as_str().into());
-        let (host, resumes) = (settings.host.clone(), settings.resumes.as_deref().map(Into::into));
+        let host = settings.host.clone();
+        let resumes = settings.resumes.as_deref().map(Into::into);
         let body = SessionBody { name, ttl: settings.ttl.map(Millis::from), host, resumes };
         let call = Call::post(path(&["v1", "sessions"])?)
             .json(&body)?

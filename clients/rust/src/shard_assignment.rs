@@ -183,7 +183,8 @@ mod tests {
         let mut work = working_on(&[("a/1", 5), ("a/2", 6)]);
         work.stopping(&shard_token("a/1", 5));
         let asked = view(&[("a/1!", 5), ("a/2!", 6), ("a/3", 7)]);
-        let (stop, start) = (vec![shard_token("a/2", 6)], vec![shard_token("a/3", 7)]);
+        let stop = vec![shard_token("a/2", 6)];
+        let start = vec![shard_token("a/3", 7)];
         assert_eq!(work.steps(&asked), Steps { stop, start, ..Steps::default() });
         for (name, token) in [("a/1!", 5), ("a/1", 5), ("a/1", 9), ("a/1!", 9)] {
             let asked = view(&[(name, token), ("a/2", 6)]);

@@ -79,7 +79,8 @@ impl Client {
         shards: &[ShardToken],
     ) -> Result<Vec<ReleasedView>, Error> {
         if shards.len() > RELEASES_MAX {
-            let (count, max) = (shards.len(), RELEASES_MAX);
+            let count = shards.len();
+            let max = RELEASES_MAX;
             return Err(Error::Invalid(format!("{count} shards exceed the limit of {max}")));
         }
         let shards = shards.iter().map(ShardToken::releasing).collect::<Result<_, _>>()?;

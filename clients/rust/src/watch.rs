@@ -340,7 +340,8 @@ impl WatchConnection {
                 self.started = true;
                 self.client.answered();
                 if self.reported.take().is_some() {
-                    let (endpoint, from) = (self.endpoint(), self.state.position());
+                    let endpoint = self.endpoint();
+                    let from = self.state.position();
                     self.ready.push_back(Item::Resumed { endpoint, from });
                 }
                 Ok(())
@@ -367,7 +368,8 @@ impl WatchConnection {
     /// timeout then includes `wait` only if the request sets `wait` explicitly, or if no other node
     /// will be asked.
     fn limit(&mut self) -> Duration {
-        let (wait, nodes) = (self.wait(), self.client.endpoints.count());
+        let wait = self.wait();
+        let nodes = self.client.endpoints.count();
         let Timeouts { failover, attempt, total } = self.client.timeouts();
         if self.started && self.request.subscriber.is_some() {
             return SILENCE_MAX * if self.backoff.in_first_round() { 1 } else { 2 };
@@ -377,7 +379,8 @@ impl WatchConnection {
         }
         let failover = failover + self.request.wait.unwrap_or_default();
         let timeouts = Timeouts { failover, attempt: wait + attempt, total };
-        let (now, is_alone) = (Instant::now(), self.failures.is_alone(self.at));
+        let now = Instant::now();
+        let is_alone = self.failures.is_alone(self.at);
         self.start_timeout
             .get_or_insert_with(|| RetryTimeout::new(nodes, timeouts, now))
             .begin_attempt(now, is_alone)
@@ -525,7 +528,8 @@ impl WatchConnection {
             self.backoff.reset();
             self.client.endpoints.answered();
         }
-        let (endpoint, outcome) = (self.endpoint(), Outcome::Nothing);
+        let endpoint = self.endpoint();
+        let outcome = Outcome::Nothing;
         self.failed(Error::NoAnswer {
             endpoint,
             detail: why.to_string(),

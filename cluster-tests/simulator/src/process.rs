@@ -60,7 +60,8 @@ where
     F: Future<Output = Exit> + 'static,
 {
     let main: Option<Main> = Some(Box::new(move || main().boxed_local()));
-    let (name, output) = (name.to_owned(), String::new());
+    let name = name.to_owned();
+    let output = String::new();
     let state = ProcessState { host, name, output, main, is_paused: false, exit: None };
     with(|simulation| {
         simulation.network.power_on(host);

@@ -79,7 +79,8 @@ impl Driver {
         let session = SessionSettings { ttl: TTL, ..SessionSettings::default() };
         match *words {
             [verb @ ("register" | "register-if-absent"), app, id, port] => {
-                let (ip, port) = ("127.0.0.1".into(), port.parse()?);
+                let ip = "127.0.0.1".into();
+                let port = port.parse()?;
                 let only_if_absent = verb == "register-if-absent";
                 let registration =
                     Registration { ip, port, ttl: TTL, only_if_absent, ..Registration::default() };
@@ -139,7 +140,9 @@ impl Driver {
                 let journal =
                     Journal { file, path: path.into(), worker: id.into(), tried: Mutex::default() };
                 let registration = Registration { ttl: TTL, ..Registration::default() };
-                let (set, app, id) = (set.into(), app.into(), id.into());
+                let set = set.into();
+                let app = app.into();
+                let id = id.into();
                 let settings = ShardWorkerSettings { set, app, id, registration };
                 self.worker = Some(client.work_on_shards(settings, Arc::new(journal)).await?);
             }
@@ -166,7 +169,8 @@ async fn main() -> Result<(), Failure> {
         ..Options::default()
     };
     let client = Client::with(&std::env::var("ROSTER_ENDPOINT")?, options)?;
-    let (mut driver, mut lines) = (Driver::default(), stdin().lines());
+    let mut driver = Driver::default();
+    let mut lines = stdin().lines();
     while let Some(line) = block_in_place(|| lines.next()) {
         let answer = driver.run(&client, &Vec::from_iter(line?.split(' '))).await;
         let answer =

@@ -82,8 +82,9 @@ fn main() -> ExitCode {
     let seeds = arguments.seeds.clone().unwrap_or_else(|| fastrand::u32(..).into()..u64::MAX);
     let jobs =
         arguments.jobs.or_else(|| thread::available_parallelism().ok()).map_or(1, NonZero::get);
-    let (next, totals, began) =
-        (AtomicU64::new(seeds.start), Mutex::<Totals>::default(), Instant::now());
+    let next = AtomicU64::new(seeds.start);
+    let totals = Mutex::<Totals>::default();
+    let began = Instant::now();
     let take = || {
         let goes_on = arguments.keep_going || totals.lock().failed == 0;
         Some(next.fetch_add(1, Ordering::Relaxed)).filter(|seed| goes_on && seeds.contains(seed))
@@ -97,7 +98,8 @@ fn main() -> ExitCode {
     let Totals { passed, failed, simulated, reached } = totals.into_inner();
     let wants_marks = passed + failed > 1 || arguments.marks || arguments.require_marks;
     let has_marks = !wants_marks || report_marks(&reached, &arguments);
-    let (simulated, took) = (simulated.as_secs(), began.elapsed().as_secs_f64());
+    let simulated = simulated.as_secs();
+    let took = began.elapsed().as_secs_f64();
     println!("{passed} seeds passed, {failed} failed; {simulated} s simulated in {took:.1} s");
     if failed == 0 && has_marks { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

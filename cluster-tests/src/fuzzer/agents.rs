@@ -146,7 +146,8 @@ impl Fuzzer {
             .await;
         }
         self.until("L8: exactly the healthy services have to be listed", async |it: &Self| {
-            let (mut expected, mut targets) = (BTreeSet::new(), BTreeSet::new());
+            let mut expected = BTreeSet::new();
+            let mut targets = BTreeSet::new();
             for machine in &it.agents.0 {
                 expected.insert(format!("{}@outside 0", machine.name()));
                 targets.insert((machine.host, OUTSIDE_PORT));
@@ -196,7 +197,8 @@ impl Machine {
         name: &str,
         main: impl Fn(Rc<Self>) -> F + 'static,
     ) -> Process {
-        let (machine, name) = (self.clone(), format!("{name} of {}", self.name()));
+        let machine = self.clone();
+        let name = format!("{name} of {}", self.name());
         simulator::spawn(on, &name.clone(), move || {
             let running =
                 machine.probe.apart(&format!("{name} {:?}", now()), main(machine.clone()));
@@ -285,7 +287,8 @@ impl Machine {
         spawn_local(self.clone().report());
         spawn_local(self.clone().register_outside());
         spawn_local(self.clone().intrude());
-        let (mut open, mut surveyed) = (BTreeMap::new(), BTreeSet::new());
+        let mut open = BTreeMap::new();
+        let mut surveyed = BTreeSet::new();
         loop {
             for (id, port) in SERVICES {
                 if self.services.borrow()[id].is_broken {
@@ -308,7 +311,8 @@ impl Machine {
     /// Repeats its registration, since a restored cluster may lack it. Both hosts give the node their own
     /// address, so each changes the other's service, too.
     async fn register_outside(self: Rc<Self>) {
-        let (client, ip) = (self.caller_at(AGENT_PORT), self.settings().ip);
+        let client = self.caller_at(AGENT_PORT);
+        let ip = self.settings().ip;
         let service = json!({"Service": APP, "ID": self.name(), "Address": ip, "Port": OUTSIDE_PORT, "Meta": {"v": "0"}, "Tags": [TAG]});
         let body = json!({"Node": "outside", "Address": ip, "Service": service});
         loop {
@@ -344,7 +348,8 @@ impl Machine {
     async fn survey(self: Rc<Self>, node: u64) {
         let client = self.plain_client([(node, addresses(node)[0])]).with_token(self.token.clone());
         loop {
-            let (sent, answer) = (now(), client.at(node).get(&instance("none", "it")).await);
+            let sent = now();
+            let answer = client.at(node).get(&instance("none", "it")).await;
             let has_answered = answer.is_err_and(|it| it.status() == Some(404));
             self.checker.surveyed_from(self.host, node, sent, has_answered);
             sleep(ASKED_EVERY).await;
@@ -385,7 +390,8 @@ impl Machine {
                     agent.resume();
                 }
                 "cut" => {
-                    let (host, is_node) = (self.host, |it: Host| (1..100).contains(&it));
+                    let host = self.host;
+                    let is_node = |it: Host| (1..100).contains(&it);
                     let _cut = impair(Impairment::Cut, move |from, to| {
                         (from == host && is_node(to)) || (is_node(from) && to == host)
                     });
@@ -405,7 +411,8 @@ impl Machine {
             if !self.has_faults.get() {
                 return;
             }
-            let (id, mut services) = (any(["fickle", "changing"]), self.services.borrow_mut());
+            let id = any(["fickle", "changing"]);
+            let mut services = self.services.borrow_mut();
             let it = services.entry(id).or_default();
             if id == "fickle" {
                 it.is_broken = !it.is_broken;
@@ -420,7 +427,8 @@ impl Machine {
     /// Runs a second agent with the name of this host and one of its services. That is healthy elsewhere,
     /// or never healthy, or has the same address and ends before its probation.
     async fn double(self: &Rc<Self>, span: Duration) {
-        let (elsewhere, here) = (address(TWIN_HOST, 4).ip(), address(self.host, 4));
+        let elsewhere = address(TWIN_HOST, 4).ip();
+        let here = address(self.host, 4);
         let (role, ip, checked, span) = any([
             (RIVAL, elsewhere, here, span),
             (BYSTANDER, elsewhere, address(self.host, 9), span),
@@ -445,7 +453,8 @@ impl Machine {
     async fn drain(&self, span: Duration) {
         let node = *fastrand::choice(&*self.nodes.borrow()).expect("a node");
         let client = self.plain_client([(node, addresses(node)[0])]).with_token(self.token.clone());
-        let (at, path) = (client.at(node), format!("/v1/hosts/{}/drain", self.name()));
+        let at = client.at(node);
+        let path = format!("/v1/hosts/{}/drain", self.name());
         drop(at.send(at.request(Method::PUT, &path)).await);
         sleep(span).await;
         if fastrand::u8(..4) > 0 {
@@ -455,7 +464,8 @@ impl Machine {
 
     /// S21: each time that a service of this host leaves, there is a reason.
     async fn check_departures(self: Rc<Self>) {
-        let (mut checked, suffix) = (0, format!("@{}", self.name()));
+        let mut checked = 0;
+        let suffix = format!("@{}", self.name());
         loop {
             sleep(TICK).await;
             for departure in self.checker.departures(APP, &mut checked) {

@@ -244,7 +244,8 @@ impl Checker {
         during: RangeInclusive<u64>,
         answer: &Answer,
     ) {
-        let (seen, revision) = (self.0.lock(), *during.end());
+        let seen = self.0.lock();
+        let revision = *during.end();
         let step = seen.log.get(&revision);
         let step = step
             .unwrap_or_else(|| panic!("S1: {write:?} got revision {revision}, which no node has"));
@@ -280,7 +281,8 @@ impl Checker {
                 let token =
                     token.filter(|it| model.tokens.get(*it).is_some_and(|it| it.has_grants));
                 let author = token.map(|name| Author { name: name.into(), known_at: revision });
-                let (revision, write) = (revision + 1, write.clone());
+                let revision = revision + 1;
+                let write = write.clone();
                 let entry = Entry {
                     revision,
                     term: 0,

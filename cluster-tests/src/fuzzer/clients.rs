@@ -200,7 +200,8 @@ impl Clients {
         let is_kept = |job: &Job| probe.has(format!("{job:?}").split('(').next().expect("a name"));
         jobs.values_mut().flatten().for_each(|jobs| jobs.retain(is_kept));
         log(format!("{:?}", jobs[&HOSTS[0]]));
-        let (token_file, checker) = (setup.token_file(), checker.clone());
+        let token_file = setup.token_file();
+        let checker = checker.clone();
         let shared = Rc::new(Shared {
             token_file,
             nodes: Mutex::default(),
@@ -227,10 +228,12 @@ impl Clients {
                 continue;
             }
             self.starts += 1;
-            let (start, shared, clients) = (self.starts, self.shared.clone(), clients.clone());
+            let start = self.starts;
+            let shared = self.shared.clone();
+            let clients = clients.clone();
             let main = move || {
-                let (nodes, token) =
-                    (shared.nodes.lock().clone(), shared.token_file.clone().map(Token::File));
+                let nodes = shared.nodes.lock().clone();
+                let token = shared.token_file.clone().map(Token::File);
                 let run = |(number, jobs): (u64, &Vec<Job>)| {
                     let program = Program::new(
                         number,
@@ -353,7 +356,8 @@ impl Program {
         let repeat = |(place, &job): (usize, &Job)| {
             let copy = jobs[..place].iter().filter(|earlier| **earlier == job).count();
             let name = format!("{job:?} {copy} of {}", program.who);
-            let (probe, program) = (&program.shared.probe, program.clone());
+            let probe = &program.shared.probe;
+            let program = program.clone();
             spawn_local(probe.apart(&name, async move {
                 program.checker.expect_progress(&program.name(job));
                 loop {
@@ -463,8 +467,10 @@ impl Program {
     /// Sends frequent heartbeats to one node, and none after the first failure. So the last
     /// acknowledged one is often the last that a leader has taken.
     async fn fall_silent(&self) -> Result<(), Error> {
-        let (node, ttl) = (self.any_node(), Duration::from_secs(1));
-        let (id, sent) = (format!("{}-{}", self.who, fastrand::u32(..)), now());
+        let node = self.any_node();
+        let ttl = Duration::from_secs(1);
+        let id = format!("{}-{}", self.who, fastrand::u32(..));
+        let sent = now();
         let registered: Registered =
             self.send(node, registration(ttl).call("brief", &id)?).await?.json()?;
         let session = session_number(&registered.session);
@@ -491,8 +497,8 @@ impl Program {
 
     /// Registers or updates an instance that all clients write to.
     async fn register(&self) -> Result<Registered, Error> {
-        let (id, mark) =
-            (format!("shared-{}", fastrand::u8(..8)), format!("{} at {:?}", self.who, now()));
+        let id = format!("shared-{}", fastrand::u8(..8));
+        let mark = format!("{} at {:?}", self.who, now());
         let mut record = registration(Duration::from_secs(600));
         record.metadata.insert("write".into(), mark.clone());
         record.takeover = one_in(4);
@@ -600,7 +606,8 @@ impl Program {
         };
         // All who are in the queue must get their turn within their wait.
         let span = any_ms(0..=if self.shared.is_crowd { 150 } else { 1_500 });
-        let (end, object) = (now() + span, format!("{job:?}"));
+        let end = now() + span;
+        let object = format!("{job:?}");
         while now() < end && held.lease().is_safe() {
             self.checker.work("S16", &object, held.fencing_token().0, &self.who);
             self.progressed(job);
@@ -619,7 +626,8 @@ impl Program {
             ..Default::default()
         };
         let opened = self.cluster.open_session(&settings).await?;
-        let (who, generation) = (self.name(job), self.checker.generation(opened.revision.0));
+        let who = self.name(job);
+        let generation = self.checker.generation(opened.revision.0);
         // A restored cluster does not wait for so long a lease.
         let lock = format!("of-{}-{generation}", self.who);
         let post = |action, body| Call::post(format!("/v1/locks/{lock}/{action}")).json(&body);
@@ -654,7 +662,8 @@ impl Program {
     }
 
     async fn work_on_shards(&self) -> Result<(), Error> {
-        let (work, id) = (Arc::new(Work::default()), self.number.to_string());
+        let work = Arc::new(Work::default());
+        let id = self.number.to_string();
         let settings = ShardWorkerSettings {
             set: "poll".into(),
             app: "workers".into(),

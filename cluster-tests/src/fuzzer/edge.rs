@@ -312,7 +312,8 @@ impl Edge {
         let Some((far, _)) = &self.far else { return };
         let client = far.client().with_timeout(Duration::from_secs(60));
         for port in STAYING + 1.. {
-            let (at, path) = (client.at(FAR), instance(ROAMING, &port.to_string()));
+            let at = client.at(FAR);
+            let path = instance(ROAMING, &port.to_string());
             at.put(&path, &record(FAR, port)).await.expect("it has no faults");
             sleep(any_ms(0..=2_000)).await;
             let drained =
@@ -339,7 +340,8 @@ impl Edge {
 
     /// Tries once to register or to remove the instance of [`ROAMING`] at home.
     async fn set_near(&self, client: &Client, node: u64, is_there: bool) {
-        let (at, path) = (client.at(node), instance(ROAMING, "near"));
+        let at = client.at(node);
+        let path = instance(ROAMING, "near");
         drop(if is_there {
             at.put(&path, &record(HOST, STAYING)).await
         } else {

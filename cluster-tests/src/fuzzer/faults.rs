@@ -162,8 +162,8 @@ impl Fuzzer {
     pub(super) async fn break_minority(&mut self) {
         for _ in 0..self.setup.voters / 2 {
             self.survey().await;
-            let (cut, slow) =
-                (Fault::Isolate(Impairment::Cut), Fault::SlowDisk(any_ms(500..=5_000)));
+            let cut = Fault::Isolate(Impairment::Cut);
+            let slow = Fault::SlowDisk(any_ms(500..=5_000));
             let fault = any([
                 cut,
                 cut,
@@ -241,7 +241,8 @@ impl Fuzzer {
     async fn wait_for_rare_state(&self, only: Option<u64>) -> Option<u64> {
         let is_wanted =
             |node: &u64| self.members.contains_key(node) && only.is_none_or(|it| it == *node);
-        let (mut skipped, end) = (fastrand::usize(..3), now() + Duration::from_millis(500));
+        let mut skipped = fastrand::usize(..3);
+        let end = now() + Duration::from_millis(500);
         self.probe.take_rare();
         while now() < end {
             sleep(Duration::from_millis(1)).await;
@@ -286,7 +287,8 @@ impl Fuzzer {
         }
         let voter = self.any_member();
         let disk = self.cluster.disk(voter);
-        let (votes, end) = (disk.votes(), now() + Duration::from_secs(1));
+        let votes = disk.votes();
+        let end = now() + Duration::from_secs(1);
         while disk.votes() == votes && now() < end {
             sleep(Duration::from_millis(1)).await;
         }

@@ -61,7 +61,8 @@ impl Fuzzer {
         self.settle().await;
         for id in Vec::from_iter(self.members.keys().copied()) {
             self.until("L5: a node has to be ready", async |it: &Self| {
-                let (client, path) = (it.client(), format!("/v1/cluster/nodes/{id}/resume"));
+                let client = it.client();
+                let path = format!("/v1/cluster/nodes/{id}/resume");
                 let at = client.at(id);
                 at.send(at.request(Method::POST, &path)).await?;
                 at.ready().await
@@ -118,7 +119,8 @@ impl Fuzzer {
         } else {
             for app in BTreeSet::from_iter(model.suspects().map(|key| &key.app)) {
                 let write = Write::PutApp { app: app.clone(), condition: Condition::Any };
-                let (path, body) = (format!("/v1/apps/{app}"), json!({"self_preservation": false}));
+                let path = format!("/v1/apps/{app}");
+                let body = json!({"self_preservation": false});
                 self.until("L5: a policy has to be changed", async |it: &Self| {
                     it.checker.sends(&write.name());
                     it.client().at(it.any_member()).put(&path, &body).await
@@ -162,7 +164,8 @@ impl Fuzzer {
         let record = |app, number| json!({"op": "register", "app": app, "id": format!("silent-{number}"), "ip": "192.0.2.1", "ttl": "1s"});
         let items: Vec<_> =
             (0..MASS).map(|n| record("mass", n)).chain([record("brief", 0)]).collect();
-        let (client, body) = (self.client(), json!({"items": items}));
+        let client = self.client();
+        let body = json!({"items": items});
         let at = client.at(self.any_member());
         at.post_once("/v1/instances:batch", "mass", &body).await.expect("L5: a write succeeds");
         let is_gone = async |it: &Self| match it

@@ -137,7 +137,8 @@ impl Model {
             for (key, it) in self.instances.iter().filter(|(_, it)| it.session == *number) {
                 let session = Session { touched: revision, is_suspect: false, ..session.clone() };
                 new.sessions.insert(new.last_session, session);
-                let (session, incarnation) = (new.last_session, revision);
+                let session = new.last_session;
+                let incarnation = revision;
                 new.instances
                     .insert(key.clone(), Instance { session, incarnation, revision, ..it.clone() });
             }
@@ -152,9 +153,11 @@ impl Model {
             new.tokens
                 .insert(name.clone(), Token { granted: revision, changed: revision, ..*token });
         }
-        let (time_ms, overrides) = (self.time_ms, self.overrides.clone());
+        let time_ms = self.time_ms;
+        let overrides = self.overrides.clone();
         let grace_until_ms = Some(time_ms + grace_ms.unwrap_or(self.default_grace_ms()));
-        let (shard_sets, host_drains) = (self.shard_sets.clone(), self.host_drains.clone());
+        let shard_sets = self.shard_sets.clone();
+        let host_drains = self.host_drains.clone();
         Self { time_ms, overrides, shard_sets, host_drains, grace_until_ms, ..new }
     }
 
@@ -216,7 +219,8 @@ impl Model {
     }
 
     fn answer(&mut self, entry: &Entry, write: &Write, author: &Payer) -> Answer {
-        let (revision, payer) = (self.revision, author.clone());
+        let revision = self.revision;
+        let payer = author.clone();
         match write {
             Write::PutApp { app, condition } => {
                 let current = self.apps.get(app).map(|it| it.revision);
@@ -450,7 +454,8 @@ impl Model {
             touched.ttl_ms = ttl_ms.unwrap_or(touched.ttl_ms);
             touched.payer = author.clone().or(touched.payer.take());
         }
-        let (revision, metadata) = (self.revision, metadata.clone());
+        let revision = self.revision;
+        let metadata = metadata.clone();
         self.instances
             .insert(key.clone(), Instance { session, incarnation, revision, health, metadata });
         if staying.is_none() {
@@ -497,7 +502,8 @@ impl Model {
     }
 
     fn open_session(&mut self, name: Option<String>, author: &Payer) -> u64 {
-        let (ttl_ms, payer) = (TTL_MS_DEFAULT, author.clone());
+        let ttl_ms = TTL_MS_DEFAULT;
+        let payer = author.clone();
         self.last_session += 1;
         let session =
             Session { name, ttl_ms, touched: self.revision, is_suspect: false, payer, host: None };

@@ -108,7 +108,8 @@ impl Fuzzer {
             self.members.values_mut().for_each(|it| it.push("--allow-unauthenticated".into()));
         }
         for name in [setup::PLAIN, setup::SMALL, setup::FICKLE, setup::OPERATOR] {
-            let (path, body) = (format!("/v1/tokens/{name}"), setup::token_body(name));
+            let path = format!("/v1/tokens/{name}");
+            let body = setup::token_body(name);
             let put =
                 async |it: &Self| it.cluster.client().at(it.any_member()).put(&path, &body).await;
             self.until("L5: a token has to be created", put).await;
@@ -252,8 +253,8 @@ impl Fuzzer {
     }
 
     fn ask_after(&self, delay: Duration, method: Method, path: String, body: Option<Value>) {
-        let (client, node) =
-            (self.cluster.client().with_token(self.setup.operator_token()), self.any_member());
+        let client = self.cluster.client().with_token(self.setup.operator_token());
+        let node = self.any_member();
         tokio::spawn(async move {
             sleep(delay).await;
             let at = client.at(node);

@@ -121,7 +121,8 @@ impl Probe {
         name: &str,
         task: F,
     ) -> impl Future<Output = F::Output> + use<F> {
-        let (mut own, mut task) = (hash((self.0.lock().case.seed, name)), Box::pin(task));
+        let mut own = hash((self.0.lock().case.seed, name));
+        let mut task = Box::pin(task);
         poll_fn(move |context| {
             let others = fastrand::get_seed();
             fastrand::seed(own);
@@ -187,7 +188,8 @@ impl Probe {
 
     /// Lets tasks of all nodes often stand still at a few places, for up to `longest`.
     pub fn begin_hiccups(&self, longest: Duration) {
-        let (salt, random) = (fastrand::u64(..), fastrand::Rng::with_seed(fastrand::u64(..)));
+        let salt = fastrand::u64(..);
+        let random = fastrand::Rng::with_seed(fastrand::u64(..));
         self.0.lock().hiccups = Some(Hiccups { longest, salt, random });
     }
 
@@ -203,7 +205,8 @@ struct Installed(Probe, Checker);
 
 impl simulation::Probe for Installed {
     fn reach(&self, mark: Mark) {
-        let (node, mut state) = (simulator::host(), self.0.0.lock());
+        let node = simulator::host();
+        let mut state = self.0.0.lock();
         let count = state.reached.entry((mark, node)).or_default();
         *count += 1;
         if *count <= RARE_UNTIL && node != FAR {

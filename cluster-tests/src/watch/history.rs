@@ -170,7 +170,8 @@ impl Changes {
     /// the same revisions.
     fn check_run(&self, run: &EventRun) {
         for (after, upto) in &self.covered {
-            let (from, to) = ((*after).max(run.after), (*upto).min(run.upto));
+            let from = (*after).max(run.after);
+            let to = (*upto).min(run.upto);
             if from >= to {
                 continue;
             }
@@ -228,8 +229,8 @@ fn replay(seen: &Seen, changes: &Changes, first: &Snapshot, checked: &mut Checke
     first.events.iter().for_each(|event| state.insert_initial(event));
     let mut stops: BTreeSet<u64> = lists.iter().map(|list| list.revision).collect();
     stops.extend(snapshots.iter().map(|snapshot| snapshot.revision));
-    let (mut lists, mut snapshots) =
-        (lists.into_iter().peekable(), snapshots.into_iter().peekable());
+    let mut lists = lists.into_iter().peekable();
+    let mut snapshots = snapshots.into_iter().peekable();
     let mut at = after;
     for stop in stops {
         for event in changes.revisions.range((Excluded(at), Included(stop))).flat_map(|(_, e)| e) {
@@ -259,7 +260,8 @@ impl State {
         // these objects apart.
         let id = match event["kind"].as_str() {
             Some("lock" | "election") => {
-                let (session, owner) = (&event["value"]["session"], &event["value"]["owner"]);
+                let session = &event["value"]["session"];
+                let owner = &event["value"]["owner"];
                 format!("{} {session} {owner}", str_field("id"))
             }
             Some("alarm") => format!("{} {}", event["value"]["scope"], event["value"]["node"]),

@@ -187,7 +187,8 @@ impl Listener {
             Line::InitialStateBegin(revision) => {
                 assert!(self.run.is_none(), "S10: {}: unexpected initial state", self.who);
                 self.compacted = false;
-                let (who, interest) = (self.who.clone(), self.interest.clone());
+                let who = self.who.clone();
+                let interest = self.interest.clone();
                 self.snapshot = Some(Snapshot { who, interest, revision, events: Vec::new() });
             }
             Line::InitialStateEnd(revision) => self.end_snapshot(revision),
@@ -275,7 +276,8 @@ impl Listener {
     }
 
     fn assert_no_partial_revision(&self, what: &str) {
-        let (who, partial) = (&self.who, &self.partial);
+        let who = &self.who;
+        let partial = &self.partial;
         assert!(partial.is_empty(), "S10: {who}: {what} within a revision: {partial:?}");
     }
 }

@@ -133,7 +133,8 @@ async fn a_cluster_that_lost_two_disks_is_restored_from_the_third() {
         cluster.stop(id).await;
     }
     let folder = TempDir::new().expect("a folder");
-    let (backups, data) = (folder.path().to_string_lossy(), cluster.data_dir(3).to_string_lossy());
+    let backups = folder.path().to_string_lossy();
+    let data = cluster.data_dir(3).to_string_lossy();
     let command = quoted(&advice, "roster backup").into_iter().map(|word| match word {
         "BACKUPS" => &backups,
         "DATA" => &data,
@@ -236,7 +237,8 @@ async fn shards_without_a_worker_get_one_that_is_resumed() {
 async fn instances_that_are_really_gone_are_evicted_on_request() {
     let cluster = three_nodes().set("--self-preservation-evict-within", "24h").start().await;
     let client = cluster.client();
-    let (at, ids) = (client.at(1), Vec::from_iter((0..40).map(|i| format!("i{i}"))));
+    let at = client.at(1);
+    let ids = Vec::from_iter((0..40).map(|i| format!("i{i}")));
     join_all(ids.iter().map(|id| at.register("gone", id, "5s"))).await;
     let advice = advised(&cluster, "If they are really gone").await;
     let command = quoted(&advice, "roster cluster evictions allow").into_iter();

@@ -137,7 +137,8 @@ async fn node_with_tokens() -> Cluster {
 
 /// Creates or changes the token `hosts`, and returns it.
 async fn put_token(cluster: &Cluster, mut body: Value) -> Option<String> {
-    let (token, client) = (format!("rst_hosts_{}", "A".repeat(43)), cluster.client());
+    let token = format!("rst_hosts_{}", "A".repeat(43));
+    let client = cluster.client();
     if client.at(1).get("/v1/tokens/hosts").await.is_err() {
         body["sha256"] = format!("{:x}", Sha256::digest(&token)).into();
     }
@@ -170,7 +171,8 @@ async fn until_listed(cluster: &Cluster, limit: Duration, expected: &[&str]) {
 #[apply(simulated)]
 async fn two_hosts_register_one_id_and_find_each_other() {
     let cluster = three_nodes().start().await;
-    let (one, two) = (Host::with_pay(&cluster, 1).await, Host::with_pay(&cluster, 2).await);
+    let one = Host::with_pay(&cluster, 1).await;
+    let two = Host::with_pay(&cluster, 2).await;
     let found = &one.passing().await[1];
     let seen = [&found["Node"]["Node"], &found["Service"]["ID"], &found["Service"]["Address"]];
     assert_eq!(seen, ["host-2", "pay", "10.0.0.2"]);
@@ -220,7 +222,8 @@ async fn blocking_queries_move_when(fail: impl FnOnce(&mut Cluster, u64)) {
     let at = port.at(0);
     let index = async |path| at.get(path).await.expect("a list").consul_index.expect("an index");
     // The cache answers the first, and the nodes the second.
-    let (one, all) = ("/v1/health/service/pay", "/v1/health/state/any");
+    let one = "/v1/health/service/pay";
+    let all = "/v1/health/state/any";
     let query = format!("{one}?index={}", index(one).await);
     let stale = format!("{all}?stale&index={}", index(all).await);
     let change = async {
@@ -261,7 +264,8 @@ async fn blocking_queries_at_an_agent_notice_that_their_node_has_lost_its_power_
 #[apply(simulated)]
 async fn an_agent_that_stops_is_no_subscriber_and_its_drain_ends_in_time_without_any_node() {
     let cluster = three_nodes().start().await;
-    let (one, two) = (Host::with_pay(&cluster, 1).await, Host::with_pay(&cluster, 2).await);
+    let one = Host::with_pay(&cluster, 1).await;
+    let two = Host::with_pay(&cluster, 2).await;
     one.until_resolves_to(&[1, 2]).await;
     two.until_resolves_to(&[1, 2]).await;
     two.agent.stop().await;
@@ -269,7 +273,8 @@ async fn an_agent_that_stops_is_no_subscriber_and_its_drain_ends_in_time_without
     assert_eq!(listed.json()["subscribers"].as_array().map(Vec::len), Some(1));
 
     (1..=3).for_each(|node| cluster.pause(node));
-    let (began, wait) = (Instant::now(), Duration::from_secs(7));
+    let began = Instant::now();
+    let wait = Duration::from_secs(7);
     one.agent.drain("pay", "pay", wait).await.expect_err("no node answers");
     assert_eq!(began.elapsed().as_secs(), wait.as_secs());
 }
@@ -277,7 +282,8 @@ async fn an_agent_that_stops_is_no_subscriber_and_its_drain_ends_in_time_without
 #[apply(simulated)]
 async fn without_any_node_an_agent_goes_on_and_later_tells_what_has_changed() {
     let mut cluster = three_nodes().start().await;
-    let (one, two) = (Host::with_pay(&cluster, 1).await, Host::with_pay(&cluster, 2).await);
+    let one = Host::with_pay(&cluster, 1).await;
+    let two = Host::with_pay(&cluster, 2).await;
     one.until_resolves_to(&[1, 2]).await;
     two.until_resolves_to(&[1, 2]).await;
     let known = one.passing().await;
@@ -303,8 +309,10 @@ async fn without_any_node_an_agent_goes_on_and_later_tells_what_has_changed() {
 #[apply(simulated)]
 async fn a_new_and_a_restored_cluster_get_what_the_agents_have_now() {
     let mut cluster = three_nodes().start().await;
-    let (one, two) = (Host::with_pay(&cluster, 1).await, Host::with_pay(&cluster, 2).await);
-    let (client, backup) = (cluster.client(), simulator::folder().join("backup"));
+    let one = Host::with_pay(&cluster, 1).await;
+    let two = Host::with_pay(&cluster, 2).await;
+    let client = cluster.client();
+    let backup = simulator::folder().join("backup");
     let download = client.at(1).begin(client.at(1).request(Method::GET, "/v1/backup")).await;
     fs::write(&backup, download.expect("it begins").bytes().await.expect("it ends"))
         .expect("written");
@@ -349,7 +357,8 @@ async fn an_agent_writes_nothing_while_all_is_well_and_undoes_what_others_do_to_
 #[apply(simulated)]
 async fn a_flapping_check_writes_little_and_its_instance_never_looks_better_than_it_is() {
     let cluster = three_nodes().start().await;
-    let (host, began) = (Host::with_pay(&cluster, 1).await, Instant::now());
+    let host = Host::with_pay(&cluster, 1).await;
+    let began = Instant::now();
     while began.elapsed() < Duration::from_secs(120) {
         host.put("check/fail/service:pay", Value::Null).await;
         until_listed(&cluster, Duration::ZERO, &["pay@host-1 unhealthy"]).await;

@@ -55,7 +55,8 @@ async fn back_up(cluster: &Cluster, folder: &Path) -> PathBuf {
 
 /// Like [`back_up`], without the command line.
 async fn download_backup(cluster: &Cluster, folder: &Path) -> PathBuf {
-    let (client, file) = (cluster.client(), folder.join("backup"));
+    let client = cluster.client();
+    let file = folder.join("backup");
     let at = client.at(1);
     let backup = at.begin(at.request(Method::GET, "/v1/backup")).await.expect("it begins");
     fs::write(&file, backup.bytes().await.expect("all of it")).expect("written");
@@ -121,7 +122,8 @@ async fn numbers_of_the_earlier_cluster_mean_nothing_after_a_restore() {
     load.stop().await;
     at.register("pay", "late", ttl).await.expect("registered");
     let page = at.get("/v1/instances?limit=1").await.expect("listed");
-    let (revision, cursor) = (page.revision, page.json()["next_cursor"].clone());
+    let revision = page.revision;
+    let cursor = page.json()["next_cursor"].clone();
     let cursor = cursor.as_str().expect("more pages");
     let earlier_disk = folder.path().join("earlier");
     cluster.kill_all();
@@ -134,8 +136,12 @@ async fn numbers_of_the_earlier_cluster_mean_nothing_after_a_restore() {
 
     hashes_are_equal(&cluster).await;
     assert_eq!(ids(&client, "pay").await, ["a"], "what came after the backup is lost");
-    let (put, post, get, empty) = (Method::PUT, Method::POST, Method::GET, Value::Null);
-    let (session, token) = (session_number(&holder), json!({"fencing_token": fencing_token}));
+    let put = Method::PUT;
+    let post = Method::POST;
+    let get = Method::GET;
+    let empty = Value::Null;
+    let session = session_number(&holder);
+    let token = json!({"fencing_token": fencing_token});
     let of_a = format!("{}/heartbeat?incarnation=", instance("pay", "a"));
     for node in cluster.ids() {
         let at = client.at(node);
@@ -267,7 +273,8 @@ async fn no_heartbeat_keeps_the_record_of_a_backup_alive() {
     let client = cluster.client();
     let at = client.at(2);
     let record = |ip: &str| json!({"ip": ip, "port": 80, "ttl": "1h"});
-    let (alone, attached) = (instance("PAY", "alone"), instance("PAY", "attached"));
+    let alone = instance("PAY", "alone");
+    let attached = instance("PAY", "attached");
     at.put(&alone, &record("192.0.2.1")).await.expect("registered");
     let host = session(&at, "host", "1h").await;
     let on_session = json!({"ip": "192.0.2.1", "port": 81, "session": host});
@@ -359,7 +366,8 @@ async fn an_unusable_backup_or_folder_is_refused_and_nothing_is_written() {
     cluster.client().at(1).register("pay", "a", "10m").await.expect("registered");
     let backup = back_up(&cluster, folder.path()).await;
     let bytes = fs::read(&backup).expect("a file");
-    let (flipped, cut) = (folder.path().join("flipped"), folder.path().join("cut"));
+    let flipped = folder.path().join("flipped");
+    let cut = folder.path().join("cut");
     fs::write(&flipped, &bytes).expect("written");
     flip_a_bit(&flipped, bytes.len() / 2);
     fs::write(&cut, &bytes[..bytes.len() - 5]).expect("written");
@@ -533,7 +541,8 @@ async fn a_node_sends_one_backup_at_a_time() {
     let payloads: Vec<String> = (0..10).map(payload).collect();
     for batch in 0..2 {
         let register = |i| {
-            let (id, payload) = (format!("{batch}-{i:02}"), &payloads[i % 10]);
+            let id = format!("{batch}-{i:02}");
+            let payload = &payloads[i % 10];
             json!({"op": "register", "app": "pay", "id": id, "ip": "::1", "payload": payload})
         };
         let items: Vec<_> = (0..50_usize).map(register).collect();
@@ -563,7 +572,8 @@ async fn a_node_sends_one_backup_at_a_time() {
 #[apply(simulated)]
 async fn a_restored_persistent_instance_is_there_without_registering_again() {
     let mut cluster = three_nodes().start().await;
-    let (client, path) = (cluster.client(), instance("pay", "database"));
+    let client = cluster.client();
+    let path = instance("pay", "database");
     let body = json!({"ip": "192.0.2.1", "persistent": true});
     client.at(1).put(&path, &body).await.expect("registered");
     let backup = download_backup(&cluster, cluster.folder()).await;
@@ -572,7 +582,8 @@ async fn a_restored_persistent_instance_is_there_without_registering_again() {
     let (client, incarnation) = (cluster.client(), async |client: &Client| {
         client.at(1).list("pay").await.expect("listed").1[0].incarnation
     });
-    let (at, restored) = (client.at(1), incarnation(&client).await);
+    let at = client.at(1);
+    let restored = incarnation(&client).await;
     let create = at.request(Method::PUT, &path).header("if-none-match", "*").json(&body);
     assert_eq!(at.send(create).await.expect_err("it exists").status(), Some(412));
     at.heartbeat("pay", "database", restored).await.expect("it is known");

@@ -39,7 +39,9 @@ impl Crashed {
     async fn with_a_zeroed_sector() -> Self {
         let mut cluster = three_nodes().start().await;
         let (leader, followers) = cluster.leader_and_followers().await;
-        let (history, damaged, behind) = (History::new(), followers[0], followers[1]);
+        let history = History::new();
+        let damaged = followers[0];
+        let behind = followers[1];
         cluster.kill(behind);
         register(&cluster.client(), leader, &history, "pay").await;
         cluster.kill_all();
@@ -91,7 +93,8 @@ async fn a_node_that_began_alone_heals_itself_through_those_that_joined_it() {
     let mut cluster = three_nodes().nodes(1).start().await;
     assert_eq!((cluster.join(1), cluster.join(1)), (2, 3));
     cluster.ready().await;
-    let (client, history) = (cluster.client(), History::new());
+    let client = cluster.client();
+    let history = History::new();
     client.at(1).put("/v1/cluster/voters", &json!({"count": 3})).await.expect("it is set");
     for id in [2, 3] {
         wait_until_voter(&client, 1, id).await;
@@ -110,7 +113,8 @@ async fn a_node_that_began_alone_heals_itself_through_those_that_joined_it() {
 async fn a_node_that_cannot_list_its_log_does_not_take_that_for_damage() {
     let mut cluster = three_nodes().start().await;
     cluster.stop(3).await;
-    let (log, moved) = (cluster.data_dir(3).join("log"), cluster.data_dir(3).join("moved"));
+    let log = cluster.data_dir(3).join("log");
+    let moved = cluster.data_dir(3).join("moved");
     fs::rename(&log, &moved).expect("it is moved");
     fs::write(&log, "no folder").expect("it is written");
     cluster.start(3, &[]);
@@ -168,7 +172,8 @@ async fn a_node_that_cannot_tell_damage_from_a_torn_write_does_not_vote_by_its_l
 #[tokio::test]
 async fn a_power_failure_that_tears_all_logs_needs_no_operator() {
     let mut cluster = three_nodes().start().await;
-    let (client, history) = (cluster.client(), History::new());
+    let client = cluster.client();
+    let history = History::new();
     register(&client, 1, &history, "pay").await;
     cluster.kill_all();
     for id in cluster.ids() {
@@ -195,7 +200,8 @@ async fn a_power_failure_that_tears_all_logs_needs_no_operator() {
 async fn a_follower_whose_log_is_cut_short_heals_itself() {
     let mut cluster = three_nodes().start().await;
     let (leader, followers) = cluster.leader_and_followers().await;
-    let (history, follower) = (History::new(), followers[0]);
+    let history = History::new();
+    let follower = followers[0];
     let file = newest_log_file(cluster.data_dir(follower));
     register(&cluster.client(), leader, &history, "pay").await;
     cluster.converged().await;
@@ -237,7 +243,8 @@ async fn snapshot_of_machine(
 #[tokio::test]
 async fn a_follower_whose_folder_is_put_back_heals_itself_each_time() {
     let mut cluster = with_a_lasting_leader().await;
-    let (history, follower) = (History::new(), cluster.leader_and_followers().await.1[0]);
+    let history = History::new();
+    let follower = cluster.leader_and_followers().await.1[0];
     let put_back = snapshot_of_machine(&mut cluster, follower, &history).await;
     for problem in ["but it has acknowledged revision", "has replaced it"] {
         put_back(&mut cluster);
@@ -251,7 +258,9 @@ async fn a_follower_whose_folder_is_put_back_heals_itself_each_time() {
 async fn a_follower_whose_folder_is_put_back_makes_no_majority_and_remembers_that() {
     let mut cluster = with_a_lasting_leader().await;
     let (leader, followers) = cluster.leader_and_followers().await;
-    let (history, outdated, other) = (History::new(), followers[0], followers[1]);
+    let history = History::new();
+    let outdated = followers[0];
+    let other = followers[1];
     let put_back = snapshot_of_machine(&mut cluster, outdated, &history).await;
     put_back(&mut cluster);
     cluster.kill(other);
@@ -312,7 +321,8 @@ async fn becomes_ready(client: &Client, id: u64) {
 #[apply(simulated)]
 async fn two_of_five_nodes_that_heal_together_are_ready_only_once_they_vote() {
     let mut cluster = three_nodes().nodes(5).start().await;
-    let (client, (leader, others)) = (cluster.client(), cluster.leader_and_followers().await);
+    let client = cluster.client();
+    let (leader, others) = cluster.leader_and_followers().await;
     others[..2].iter().for_each(|id| damage(&mut cluster, *id));
     for id in &others[..2] {
         becomes_ready(&client, *id).await;
@@ -324,7 +334,8 @@ async fn two_of_five_nodes_that_heal_together_are_ready_only_once_they_vote() {
 #[apply(simulated)]
 async fn a_node_that_dies_before_it_has_its_vote_back_raises_an_alarm() {
     let mut cluster = three_nodes().start().await;
-    let (client, (leader, others)) = (cluster.client(), cluster.leader_and_followers().await);
+    let client = cluster.client();
+    let (leader, others) = cluster.leader_and_followers().await;
     damage(&mut cluster, others[0]);
     let is_admitted = async {
         while !cluster.last_log(leader).contains("admitting") {
@@ -345,8 +356,10 @@ async fn a_node_that_dies_before_it_has_its_vote_back_raises_an_alarm() {
 #[apply(simulated)]
 async fn a_healed_node_is_ready_only_once_it_votes_and_raises_an_alarm() {
     let mut cluster = three_nodes().start().await;
-    let (client, (leader, followers)) = (cluster.client(), cluster.leader_and_followers().await);
-    let (healed, next) = (followers[0], followers[1]);
+    let client = cluster.client();
+    let (leader, followers) = cluster.leader_and_followers().await;
+    let healed = followers[0];
+    let next = followers[1];
     register(&client, leader, &History::new(), "pay").await;
     // The leader gives votes at intervals, and each round meets another moment in them.
     for round in 0..5 {

@@ -38,7 +38,8 @@ async fn three_continents_are_served_with_a_longer_election_timeout() {
 async fn distance_does_not_lengthen_ttls() {
     let plan = three_nodes().apart(CONTINENTS).set("--election-timeout", "1s");
     let cluster = plan.set("--lease-reads", false).start().await;
-    let (client, leader) = (cluster.client(), cluster.leader().await);
+    let client = cluster.client();
+    let leader = cluster.leader().await;
     let at = client.at(leader);
     let paused = async || {
         let metrics = Metrics::of(&at).await.expect("metrics");

@@ -47,7 +47,8 @@ async fn follow(cluster: &Cluster, nodes: &[u64]) -> InstanceCache {
 
 /// Opens a watch that has promised to acknowledge, but is not read any more.
 async fn hanging(cluster: &Cluster, node: u64) -> Watch {
-    let (apps, subscriber) = (vec!["pay".into()], Some("hangs".into()));
+    let apps = vec!["pay".into()];
+    let subscriber = Some("hangs".into());
     let mut watch =
         client(cluster, &[node]).watch(WatchRequest { apps, subscriber, ..Default::default() });
     while !matches!(watch.next().await.expect("an item"), Item::InitialStateEnd { .. }) {}
@@ -101,7 +102,8 @@ async fn a_drain_waits_for_more_callers_than_a_node_names_also_if_most_have_move
     reset(MAIN_HOST, 1);
     sleep(AT_ONCE).await;
     let last = follow(&cluster, &[1]).await;
-    let (chosen, call_takes) = (last.choose().expect("an instance"), Duration::from_secs(1));
+    let chosen = last.choose().expect("an instance");
+    let call_takes = Duration::from_secs(1);
     let call = async {
         sleep(call_takes).await;
         drop(chosen);
@@ -114,7 +116,8 @@ async fn a_drain_waits_for_more_callers_than_a_node_names_also_if_most_have_move
 async fn a_drain_waits_for_a_call_that_has_chosen_the_instance() {
     let cluster = cluster_with(&["a"]).await;
     let cache = follow(&cluster, &[2]).await;
-    let (chosen, call_takes) = (cache.choose().expect("an instance"), Duration::from_secs(3));
+    let chosen = cache.choose().expect("an instance");
+    let call_takes = Duration::from_secs(3);
     let call = async {
         sleep(call_takes).await;
         drop(chosen);
@@ -127,7 +130,8 @@ async fn a_drain_waits_for_a_call_that_has_chosen_the_instance() {
 #[apply(simulated)]
 async fn a_subscriber_that_hangs_delays_drains_for_three_leases_and_is_named_until_it_answers() {
     let cluster = cluster_with(&["a", "b"]).await;
-    let (_cache, _watch) = (follow(&cluster, &[2]).await, hanging(&cluster, 3).await);
+    let _cache = follow(&cluster, &[2]).await;
+    let _watch = hanging(&cluster, 3).await;
     let is_counted = async || {
         let metrics = cluster.client().at(3).get("/metrics").await.expect("metrics").text;
         metrics.contains("\nroster_subscribers_stalled 1")
@@ -271,13 +275,15 @@ async fn a_dead_connection_to_its_former_node_does_not_make_a_caller_stalled() {
 async fn a_drain_leaves_a_frozen_node_and_fails_in_time_if_all_are_frozen() {
     let cluster = cluster_with(&["a"]).await;
     let (leader, [node, other]) = leader_and_followers(&cluster).await;
-    let (client, began) = (client(&cluster, &[node, other, leader]), Instant::now());
+    let client = client(&cluster, &[node, other, leader]);
+    let began = Instant::now();
     cluster.pause(node);
     assert!(client.drain("pay", "a", None, LIMIT).await.expect("a drain").complete);
     assert!(began.elapsed() < LEASE + 2 * AT_ONCE, "{:?}", began.elapsed());
 
     [leader, other].into_iter().for_each(|node| cluster.pause(node));
-    let (began, wait) = (Instant::now(), Duration::from_secs(7));
+    let began = Instant::now();
+    let wait = Duration::from_secs(7);
     client.drain("pay", "a", None, wait).await.expect_err("no node answers");
     assert!(began.elapsed() < wait + 5 * AT_ONCE, "{:?}", began.elapsed());
 }

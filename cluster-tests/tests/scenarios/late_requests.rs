@@ -31,8 +31,10 @@ async fn stays_unregistered(client: &Client, at: u64, id: &str) {
 async fn a_late_request_does_not_take_a_lock_from_its_holder() {
     let cluster = three_nodes().start().await;
     let client = cluster.client().with_timeout(READY_WITHIN);
-    let (at, impatient) = (client.at(1), cluster.client().with_timeout(PATIENCE));
-    let (first, waiter) = (session(&at, "first", "10m").await, session(&at, "waiter", "10m").await);
+    let at = client.at(1);
+    let impatient = cluster.client().with_timeout(PATIENCE);
+    let first = session(&at, "first", "10m").await;
+    let waiter = session(&at, "waiter", "10m").await;
     let first_token = acquire(&at, "db", &first, "0s").await.expect("it is free");
     let touched = async || at.get(&format!("/v1/sessions/{waiter}")).await.expect("open").etag;
 
@@ -66,7 +68,8 @@ async fn a_node_that_stood_still_drops_the_writes_whose_clients_have_gone() {
     at.register("pay", "stays", "10m").await.expect("registered");
     let holder = session(&at, "holder", "10m").await;
     acquire(&at, "db", &holder, "0s").await.expect("it is free");
-    let (stays, by) = (instance("pay", "stays"), json!({"session": holder}));
+    let stays = instance("pay", "stays");
+    let by = json!({"session": holder});
     let writes = [
         (Method::PUT, instance("pay", "gone"), json!({"ttl": "10m"})),
         (Method::DELETE, stays.clone(), Value::Null),

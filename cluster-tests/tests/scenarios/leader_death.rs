@@ -71,9 +71,11 @@ async fn a_cluster_whose_leaders_keep_crashing_is_not_called_healthy() {
 
 /// Waits for `more` further writes and as many heartbeats.
 async fn wait_for_progress(history: &History, load: &Load, more: usize) {
-    let (writes, heartbeats) = (history.acknowledged() + more, load.heartbeats() + more as u64);
+    let writes = history.acknowledged() + more;
+    let heartbeats = load.heartbeats() + more as u64;
     until("clients make progress", Duration::from_secs(20), async || {
-        let (now, heartbeats_now) = (history.acknowledged(), load.heartbeats());
+        let now = history.acknowledged();
+        let heartbeats_now = load.heartbeats();
         if now >= writes && heartbeats_now >= heartbeats {
             Ok(())
         } else {
@@ -143,7 +145,9 @@ async fn a_disk_too_slow_for_elections_is_logged() {
 async fn the_only_node_that_can_win_is_elected_although_others_stand_again_and_again() {
     let mut cluster = three_nodes().nodes(5).set("--election-timeout", "500ms").start().await;
     let (leader, followers) = cluster.leader_and_followers().await;
-    let (slow, best, others) = (followers[0], followers[3], &followers[1..3]);
+    let slow = followers[0];
+    let best = followers[3];
+    let others = &followers[1..3];
     let apart = |id| cluster.ids().into_iter().map(move |other| (id, other));
     cluster.network().cut(apart(slow));
     cluster.client().at(leader).register("pay", "a", "1m").await.expect("registered");

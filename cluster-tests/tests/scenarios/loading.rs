@@ -19,7 +19,8 @@ async fn a_loading_node_answers_only_health_checks_and_metrics() {
     let client = cluster.client();
     let (leader, others) = cluster.leader_and_followers().await;
     register_many(&client.at(leader)).await;
-    let (at_leader, loads) = (client.at(leader), others[0]);
+    let at_leader = client.at(leader);
+    let loads = others[0];
     until("the node has a recent snapshot", READY_WITHIN, async || {
         let index = newest_snapshot(&cluster.data_dir(loads).join("snapshots"));
         let applied = at_leader.node().await.map_err(|e| e.to_string())?.applied;
@@ -69,7 +70,8 @@ async fn register_many(at: &NodeClient<'_>) {
                        "port": 8719, "ttl": "30m", "metadata": {"build": format!("{i:01000}")}})
             })
             .collect();
-        let (key, body) = (format!("b{first}"), json!({"items": items}));
+        let key = format!("b{first}");
+        let body = json!({"items": items});
         until("a batch is registered", READY_WITHIN, async || {
             at.post_once("/v1/instances:batch", &key, &body).await.map(drop)
         })

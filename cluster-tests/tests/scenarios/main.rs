@@ -108,7 +108,8 @@ async fn wait_for_reason(client: &Client, node: u64, phrases: &[&str]) {
 
 /// Asks the cluster to `drain`, `resume` or `lead` a node, until it does.
 async fn operate(client: &Client, node: u64, action: &str) {
-    let (at, path) = (client.at(node), format!("/v1/cluster/nodes/{node}/{action}"));
+    let at = client.at(node);
+    let path = format!("/v1/cluster/nodes/{node}/{action}");
     until(&path, READY_WITHIN, async || at.send(at.request(Method::POST, &path)).await).await;
 }
 

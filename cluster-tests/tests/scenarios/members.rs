@@ -189,7 +189,8 @@ async fn no_change_of_the_nodes_costs_the_majority() {
     let mut cluster = three_nodes().start().await;
     let client = cluster.client();
     let (leader, followers) = cluster.leader_and_followers().await;
-    let (up, down) = (followers[0], followers[1]);
+    let up = followers[0];
+    let down = followers[1];
     let removal = format!("/v1/cluster/nodes/{up}");
     let removed = change(&client, leader, Method::DELETE, &removal).await;
     assert_eq!(refusal(removed), "quorum-at-risk", "two voters tolerate no loss");
@@ -269,7 +270,8 @@ async fn a_drained_node_does_not_lead_until_it_is_resumed() {
 #[apply(simulated)]
 async fn a_drained_node_that_alone_can_win_leads_and_then_hands_over() {
     let mut cluster = three_nodes().start().await;
-    let (client, history) = (cluster.client(), History::new());
+    let client = cluster.client();
+    let history = History::new();
     operate(&client, 3, "drain").await;
     let leader = cluster.leader().await;
     let behind = 3 - leader;

@@ -104,7 +104,8 @@ async fn counters_count_what_happens() {
     let cluster = three_nodes().start().await;
     let client = cluster.client();
     let (leader, followers) = cluster.leader_and_followers().await;
-    let (leads, follows) = (client.at(leader), client.at(followers[0]));
+    let leads = client.at(leader);
+    let follows = client.at(followers[0]);
     let before = (scrape(&leads).await, scrape(&follows).await);
 
     let one = follows.register("pay", "a", "1h").await.expect("registered");

@@ -100,7 +100,10 @@ async fn numbers_of_an_earlier_cluster_are_lower_and_mean_nothing_in_the_new_one
     assert!(new.all().iter().all(|number| *number < 1 << 53), "not exact in JavaScript: {new:?}");
 
     let Numbers { session, incarnation, fencing_token, revision, .. } = old;
-    let (put, post, get, empty) = (Method::PUT, Method::POST, Method::GET, Value::Null);
+    let put = Method::PUT;
+    let post = Method::POST;
+    let get = Method::GET;
+    let empty = Value::Null;
     let heartbeat = format!("{}/heartbeat?incarnation={incarnation}", instance("pay", "a"));
     let token = json!({"fencing_token": fencing_token});
     for node in cluster.ids() {

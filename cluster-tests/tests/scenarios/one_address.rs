@@ -86,7 +86,8 @@ async fn waits_outlast_a_load_balancer_that_ends_silent_connections() {
         let puts = puts.filter(move |one| one.fencing_token.is_some() == of_holders);
         puts.map(|one| one.session.as_str()).collect::<Vec<_>>()
     };
-    let (queued, won) = (puts(false), puts(true));
+    let queued = puts(false);
+    let won = puts(true);
     assert_eq!(
         (queued.len(), won[1]),
         (2, session_number(&second)),
@@ -143,7 +144,8 @@ async fn calls_and_waits_outlast_connections_that_a_firewall_drops_without_notic
     let nodes = cluster.client();
     let at = nodes.at(1);
     let [holder, waiter] = ["holder", "waiter"].map(|name| session(&at, name, "10m"));
-    let (holder, waiter) = (holder.await, waiter.await);
+    let holder = holder.await;
+    let waiter = waiter.await;
     let fencing_token = acquire(&at, LOCK, &holder, "0s").await.expect("it is free");
     let waits = waits_for_lock(client, waiter);
     wait_for_queue_length(&at, PATH, 1).await;

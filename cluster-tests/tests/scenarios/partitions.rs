@@ -44,7 +44,8 @@ async fn a_leader_that_is_cut_off_from_a_majority_is_replaced() {
 #[apply(simulated)]
 async fn an_election_ends_no_watch() {
     let mut cluster = three_nodes().start().await;
-    let (client, (leader, followers)) = (cluster.client(), cluster.leader_and_followers().await);
+    let client = cluster.client();
+    let (leader, followers) = cluster.leader_and_followers().await;
     let from = client.at(leader).register("pay", "a", "10m").await.expect("registered").incarnation;
     let query = format!("app=pay&from={from}");
     let mut watch =
@@ -56,7 +57,8 @@ async fn an_election_ends_no_watch() {
 #[apply(simulated)]
 async fn a_node_that_is_cut_off_sends_its_watchers_away_unless_they_want_stale_data() {
     let cluster = three_nodes().start().await;
-    let (client, (leader, followers)) = (cluster.client(), cluster.leader_and_followers().await);
+    let client = cluster.client();
+    let (leader, followers) = cluster.leader_and_followers().await;
     let from = client.at(leader).register("pay", "a", "10m").await.expect("registered").incarnation;
     let open = async |consistency| {
         let query = format!("app=pay&from={from}&consistency={consistency}");
@@ -80,7 +82,8 @@ async fn a_node_that_is_cut_off_sends_its_watchers_away_unless_they_want_stale_d
 #[apply(simulated)]
 async fn a_node_that_is_cut_off_refuses_long_polls_unless_they_want_stale_data() {
     let cluster = three_nodes().start().await;
-    let (client, (leader, followers)) = (cluster.client(), cluster.leader_and_followers().await);
+    let client = cluster.client();
+    let (leader, followers) = cluster.leader_and_followers().await;
     let index =
         client.at(leader).register("pay", "a", "10m").await.expect("registered").incarnation;
     let at = client.at(followers[0]);
@@ -92,7 +95,8 @@ async fn a_node_that_is_cut_off_refuses_long_polls_unless_they_want_stale_data()
         (format!("/v1/health/service/pay?index={of_consul}"), "stale"),
     ];
     let poll = async |(path, stale): &(String, &str)| {
-        let (usual, stale) = (format!("{path}&wait=4s"), format!("{path}&wait=4s&{stale}"));
+        let usual = format!("{path}&wait=4s");
+        let stale = format!("{path}&wait=4s&{stale}");
         let (usual, stale) = tokio::join!(at.get(&usual), at.get(&stale));
         assert_eq!(usual.expect_err("the client is to ask another node").status(), Some(503));
         stale.expect("it stays");
@@ -107,9 +111,11 @@ async fn a_node_that_is_cut_off_refuses_long_polls_unless_they_want_stale_data()
 #[apply(simulated)]
 async fn a_node_that_reaches_the_leader_but_gets_no_entries_sends_its_watchers_away() {
     let cluster = three_nodes().start().await;
-    let (client, (leader, followers)) = (cluster.client(), cluster.leader_and_followers().await);
+    let client = cluster.client();
+    let (leader, followers) = cluster.leader_and_followers().await;
     let from = client.at(leader).register("pay", "a", "10m").await.expect("registered").incarnation;
-    let (walled, query) = (followers[0], format!("app=pay&from={from}"));
+    let walled = followers[0];
+    let query = format!("app=pay&from={from}");
     let open = async || Stream::open(&client.at(walled), &query, Form::Lines).await;
     let mut watch = open().await.expect("it begins");
     for _ in 0..3 {

@@ -61,7 +61,9 @@ impl LoadTasks {
     ) -> Self {
         let mut load = Self::default();
         for number in 0..count {
-            let (work, answered, stop) = (work.clone(), load.answered.clone(), load.stop.clone());
+            let work = work.clone();
+            let answered = load.answered.clone();
+            let stop = load.stop.clone();
             load.tasks.spawn(async move {
                 while !stop.load(Ordering::Relaxed) {
                     answered.fetch_add(work(number).await.into(), Ordering::Relaxed);
@@ -209,7 +211,8 @@ async fn heavy_reads_fail_no_heartbeat_and_cause_no_election() {
     let others = [readers(&client), churn(&client)];
     let searching = searchers(&client);
     until("enough searches and heartbeats were answered", WITHIN, async || {
-        let (searches, rounds) = (searching.answered(), heartbeat_load.answered() / SINGLE as u64);
+        let searches = searching.answered();
+        let rounds = heartbeat_load.answered() / SINGLE as u64;
         let is_enough = searches >= SEARCHES && rounds >= ROUNDS;
         if is_enough { Ok(()) } else { Err(format!("{searches} searches, {rounds} rounds")) }
     })

@@ -50,11 +50,14 @@ async fn answers_of_all_nodes_fit_their_revisions() {
     const INSTANCES: usize = 4;
     const ROUNDS: usize = 100;
     let cluster = three_nodes().start().await;
-    let (client, history) = (cluster.client(), History::new());
+    let client = cluster.client();
+    let history = History::new();
     let over = Arc::new(AtomicBool::new(false));
     let mut readers = JoinSet::new();
     for node in cluster.ids() {
-        let (client, history, over) = (client.clone(), history.clone(), over.clone());
+        let client = client.clone();
+        let history = history.clone();
+        let over = over.clone();
         readers.spawn(async move {
             for number in (0..INSTANCES).cycle() {
                 if over.load(Ordering::Relaxed) {
@@ -67,7 +70,9 @@ async fn answers_of_all_nodes_fit_their_revisions() {
     }
     let mut writers = JoinSet::new();
     for number in 0..INSTANCES {
-        let (client, history, nodes) = (client.clone(), history.clone(), cluster.ids());
+        let client = client.clone();
+        let history = history.clone();
+        let nodes = cluster.ids();
         writers.spawn(async move {
             let id = format!("i{number}");
             for round in 0..ROUNDS {
@@ -89,7 +94,8 @@ async fn answers_of_all_nodes_fit_their_revisions() {
 async fn a_stopping_node_keeps_receiving_writes_until_it_has_answered_its_reads() {
     let mut cluster = three_nodes().start().await;
     let (leader, followers) = cluster.leader_and_followers().await;
-    let (client, address) = (cluster.client(), cluster.api(followers[0]));
+    let client = cluster.client();
+    let address = cluster.api(followers[0]);
     for path in ["/v1/apps/pay", "/v1/apps/pay/ring"] {
         client.at(leader).put(path, &json!({})).await.expect("created");
     }

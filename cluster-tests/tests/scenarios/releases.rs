@@ -69,16 +69,20 @@ fn every_kept_log_leads_from_its_snapshot_to_the_same_state_and_events() {
     for release in releases() {
         let node = release.path().join("node");
         let backup = Backup::open(&release.path().join("backup")).expect("it is intact");
-        let (expected, changes) = (backup.read().expect("it is read"), stored_changes(&node));
+        let expected = backup.read().expect("it is read");
+        let changes = stored_changes(&node);
         let disk = Disk::open(&FileSystem, &node, LogOptions::default(), Arc::new(()), None);
         let first = disk.expect("it opens").state_machine.published().load();
         let (log, _) =
             FileSystem.open_log(&node.join(LOG_DIR), LogOptions::default()).expect("it opens");
-        let (mut catalog, mut seen) = (first.catalog.clone(), BTreeSet::new());
-        let (from, to) = (first.revision().0 + 1, expected.revision().0 + 1);
+        let mut catalog = first.catalog.clone();
+        let mut seen = BTreeSet::new();
+        let from = first.revision().0 + 1;
+        let to = expected.revision().0 + 1;
         let read = log.read(from, to, &mut |entry| {
             let EntryPayload::Normal(proposal) = entry.payload else { return true };
-            let (revision, term) = (entry.log_id.index, entry.log_id.committed_leader_id().term);
+            let revision = entry.log_id.index;
+            let term = entry.log_id.committed_leader_id().term;
             let command = proposal.command.decode().expect("it is a command");
             let author = proposal.command.author().expect("it has one or none");
             // During an upgrade, nodes of that release must be able to read what this one writes.

@@ -35,7 +35,8 @@ async fn a_node_with_an_empty_disk_does_not_vote_and_reports_why() {
     let history = History::new();
     fill(&cluster.ids(), &client, &history, "pay").await;
     let (leader, followers) = cluster.leader_and_followers().await;
-    let (wiped, other) = (followers[0], followers[1]);
+    let wiped = followers[0];
+    let other = followers[1];
     cluster.kill(wiped);
     cluster.wipe(wiped);
     cluster.start(wiped, &[]);
@@ -117,7 +118,8 @@ async fn catches_up_and_votes_again(plan: Plan) {
     let history = History::new();
     fill(&cluster.ids(), &client, &history, "pay").await;
     let (leader, followers) = cluster.leader_and_followers().await;
-    let (wiped, other) = (followers[0], followers[1]);
+    let wiped = followers[0];
+    let other = followers[1];
     cluster.kill(wiped);
     cluster.wipe(wiped);
     cluster.start(wiped, &["--replace-disk"]);

@@ -29,7 +29,8 @@ async fn instances_survive_a_crash_of_all_nodes_and_get_a_full_ttl() {
     let history = History::new();
     // Register all instances at the same time, so that none expires before the crash.
     let registered: Vec<RegisteredView> = join_all((0..INSTANCES).map(async |i| {
-        let (at, sent) = (client.at(cluster.ids()[i % 3]), Sent::now());
+        let at = client.at(cluster.ids()[i % 3]);
+        let sent = Sent::now();
         let one = at.register("pay", &format!("i{i}"), "3s").await.expect("registered");
         history.registered(&one, sent);
         one

@@ -32,7 +32,8 @@ async fn same_everywhere(client: &Client, nodes: &[u64], app: &str) -> Value {
             if epochs.iter().any(|epoch| *epoch != epochs[0]) {
                 return Err(format!("different epochs: {epochs:?}"));
             }
-            let (first, here) = (computed_from(&first), computed_from(&here));
+            let first = computed_from(&first);
+            let here = computed_from(&here);
             assert_eq!(here, first, "node {node} has another ring of {app}");
             assert_eq!(named["results"], computed, "node {node} returned other owners in {app}");
         }

@@ -48,7 +48,8 @@ fn certs(live: &Path, id: u64) -> String {
 /// nodes read, and writes `cas` to each node's `ca.crt`.
 fn install(cluster: &Cluster, from: &Path, cas: &str, live: &Path) {
     for id in cluster.ids() {
-        let (from, to) = (from.join(id.to_string()), live.join(id.to_string()));
+        let from = from.join(id.to_string());
+        let to = live.join(id.to_string());
         fs::create_dir_all(&to).expect("a folder");
         for name in ["tls.crt", "tls.key"] {
             fs::copy(from.join(name), to.join(name)).expect("it is copied");
@@ -120,9 +121,11 @@ async fn an_open_cluster_is_secured_node_by_node_under_load() {
 #[tokio::test]
 async fn nodes_get_new_certificates_and_cas_while_clients_connect() {
     let mut cluster = three_nodes().prepare();
-    let (old, new) = (cluster.create_certificates("a", &[]), cluster.create_certificates("b", &[]));
+    let old = cluster.create_certificates("a", &[]);
+    let new = cluster.create_certificates("b", &[]);
     let ca_of = |folder: &Path| fs::read_to_string(folder.join("ca.crt")).expect("a CA");
-    let (old_ca, new_ca) = (ca_of(&old), ca_of(&new));
+    let old_ca = ca_of(&old);
+    let new_ca = ca_of(&new);
     let both_cas = format!("{old_ca}{new_ca}");
     let live = old.with_file_name("live");
     install(&cluster, &old, &old_ca, &live);
@@ -262,11 +265,13 @@ async fn a_web_page_cannot_use_a_browser_to_reach_the_peer_port() {
 async fn strangers_neither_get_an_answer_from_the_peer_port_nor_keep_others_out() {
     raise_file_limit();
     let mut cluster = three_nodes().nodes(1).set("--max-connections", 400).prepare();
-    let (api, peer) = (cluster.api(1), cluster.peer(1));
+    let api = cluster.api(1);
+    let peer = cluster.peer(1);
     let plain = ports::free(api.ip(), 1)[0];
     let folder = cluster.create_certificates("unused", &[]).with_file_name("certs");
     fs::create_dir(&folder).expect("a folder");
-    let (ca, other_ca) = (Ca::new(), Ca::new());
+    let ca = Ca::new();
+    let other_ca = Ca::new();
     let host = api.ip().to_string();
     let next_year = SystemTime::now() + DAY * 365;
     let node = ca.issue(&["node.roster"], next_year);
@@ -307,7 +312,8 @@ async fn strangers_neither_get_an_answer_from_the_peer_port_nor_keep_others_out(
     let request = plain.at(1).request(reqwest::Method::GET, "/v1/apps").bearer_auth(TOKEN);
     plain.at(1).send(request).await.expect("there is room for a client with a token");
 
-    let (tls12, tls13) = (&TLS12, &TLS13);
+    let tls12 = &TLS12;
+    let tls13 = &TLS13;
     let expired = ca.issue(&["node.roster"], SystemTime::now() - DAY);
     let client_of_ca = ca.issue(&["client.example"], next_year);
     let foreign = other_ca.issue(&["node.roster"], next_year);
@@ -358,7 +364,8 @@ fn one_secured_node() -> (Cluster, impl Fn(SystemTime, SystemTime), String) {
     let (ca, ca_file) = (Ca::new(), folder.join("ca.crt"));
     fs::write(&ca_file, &ca.pem).expect("it is written");
     cluster.use_credentials(Credentials { ca_file, token: TOKEN.into() });
-    let (host, certs) = (cluster.api(1).ip().to_string(), folder.display().to_string());
+    let host = cluster.api(1).ip().to_string();
+    let certs = folder.display().to_string();
     let issue =
         move |begin, end| ca.issue_from(&["node.roster", &host], begin, end).write(&folder, "tls");
     (cluster, issue, certs)
@@ -398,7 +405,8 @@ async fn a_node_is_to_be_restarted_while_its_files_are_missing_or_expired() {
 #[tokio::test]
 async fn a_certificate_for_a_day_raises_the_alarm_only_near_its_end_and_until_it_is_replaced() {
     let (mut cluster, issue, certs) = one_secured_node();
-    let (now, hour) = (SystemTime::now(), DAY / 24);
+    let now = SystemTime::now();
+    let hour = DAY / 24;
     // cert-manager renews a certificate when a third of its lifetime is left.
     issue(now - hour * 16, now + hour * 8);
     cluster.start(1, &["--certs", &certs]);

@@ -41,7 +41,8 @@ fn loads(shards: &[SetShardView]) -> BTreeMap<&str, usize> {
 /// Returns true if all workers hold the same number of shards, give or take one.
 fn are_balanced(shards: &[SetShardView], workers: usize) -> bool {
     let loads = loads(shards);
-    let (least, most) = (shards.len() / workers, shards.len().div_ceil(workers));
+    let least = shards.len() / workers;
+    let most = shards.len().div_ceil(workers);
     loads.len() == workers && loads.values().all(|load| (least..=most).contains(load))
 }
 

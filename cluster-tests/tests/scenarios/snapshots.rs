@@ -131,7 +131,8 @@ async fn send_snapshot(cluster: &Cluster, expect: &str, body: &[u8]) -> Box<dyn 
     let identity = fs::read(cluster.data_dir(1).join("identity.json")).expect("it has one");
     let identity: Value = serde_json::from_slice(&identity).expect("it is whole");
     let string_of = |value: &Value| value.as_str().expect("a text").to_owned();
-    let (id, disk) = (string_of(&identity["cluster"]["id"]), string_of(&identity["disk_id"]));
+    let id = string_of(&identity["cluster"]["id"]);
+    let disk = string_of(&identity["disk_id"]);
     let peer = cluster.peer(1);
     let mut stream = connect(peer).await.expect("it takes connections");
     let head = format!(

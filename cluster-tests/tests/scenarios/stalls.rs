@@ -18,7 +18,8 @@ const TTL: Duration = Duration::from_secs(8);
 #[tokio::test]
 async fn nobody_expires_while_the_client_threads_of_the_leader_or_of_a_follower_stand_still() {
     let cluster = three_nodes().set("--election-timeout", "1s").may_stall().start().await;
-    let (client, (leader, followers)) = (cluster.client(), cluster.leader_and_followers().await);
+    let client = cluster.client();
+    let (leader, followers) = cluster.leader_and_followers().await;
     let witness = client.at(followers[0]);
     let count = async || witness.list("pay").await.map(|(_, instances)| instances.len());
     for stalled in [leader, followers[1]] {
@@ -41,8 +42,10 @@ async fn nobody_expires_while_the_client_threads_of_the_leader_or_of_a_follower_
 #[apply(simulated)]
 async fn a_follower_that_cannot_call_the_leader_pauses_the_ttls_for_one_minute_only() {
     let cluster = three_nodes().start().await;
-    let (client, (leader, followers)) = (cluster.client(), cluster.leader_and_followers().await);
-    let (witness, walled) = (client.at(leader), followers[0]);
+    let client = cluster.client();
+    let (leader, followers) = cluster.leader_and_followers().await;
+    let witness = client.at(leader);
+    let walled = followers[0];
     let count = async || witness.list("pay").await.expect("listed").1.len();
     let own = witness.register("pay", "a", "8s").await.expect("registered");
     let _firewall = impair(Impairment::Refusal, move |from, to| (from, to) == (walled, leader));
@@ -87,7 +90,8 @@ async fn a_client_whose_heartbeats_overfill_the_queue_keeps_nobody_from_expiring
 #[apply(simulated)]
 async fn nobody_expires_while_heartbeats_wait_for_a_large_write() {
     let cluster = three_nodes().start().await;
-    let (client, leader) = (cluster.client(), cluster.leader().await);
+    let client = cluster.client();
+    let leader = cluster.leader().await;
     let at = client.at(leader);
     let own = at.register("pay", "a", "1s").await.expect("registered");
     stall_at(leader, "the state machine stood still", Duration::from_secs(2));

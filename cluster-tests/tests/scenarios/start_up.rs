@@ -179,7 +179,8 @@ async fn nodes_with_different_cluster_lists_do_not_form_a_cluster() {
 async fn a_data_directory_of_another_node_is_refused() {
     let mut cluster = three_nodes().start().await;
     let (_, followers) = cluster.leader_and_followers().await;
-    let (one, other) = (followers[0], followers[1]);
+    let one = followers[0];
+    let other = followers[1];
     cluster.stop(one).await;
     cluster.stop(other).await;
     let foreign = cluster.data_dir(other).display().to_string();

@@ -74,7 +74,8 @@ async fn sessions_return_from_an_outage_without_a_thundering_herd() {
 fn register_at_once(client: &Client, seed: &mut Seed) -> impl Future<Output = usize> + use<> {
     let mut all = JoinSet::new();
     for i in 0..REGISTRATIONS {
-        let (client, mut seed) = (client.clone(), seed.split());
+        let client = client.clone();
+        let mut seed = seed.split();
         all.spawn(async move {
             let ids = client.ids();
             loop {

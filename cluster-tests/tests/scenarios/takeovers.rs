@@ -125,11 +125,13 @@ async fn a_replaced_process_is_refused_even_if_only_followers_have_applied_the_t
     let cluster = three_nodes().start().await;
     let client = cluster.client();
     let (leader, followers) = cluster.leader_and_followers().await;
-    let (at, path) = (client.at(followers[0]), instance("pay", "a"));
+    let at = client.at(followers[0]);
+    let path = instance("pay", "a");
     let first = at.register("pay", "a", "1m").await.expect("registered");
 
     stall_at(leader, "the state machine stood still", Duration::from_millis(200));
-    let (takeover, record) = (format!("{path}?takeover=true"), json!({"ip": "192.0.2.1"}));
+    let takeover = format!("{path}?takeover=true");
+    let record = json!({"ip": "192.0.2.1"});
     let late_heartbeat = async {
         at.get(&format!("{path}?index={}", first.revision)).await.expect("it shows the takeover");
         at.heartbeat("pay", "a", first.incarnation).await

@@ -113,7 +113,8 @@ async fn a_node_that_does_not_know_the_members_yet_raises_no_level_and_leaves_no
     let why = first_refusal(async || raise_level(&cluster, new).await).await;
     assert!(why.contains("node 2 runs version"), "{why}");
     let new = cluster.join(1);
-    let (client, one) = (cluster.client(), json!({"count": 1}));
+    let client = cluster.client();
+    let one = json!({"count": 1});
     let why = first_refusal(async || client.at(new).put("/v1/cluster/voters", &one).await).await;
     assert!(why.contains("--shrink"), "{why}");
 }
@@ -160,7 +161,8 @@ async fn a_node_that_has_missed_the_new_level_and_goes_back_stops_at_the_leaders
     restart(&mut cluster, &next, 1, true).await;
     cluster.ready().await;
     let (leader, followers) = cluster.leader_and_followers().await;
-    let (asked, behind) = (followers[0], followers[1]);
+    let asked = followers[0];
+    let behind = followers[1];
     cluster.network().cut([(leader, behind)]);
     raise_level(&cluster, asked).await.expect("all nodes answer that one");
     cluster.kill(behind);

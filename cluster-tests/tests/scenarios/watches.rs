@@ -186,7 +186,8 @@ async fn put_many(
                    "port": 1, "ttl": "10m", "metadata": {"text": text}})
         })
         .collect();
-    let (key, body) = (format!("{app}-{round}"), json!({"items": items}));
+    let key = format!("{app}-{round}");
+    let body = json!({"items": items});
     let put = client.at(node).post_once("/v1/instances:batch", &key, &body).await.expect("put");
     put.json()["revision"].as_u64().expect("a revision")
 }

@@ -43,7 +43,8 @@ async fn a_node_with_the_data_of_another_cluster_does_not_vote_and_reports_why()
     let id_of = async |cluster: &Cluster| {
         cluster.client().at(1).node().await.expect("its status").cluster_id.expect("an id")
     };
-    let (foreign_id, foreign) = (id_of(&cluster).await, cluster.data_dir(2).with_extension("old"));
+    let foreign_id = id_of(&cluster).await;
+    let foreign = cluster.data_dir(2).with_extension("old");
     cluster.kill_all();
     fs::rename(cluster.data_dir(2), &foreign).expect("it is moved");
     cluster.wipe(1);
@@ -165,7 +166,8 @@ async fn copies_of_the_disks_at_other_addresses_do_not_touch_the_original_cluste
 #[tokio::test]
 async fn emptied_nodes_that_are_called_as_members_create_no_cluster() {
     let mut cluster = three_nodes().start().await;
-    let (first_three, later) = (cluster.ids(), [cluster.join(1), cluster.join(1)]);
+    let first_three = cluster.ids();
+    let later = [cluster.join(1), cluster.join(1)];
     cluster.ready().await;
     let client = cluster.client();
     client.at(1).put("/v1/cluster/voters", &serde_json::json!({"count": 5})).await.expect("set");

@@ -219,7 +219,8 @@ impl Cache {
             (key, Entry { apps, wanted_at: Some(Instant::now()), changed, ..Entry::new() })
         };
         let valid = kept.names.into_iter().filter(|(key, _)| AppName::check(key).is_ok());
-        let (entries, began_after) = (valid.map(entry).collect(), kept.began_after);
+        let entries = valid.map(entry).collect();
+        let began_after = kept.began_after;
         let state = Mutex::new(State { entries, began_after, floor: 1, ..State::default() });
         let (wants, regrouped, changed, moved) = Default::default();
         let datacenter = watch::Sender::new(kept.datacenter.ok_or_else(Unknown::late));
@@ -301,7 +302,8 @@ impl Cache {
     /// Waits until all apps have what was noted by [`Self::doubt`], for a client that is about to read
     /// them. Returns false if that takes longer than a lease.
     pub async fn catch_up(&self) -> bool {
-        let (now, mut keys) = (Instant::now(), Vec::new());
+        let now = Instant::now();
+        let mut keys = Vec::new();
         let round = {
             let mut state = self.state.lock();
             for (key, entry) in state.entries.iter_mut().filter(|(_, it)| !it.apps.is_empty()) {
@@ -337,7 +339,8 @@ impl Cache {
 
     /// Returns the apps of a valid name. Takes at most [`FIRST_WAIT`].
     pub async fn get(&self, name: &str, need: Need) -> Result<View, Unknown> {
-        let (key, mut question) = (key_of(name), None);
+        let key = key_of(name);
+        let mut question = None;
         loop {
             let (mut news, until) = {
                 let mut state = self.state.lock();
@@ -424,7 +427,8 @@ impl Cache {
             }
         }
         let old_for = entry.apps.values().filter_map(|app| app.old_for(now)).max();
-        let (wanted, progress) = (self.wanted.borrow(), self.progress.borrow());
+        let wanted = self.wanted.borrow();
+        let progress = self.progress.borrow();
         let own = Own {
             number: wanted.number,
             session: progress.session_number().filter(|_| self.remote.is_none()),
@@ -456,10 +460,13 @@ impl Cache {
 
     /// Drops the names that are idle, and the least recently asked of those that exceed a limit.
     fn shrink(&self) {
-        let (mut state, now) = (self.state.lock(), Instant::now());
+        let mut state = self.state.lock();
+        let now = Instant::now();
         let mut ranked = Vec::from_iter(&state.entries);
         ranked.sort_by_key(|(_, entry)| Reverse((entry.is_pinned, entry.asked_at)));
-        let (mut apps, mut absent, mut dropped) = (0, 0, Vec::new());
+        let mut apps = 0;
+        let mut absent = 0;
+        let mut dropped = Vec::new();
         for (key, entry) in ranked {
             apps += entry.apps.len();
             absent += usize::from(entry.apps.is_empty());
@@ -486,7 +493,8 @@ impl Cache {
     }
 
     pub fn figures(&self) -> Figures {
-        let (state, now) = (self.state.lock(), Instant::now());
+        let state = self.state.lock();
+        let now = Instant::now();
         let apps = || state.entries.values().flat_map(|entry| entry.apps.values());
         let failures =
             state.entries.values().filter_map(|it| it.last_round.as_ref()?.failure.as_ref());

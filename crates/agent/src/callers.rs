@@ -125,7 +125,8 @@ impl Callers {
     /// Takes over the callers of the agent before. A copy of its folder does not count: that agent may still
     /// run, and two subscribers of one name would answer for each other.
     pub fn new(host: &str, store: &Store) -> Self {
-        let (kept, folder) = (store.recall::<KeptCallers>(&CALLERS), store.identity());
+        let kept = store.recall::<KeptCallers>(&CALLERS);
+        let folder = store.identity();
         let caller = |KeptCaller { id, former, who, lists, expected_for }| {
             let list = |(name, marks)| (name, List::of_unknown_age(marks));
             let lists = lists.into_iter().map(list).collect();
@@ -175,7 +176,8 @@ impl Callers {
 
     /// Returns the callers, without those that did not come back in time.
     fn all(&self) -> MutexGuard<'_, BTreeMap<String, Caller>> {
-        let (mut all, now) = (self.all.lock(), Instant::now());
+        let mut all = self.all.lock();
+        let now = Instant::now();
         let is_over =
             |it: &Caller| it.expected_until.is_some_and(|at| at <= now || it.lists.is_empty());
         if all.extract_if(.., |_, caller| is_over(caller)).count() > 0 {
@@ -191,14 +193,16 @@ impl Callers {
         remote: Option<&str>,
         is_current: impl Fn(&Mark) -> bool,
     ) -> Vec<CallerBody> {
-        let (mut report, is_here) = (Vec::new(), |mark: &&Mark| mark.remote.as_deref() == remote);
+        let mut report = Vec::new();
+        let is_here = |mark: &&Mark| mark.remote.as_deref() == remote;
         for (id, Caller { who, lists, owes_since, expected_until, .. }) in self.all().iter() {
             for list in lists.values() {
                 let Some(follows) = list.marks().iter().find(is_here).map(|it| it.app.clone())
                 else {
                     continue;
                 };
-                let (has, refusal) = (list.has(), list.refusal.as_ref());
+                let has = list.has();
+                let refusal = list.refusal.as_ref();
                 let revision = match has.marks.iter().find(is_here) {
                     Some(mark) if is_current(mark) => None,
                     mark => Some(Integer(mark.map_or(0, |it| it.stamp.as_of.0))),
@@ -235,7 +239,8 @@ impl Caller {
     }
 
     fn away<'a>(all: &'a mut BTreeMap<String, Self>, id: Option<&str>) -> Option<&'a mut Self> {
-        let (id, mut away) = (id?, all.iter_mut().filter(|(_, it)| it.expected_until.is_some()));
+        let id = id?;
+        let mut away = all.iter_mut().filter(|(_, it)| it.expected_until.is_some());
         away.find(|(own, it)| *own == id || it.former.as_deref() == Some(id)).map(|(_, it)| it)
     }
 }
@@ -247,7 +252,8 @@ impl List {
 
     /// Returns the newest basis of the list that the caller has acknowledged.
     fn has(&self) -> Basis {
-        let (newest, version) = (self.newest.lock(), self.acknowledged.version);
+        let newest = self.newest.lock();
+        let version = self.acknowledged.version;
         Basis::clone(if version > 0 && version == newest.version {
             &newest
         } else {

@@ -382,7 +382,8 @@ impl Verdict {
 
     async fn probe(&self, probe: &Probe, check: &Check, within: Duration) {
         let or = |given: Option<Span>, default| given.map_or(default, |Span(given)| given);
-        let (interval, limit) = (or(check.interval, INTERVAL), or(check.timeout, TIMEOUT));
+        let interval = or(check.interval, INTERVAL);
+        let limit = or(check.timeout, TIMEOUT);
         let jitter = or(check.jitter, interval / JITTER_PARTS);
         let first = Instant::now();
         // The checks of a file start together, and should not run together.
@@ -424,7 +425,8 @@ impl Verdict {
     }
 
     fn set(&self, status: HealthStatus, text: &str) {
-        let (mut tally, health) = (self.tally.lock(), Health::new(status, short(text)));
+        let mut tally = self.tally.lock();
+        let health = Health::new(status, short(text));
         let [was_healthy, is_healthy] =
             [tally.health.status, status].map(|it| it == HealthStatus::Healthy);
         if was_healthy != is_healthy {

@@ -166,7 +166,8 @@ pub(crate) fn accept<F: Future<Output = ()> + Send + 'static>(
     limit: u64,
     serve: impl Fn(Box<dyn Socket>, Arc<Connection>) -> F + Send + 'static,
 ) {
-    let (limit, own) = (share_of_files(limit), agent.clone());
+    let limit = share_of_files(limit);
+    let own = agent.clone();
     agent.spawn(async move {
         let mut open = Vec::<Arc<Connection>>::new();
         loop {
@@ -182,7 +183,8 @@ pub(crate) fn accept<F: Future<Output = ()> + Send + 'static>(
                 own.0.counters.closed_connections.inc();
             }
             socket.limit_stalls(STALL_TIMEOUT);
-            let (activity, end) = (Mutex::new((false, Instant::now())), CancellationToken::new());
+            let activity = Mutex::new((false, Instant::now()));
+            let end = CancellationToken::new();
             let connection =
                 Connection { client: client.ip().to_canonical(), activity, end: end.clone() };
             let connection = Arc::new(connection);
@@ -219,7 +221,8 @@ pub(crate) async fn serve_http(
     let router = TowerToHyperService::new(router);
     let service = service_fn(move |mut request: http::Request<_>| {
         request.extensions_mut().insert(Caller(connection.client));
-        let (connection, answer) = (connection.clone(), router.call(request));
+        let connection = connection.clone();
+        let answer = router.call(request);
         async move { connection.busy_with(answer).await }
     });
     let mut http = http1::Builder::new();
@@ -233,7 +236,8 @@ mod tests {
 
     #[test]
     fn unread_answers_take_bounded_memory_and_keep_no_equal_or_small_one_out() {
-        let (outbox, large) = (Outbox::default(), Bytes::from(vec![0; OUTBOX_BYTES_MAX]));
+        let outbox = Outbox::default();
+        let large = Bytes::from(vec![0; OUTBOX_BYTES_MAX]);
         let unread = [outbox.admit(large.clone()), outbox.admit(large.clone())];
         assert!(unread.iter().all(Option::is_some));
         assert!(outbox.admit(large.slice(..SMALL_ANSWER_BYTES)).is_some());

@@ -97,7 +97,8 @@ impl Server {
     ) -> Result<SocketAddr, AgentError> {
         let failed = |source| AgentError::Listen { callers: "Consul's clients", address, source };
         let listener = roster_world::listen(address).map_err(failed)?;
-        let (address, router) = (listener.local_addr().map_err(failed)?, router.clone());
+        let address = listener.local_addr().map_err(failed)?;
+        let router = router.clone();
         accept(&self.agent, listener, CONNECTIONS_MAX, move |socket, connection| {
             let router = router.clone();
             async move {

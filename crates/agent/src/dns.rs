@@ -90,7 +90,8 @@ fn start(agent: &Agent, tcp: Box<dyn Listener>, udp: Udp, zone: Arc<Zone>) {
     agent.spawn(serve_udp(agent.clone(), Arc::new(udp), zone.clone()));
     let turns = Arc::new(Turns::new());
     accept(agent, tcp, CONNECTIONS_MAX, move |mut socket, connection| {
-        let (zone, turns) = (zone.clone(), turns.clone());
+        let zone = zone.clone();
+        let turns = turns.clone();
         async move {
             while let Ok(Ok(())) =
                 timeout(EXCHANGE_TIMEOUT, exchange(&mut socket, &connection, &zone, &turns)).await
@@ -116,15 +117,18 @@ async fn bind(address: SocketAddr) -> io::Result<(Box<dyn Listener>, Udp)> {
 }
 
 async fn serve_udp(agent: Agent, socket: Arc<Udp>, zone: Arc<Zone>) {
-    let (mut packet, mut control) = (vec![0; QUERY_BYTES_MAX], Udp::control_buffer());
+    let mut packet = vec![0; QUERY_BYTES_MAX];
+    let mut control = Udp::control_buffer();
     // Each query that waits has a clone of its asker's entry, and one of `all`.
-    let (all, mut askers) = (Arc::new(()), BTreeMap::<IpAddr, Arc<()>>::new());
+    let all = Arc::new(());
+    let mut askers = BTreeMap::<IpAddr, Arc<()>>::new();
     loop {
         let Ok((length, route)) = socket.receive(&mut packet, &mut control).await else {
             sleep(RETRY_AFTER).await;
             continue;
         };
-        let (query, asker) = (&packet[..length], route.asker.ip());
+        let query = &packet[..length];
+        let asker = route.asker.ip();
         let Some(reply) = zone.answer_at_once(query, asker, Transport::Udp) else { continue };
         let has_room = || {
             Arc::strong_count(&all) <= WAITING_MAX
@@ -136,7 +140,9 @@ async fn serve_udp(agent: Agent, socket: Arc<Udp>, zone: Arc<Zone>) {
         }
         askers.retain(|_, waiting| Arc::strong_count(waiting) > 1);
         let places = (all.clone(), askers.entry(asker).or_default().clone());
-        let (socket, zone, query) = (socket.clone(), zone.clone(), query.to_vec());
+        let socket = socket.clone();
+        let zone = zone.clone();
+        let query = query.to_vec();
         agent.spawn(async move {
             if let Some(answer) = zone.answer(&query, asker, Transport::Udp).await {
                 socket.send(&answer, route);

@@ -113,7 +113,8 @@ fn files_in(folder: &Path) -> Result<Vec<PathBuf>, AgentError> {
 }
 
 fn text_of(path: &Path) -> io::Result<(Metadata, String)> {
-    let (file, mut bytes) = (fs::File::open(path)?, Vec::new());
+    let file = fs::File::open(path)?;
+    let mut bytes = Vec::new();
     (&file).take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;
     if bytes.len() > FILE_BYTES_MAX {
         let why = format!("it has more than {FILE_BYTES_MAX} bytes; split it into a folder");
@@ -150,7 +151,8 @@ impl<'a> Sum<'a> {
         let content = content.map_err(|(at, problem)| place(at).error(problem))?;
         let open = (!is_trusted(&metadata)).then_some(path).or(open_folder);
         if let Some((open, at)) = open.zip(content.first_privileged()) {
-            let (path, line) = (path.into(), place(at).line);
+            let path = path.into();
+            let line = place(at).line;
             return Err(AgentError::Untrusted { path, line, open: open.into() });
         }
         for (at, service) in content.services {

@@ -219,7 +219,8 @@ impl Host {
 
     /// Returns the instances, with those changes of their health that the limits let through.
     pub fn instances(&mut self) -> BTreeMap<Key, Arc<Registration>> {
-        let (now, name) = (Instant::now(), &self.settings.name);
+        let now = Instant::now();
+        let name = &self.settings.name;
         let instance = |(id, entry): (&String, &mut Entry)| {
             entry.take_health(now);
             ((entry.service.name.clone(), id_on_host(id, name)), entry.record.clone())
@@ -299,7 +300,8 @@ impl Entry {
         if self.change_due(&health).is_none_or(|due| now < due) {
             return;
         }
-        let (service, status) = (self.service.id(), health.status.as_str());
+        let service = self.service.id();
+        let status = health.status.as_str();
         tracing::info!(service, detail = health.detail.as_str(), "{status}");
         (self.changed_at, self.rested_at) = (now, self.rested_at.max(now) + CHANGE_EVERY);
         self.failing = failing(&self.monitors);

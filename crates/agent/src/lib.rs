@@ -98,7 +98,9 @@ pub struct Settings {
 impl Settings {
     /// Returns the defaults for a host with this name and address.
     pub fn new(name: impl Into<String>, ip: impl Into<String>) -> Self {
-        let (name, ip, role) = (name.into(), ip.into(), "agent".into());
+        let name = name.into();
+        let ip = ip.into();
+        let role = "agent".into();
         Self { name, ip, zone: String::new(), role, ttl: None, data_dir: None, remotes: Vec::new() }
     }
 }
@@ -176,10 +178,11 @@ impl Agent {
     ) -> Result<Self, AgentError> {
         service::validate_host(&settings).map_err(AgentError::Invalid)?;
         let store = Store::open(settings.data_dir.as_deref())?;
-        let (stored, State { session, mut results, boot, refused }) =
-            (store.services()?, store.recall(&STATE));
+        let stored = store.services()?;
+        let State { session, mut results, boot, refused } = store.recall(&STATE);
         results.retain(|_, _| boot == boot_id());
-        let (changed, remember) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
+        let changed = Arc::new(Notify::new());
+        let remember = Arc::new(Notify::new());
         let mut host = Host::new(settings.clone(), changed.clone(), limits);
         host.restore(stored, services, results);
         let wanted = Wanted { number: 1, instances: host.instances() };
@@ -221,7 +224,8 @@ impl Agent {
             tasks.spawn(
                 Follower::new(cache.clone(), client.clone(), callers.clone()).run(stop.clone()),
             );
-            let (file, kept) = (CACHE.of(cache.remote.as_deref()), cache.clone());
+            let file = CACHE.of(cache.remote.as_deref());
+            let kept = cache.clone();
             agent.keep(file, cache.changed.clone(), move |_| kept.to_keep());
         }
         agent.spawn(agent.clone().follow_checks());
@@ -244,7 +248,8 @@ impl Agent {
     /// Waits until the cluster has all changes so far, but at most 2 s. Returns the cluster's
     /// refusal of the service `id`, if there is one. An outage is no refusal.
     pub async fn flush(&self, id: &str) -> Option<Error> {
-        let (number, mut progress) = (self.0.wanted.borrow().number, self.0.progress.clone());
+        let number = self.0.wanted.borrow().number;
+        let mut progress = self.0.progress.clone();
         let reached = progress.wait_for(|progress| progress.number >= number);
         let reached = timeout(FLUSH_TIMEOUT, reached).await.ok().and_then(Result::ok);
         let refusal = reached.and_then(|progress| progress.refusals.get(id).cloned());

@@ -49,7 +49,8 @@ pub(crate) struct Counters {
 pub fn serve(agent: &Agent, address: SocketAddr) -> Result<SocketAddr, AgentError> {
     let failed = |source| AgentError::Listen { callers: "metrics", address, source };
     let listener = roster_world::listen(address).map_err(failed)?;
-    let (address, router) = (listener.local_addr().map_err(failed)?, router(agent));
+    let address = listener.local_addr().map_err(failed)?;
+    let router = router(agent);
     accept(agent, listener, CONNECTIONS_MAX, move |socket, it| {
         serve_http(socket, it, router.clone())
     });

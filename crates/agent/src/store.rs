@@ -87,7 +87,8 @@ impl Store {
             fs::TryLockError::Error(e) => AgentError::io("lock", path, e),
         })?;
         let about = lock.metadata().map_err(|e| AgentError::io("open", path, e))?;
-        let (numbers, lock) = ([about.dev(), about.ino()], Arc::new(Some(Lock(lock)).into()));
+        let numbers = [about.dev(), about.ino()];
+        let lock = Arc::new(Some(Lock(lock)).into());
         Ok(Self(Some(Folder { path: path.into(), numbers, lock })))
     }
 
@@ -198,8 +199,10 @@ impl Store {
     ) -> Result<usize, AgentError> {
         let Some(folder) = &self.0 else { return Ok(0) };
         // A write goes on if its caller is cancelled, so it takes the turn with it.
-        let (turn, path) = (folder.lock.clone().lock_owned().await, folder.path.join(name));
-        let (to, content) = (path.clone(), content());
+        let turn = folder.lock.clone().lock_owned().await;
+        let path = folder.path.join(name);
+        let to = path.clone();
+        let content = content();
         let written = roster_world::blocking(move || {
             turn.as_ref().ok_or_else(|| io::Error::other("the agent has stopped"))?;
             let bytes = encode(&content)?;

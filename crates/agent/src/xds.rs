@@ -97,7 +97,8 @@ impl Server {
     pub fn listen(&self, address: SocketAddr) -> Result<SocketAddr, AgentError> {
         let failed = |source| AgentError::Listen { callers: "xDS", address, source };
         let listener = roster_world::listen(address).map_err(failed)?;
-        let (address, server) = (listener.local_addr().map_err(failed)?, self.clone());
+        let address = listener.local_addr().map_err(failed)?;
+        let server = self.clone();
         accept(&self.0.agent, listener, CONNECTIONS_MAX, move |socket, connection| {
             let shows_all = address.ip().is_loopback() && connection.client.is_loopback();
             let server = server.clone();
@@ -121,7 +122,8 @@ impl Server {
             return;
         };
         let peer = stream::Peer { address: connection.client, shows_all, turns: Turns::new() };
-        let (mut streams, mut is_open) = (FuturesUnordered::new(), true);
+        let mut streams = FuturesUnordered::new();
+        let mut is_open = true;
         while is_open && let Some(Ok(call)) = calls.accept().await {
             streams.push(stream::serve(self, &peer, call));
             let busy = async {
@@ -147,7 +149,8 @@ impl Server {
     /// Returns the feed of a name; `None` if there are too many.
     fn feed(&self, name: &str, shows_all: bool) -> Option<Arc<Feed>> {
         let is_shown = is_valid(name) && (shows_all || self.0.named.contains(name));
-        let (mut feeds, key) = (self.0.feeds.lock(), is_shown.then(|| name.to_owned()));
+        let mut feeds = self.0.feeds.lock();
+        let key = is_shown.then(|| name.to_owned());
         if let Some(feed) = feeds.get(&key).and_then(Weak::upgrade) {
             return Some(feed);
         }

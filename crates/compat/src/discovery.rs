@@ -100,7 +100,8 @@ pub(crate) fn joined(
 /// missing from the cache are encoded and added. Encoding has no time limit: even if this request's
 /// client gives up, later requests find the lists in the cache.
 pub(crate) async fn cached_lists(cache: &ListCache, catalog: &Catalog, apps: &Apps) -> Vec<Bytes> {
-    let (mut timer, mut lists) = (YieldTimer::within(Duration::MAX), Vec::new());
+    let mut timer = YieldTimer::within(Duration::MAX);
+    let mut lists = Vec::new();
     for (name, app) in apps.of(catalog) {
         let _ = timer.maybe_yield().await;
         lists.push(cache.encoded(catalog, name, app));

@@ -386,7 +386,8 @@ impl Token {
     /// `now` is the current time on two clocks: cluster time, which advances only while there is a
     /// leader, and the wall clock.
     pub(crate) fn rotate(&mut self, secret: Secret, now: (u64, u64), overlap_ms: u64) -> bool {
-        let ((cluster_ms, wall_ms), count) = (now, self.secrets.len());
+        let (cluster_ms, wall_ms) = now;
+        let count = self.secrets.len();
         if overlap_ms == 0 {
             self.secrets.clear();
         }

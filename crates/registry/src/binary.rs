@@ -70,7 +70,8 @@ impl OtherVersion {
 
 impl fmt::Display for OtherVersion {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (Self { data, why, writer }, this) = (self, Binary::this());
+        let Self { data, why, writer } = self;
+        let this = Binary::this();
         let writer = writer.as_ref().filter(|writer| **writer != this);
         let writer = writer.map_or("another version".into(), Binary::to_string);
         write!(

@@ -481,7 +481,8 @@ impl Event {
     pub fn puts_shard(&self) -> bool {
         let Self::InstancePut { now, before, .. } = self else { return false };
         before.as_ref().is_none_or(|before| {
-            let (was, is) = (&before.instance.profile, &now.instance.profile);
+            let was = &before.instance.profile;
+            let is = &now.instance.profile;
             (was.ip(), was.port()) != (is.ip(), is.port())
         })
     }

@@ -110,7 +110,8 @@ impl PackedProfile {
     }
 
     pub fn metadata(&self) -> Metadata<'_> {
-        let (mut keys, mut values) = (Reader(&self.shape.0), self.own_texts());
+        let mut keys = Reader(&self.shape.0);
+        let mut values = self.own_texts();
         for reader in [&mut keys, &mut values] {
             reader.text();
             reader.text();
@@ -219,7 +220,9 @@ impl<'a, M: Iterator<Item = (&'a str, &'a str)> + Clone> From<Fields<'a, M>> for
             aliases,
             tags,
         } = fields;
-        let (mut entries, mut keys, mut values) = (0, 0, 0);
+        let mut entries = 0;
+        let mut keys = 0;
+        let mut values = 0;
         for (key, value) in metadata.clone() {
             (entries, keys, values) = (entries + 1, keys + key.len(), values + value.len());
         }
@@ -392,7 +395,8 @@ impl<'a> Reader<'a> {
 
     /// Returns `None` if no valid number follows.
     fn next_number(&mut self) -> Option<u32> {
-        let (mut number, mut shift) = (0, 0);
+        let mut number = 0;
+        let mut shift = 0;
         for (at, byte) in self.0.bytes().enumerate() {
             let digit = u32::from(byte & (CONTINUATION_BIT - 1));
             if !byte.is_ascii() || digit.leading_zeros() < shift {

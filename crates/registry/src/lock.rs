@@ -170,7 +170,8 @@ impl LockQueue {
     /// Inserts a request, or replaces the one with the same `since`. The caller must ensure that
     /// all holders stay in front of all waiters.
     pub(crate) fn insert(&mut self, lock_request: Arc<LockRequest>) {
-        let (since, holds) = (lock_request.since, lock_request.fencing_token.is_some());
+        let since = lock_request.since;
+        let holds = lock_request.fencing_token.is_some();
         self.waiting_to_share += usize::from(lock_request.waits_to_share());
         let old = self.lock_requests.insert(since, lock_request);
         self.waiting_to_share -= usize::from(old.as_ref().is_some_and(|old| old.waits_to_share()));

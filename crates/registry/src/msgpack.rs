@@ -38,7 +38,8 @@ pub fn write_named(bytes: &mut Vec<u8>, value: &impl Serialize) -> Result<(), Er
 
 /// Reads values up to the end of `bytes`. A last value that is cut short may be left out.
 fn read_all<T: DeserializeOwned>(bytes: &[u8]) -> Result<Vec<T>, decode::Error> {
-    let (mut input, mut values) = (rmp_serde::Deserializer::from_read_ref(bytes), Vec::new());
+    let mut input = rmp_serde::Deserializer::from_read_ref(bytes);
+    let mut values = Vec::new();
     loop {
         match T::deserialize(&mut input) {
             Ok(value) => values.push(value),
@@ -86,7 +87,8 @@ impl Change {
     /// Appends what clients can see of this change to `bytes`, see [`write_at_most`].
     pub fn write_at_most(&self, bytes_max: usize, bytes: &mut Vec<u8>) -> Result<(), Error> {
         let At { revision, term, stamp: Stamp { cluster_ms, wall_ms } } = self.at;
-        let (events, by) = (self.visible().collect::<Vec<_>>(), self.by.as_ref());
+        let events = self.visible().collect::<Vec<_>>();
+        let by = self.by.as_ref();
         write_at_most(bytes_max, bytes, &Stored { revision, term, cluster_ms, wall_ms, events, by })
     }
 

@@ -337,7 +337,8 @@ impl Ring {
         let worker = self.table.worker_mut(handle);
         worker.weight = 0;
         worker.any_slot = END;
-        let (id, id_hash) = (worker.id.clone(), worker.id_hash);
+        let id = worker.id.clone();
+        let id_hash = worker.id_hash;
         let all = slots.iter().chain(&vacated);
         let sum = all.fold(0, |sum: u64, slot| sum.wrapping_add(fingerprint::held(*slot, id_hash)));
         self.held_fingerprint = self.held_fingerprint.wrapping_sub(sum);

@@ -438,7 +438,8 @@ impl ShardTable {
     }
 
     pub fn counts(&self) -> Counts {
-        let (deleted, unassigned) = (self.index.deleted.len(), self.index.unassigned.len());
+        let deleted = self.index.deleted.len();
+        let unassigned = self.index.unassigned.len();
         let shards = self.shards.len() - deleted;
         Counts {
             shards,
@@ -479,7 +480,8 @@ impl ShardTable {
         let distance = |(id, worker): (&InstanceId, &Worker)| {
             let load = self.index.worker_shards(id).map_or(0, index::WorkerShards::load) as u64;
             let exact = shards * weight(worker);
-            let (low, high) = (exact / weights, exact.div_ceil(weights));
+            let low = exact / weights;
+            let high = exact.div_ceil(weights);
             load.saturating_sub(high).max(low.saturating_sub(load)) as usize
         };
         self.available_workers().map(distance).max().unwrap_or(0)

@@ -72,7 +72,8 @@ fn check_text(text: &str) -> Result<(), InvalidName> {
 /// Compares texts as [`str`] does, but eight bytes at a time. Most names differ within their first
 /// sixteen bytes, and for so few bytes this is faster than a call to `memcmp`.
 fn order(a: &str, b: &str) -> Ordering {
-    let (mut a, mut b) = (a.as_bytes(), b.as_bytes());
+    let mut a = a.as_bytes();
+    let mut b = b.as_bytes();
     while let (Some((first, behind)), Some((other, other_behind))) =
         (a.split_first_chunk::<8>(), b.split_first_chunk::<8>())
     {

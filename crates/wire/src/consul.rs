@@ -82,8 +82,12 @@ pub type Invalid = (&'static str, String);
 impl Query {
     /// Reads the decoded names and values of a query.
     pub fn parse(pairs: impl Iterator<Item = (String, String)>) -> Result<Self, Invalid> {
-        let (mut index, mut wait, mut selection) = (0, WAIT, Selection::default());
-        let (mut datacenter, mut is_stale, mut is_consistent) = (None, false, false);
+        let mut index = 0;
+        let mut wait = WAIT;
+        let mut selection = Selection::default();
+        let mut datacenter = None;
+        let mut is_stale = false;
+        let mut is_consistent = false;
         for (name, value) in pairs {
             match (name.as_str(), value.as_str()) {
                 ("passing", value) => selection.passing = flag("passing", value)?,

@@ -39,7 +39,8 @@ pub struct Endpoint<'a> {
 
 impl<'a> Endpoint<'a> {
     pub fn of(instance: &'a Instance) -> Option<Self> {
-        let (host, port) = (instance.profile.ip(), instance.profile.port());
+        let host = instance.profile.ip();
+        let port = instance.profile.port();
         let port = u16::try_from(port).ok().filter(|port| *port > 0)?;
         (!host.is_empty()).then_some(Self { host, port })
     }

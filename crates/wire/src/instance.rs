@@ -80,7 +80,8 @@ pub struct InstanceBody {
 /// # Errors
 /// The limit that they exceed, as the end of a sentence that begins with their name.
 pub fn check_tags(tags: &[impl AsRef<str>]) -> Result<(), String> {
-    let (count, bytes) = (tags.len(), tags.iter().map(|tag| tag.as_ref().len()).sum::<usize>());
+    let count = tags.len();
+    let bytes = tags.iter().map(|tag| tag.as_ref().len()).sum::<usize>();
     if count > TAGS_MAX || bytes > TAGS_BYTES_MAX {
         return Err(format!(
             "are {count} in {bytes} bytes; the limit is {TAGS_MAX} in {TAGS_BYTES_MAX} bytes"
@@ -183,7 +184,8 @@ pub struct ChangedView {
 
 impl ChangedView {
     pub fn new(key: &InstanceKey, incarnation: Incarnation, revision: Revision) -> Self {
-        let (app, id) = (key.app.as_str().into(), key.id.as_str().into());
+        let app = key.app.as_str().into();
+        let id = key.id.as_str().into();
         Self { app, id, incarnation, revision, drain: None }
     }
 }

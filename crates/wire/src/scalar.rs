@@ -29,7 +29,8 @@ impl Millis {
     /// Returns the duration as text. Does not use `fmt`, which is slower: every answer to a
     /// heartbeat contains two durations.
     fn text(self) -> SmolStr {
-        let (seconds, ms) = (self.0 / 1000, self.0 % 1000);
+        let seconds = self.0 / 1000;
+        let ms = self.0 % 1000;
         let parts =
             [(seconds / 3600, "h"), (seconds / 60 % 60, "m"), (seconds % 60, "s"), (ms, "ms")];
         let mut text = SmolStrBuilder::new();

@@ -28,8 +28,13 @@ const STORED_OR_SENT: [&str; 13] = [
 ];
 
 /// The types in these count if others refer to them by name.
-const MAY_BE_PARTS: [&str; 5] =
-    ["crates/types/src", "crates/wire/src", "api/src/subscribers", "crates/server/src/config", "crates/server/src/watch"];
+const MAY_BE_PARTS: [&str; 5] = [
+    "crates/types/src",
+    "crates/wire/src",
+    "api/src/subscribers",
+    "crates/server/src/config",
+    "crates/server/src/watch",
+];
 
 /// What belongs to a format beside the types that derive their encoding.
 const BEGINNINGS: [&str; 10] = [
@@ -54,7 +59,8 @@ struct Item {
 
 #[test]
 fn what_nodes_store_and_send_changes_only_with_a_level() {
-    let commands = fs::read_to_string(root().join("crates/registry/src/command.rs")).expect("a file");
+    let commands =
+        fs::read_to_string(root().join("crates/registry/src/command.rs")).expect("a file");
     let level = commands.lines().find_map(|it| it.strip_prefix("pub const LEVEL: u32 = "));
     let level = level.expect("LEVEL is defined").trim_end_matches(';');
     let file = format!("crates/xtask/formats/level-{level}.txt");
@@ -119,7 +125,9 @@ fn with_parts(mut items: Vec<Item>, mut others: Vec<Item>) -> Vec<Item> {
 
 /// Returns the words of a definition, without those that begin a field or a variant.
 fn mentioned(text: &str) -> BTreeSet<&str> {
-    let (mut found, mut depth, mut begins) = (BTreeSet::new(), 0, false);
+    let mut found = BTreeSet::new();
+    let mut depth = 0;
+    let mut begins = false;
     for piece in text.split(' ') {
         found.extend(words(piece).skip(usize::from(begins && depth == 0)));
         depth += piece.matches(['(', '<']).count();
@@ -168,7 +176,8 @@ fn items(source: &str) -> Vec<Item> {
             .iter()
             .fold(line.into(), |it: String, visible| it.replace(visible, ""))
     });
-    let (mut found, mut attributes) = (Vec::new(), Vec::<String>::new());
+    let mut found = Vec::new();
+    let mut attributes = Vec::<String>::new();
     let mut next = || {
         let mut part = lines.next()?;
         while part.starts_with("#[") && !is_closed(&part) {

@@ -10,7 +10,8 @@ use std::path::Path;
 use crate::run::root;
 
 /// The crates that have rooms, and down to which depth their modules are checked.
-const CRATES: [(&str, usize); 4] = [("api", 2), ("crates/compat", 1), ("crates/server", 1), ("crates/cli", 1)];
+const CRATES: [(&str, usize); 4] =
+    [("api", 2), ("crates/compat", 1), ("crates/server", 1), ("crates/cli", 1)];
 
 /// For each module, those that it depends on.
 type Graph = BTreeMap<String, BTreeSet<String>>;
@@ -46,7 +47,8 @@ fn graph(files: &BTreeMap<Vec<String>, String>, depth: usize) -> Graph {
     for (module, source) in files {
         for used in paths(module, source) {
             let common = module.iter().zip(&used).take_while(|(a, b)| a == b).count();
-            let (from, to) = (module.get(..=common), used.get(..=common));
+            let from = module.get(..=common);
+            let to = used.get(..=common);
             if let (Some(from), Some(to)) = (from, to.filter(|to| files.contains_key(*to)))
                 && common < depth
             {

@@ -39,7 +39,10 @@ impl fmt::Display for Step {
 
 /// Returns the root of the repository.
 pub fn root() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("this package is in the repository")
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .ancestors()
+        .nth(2)
+        .expect("this package is in the repository")
 }
 
 fn target() -> PathBuf {
@@ -94,7 +97,8 @@ pub struct Report {
 impl Report {
     /// Runs a plan. It goes on after a step has failed, unless the code does not compile.
     pub fn of(plan: Plan) -> Self {
-        let (begun, mut steps) = (Instant::now(), Vec::new());
+        let begun = Instant::now();
+        let mut steps = Vec::new();
         for lanes in plan {
             let run = |task: &Task| {
                 let log = target().join("xtask").join(task.name).with_extension("log");
@@ -127,7 +131,8 @@ impl Report {
     /// Returns a line for each step, and the result.
     pub fn summary(&self, may_skip: &[&str]) -> String {
         let steps: String = self.steps.iter().map(|step| format!("{step}\n")).collect();
-        let (failed, not_passed) = (self.failed(may_skip).join(", "), self.failed(&[]).join(", "));
+        let failed = self.failed(may_skip).join(", ");
+        let not_passed = self.failed(&[]).join(", ");
         let result = match (failed.is_empty(), not_passed.is_empty()) {
             (true, true) => "all passed".into(),
             (true, false) => format!("passed without {not_passed}"),

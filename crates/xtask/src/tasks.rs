@@ -53,7 +53,8 @@ pub const PROGRAM: Task = task(
     "cargo build --locked --workspace --profile test --bins --examples",
 );
 const FORMAT: Task = task("format", "Check the formatting", "cargo fmt --all --check");
-const LICENCES: Task = task("licences", "Check the dependencies with cargo-deny", "crates/xtask/deny");
+const LICENCES: Task =
+    task("licences", "Check the dependencies with cargo-deny", "crates/xtask/deny");
 const VERSION: Task =
     task("version", "Check that all files have one version", "crates/xtask/check-version");
 const WORKFLOWS: Task =
@@ -73,8 +74,11 @@ const DOCS: Task = task(
     "Check the comments with rustdoc, and the code without the features that tests switch on",
     "nice -n 19 cargo check --locked && RUSTDOCFLAGS=-Dwarnings nice -n 19 cargo doc --locked --workspace --no-deps --document-private-items",
 );
-const CRATES: Task =
-    task("crates", "Check that the Rust client can be published", "nice -n 19 crates/xtask/check-crates");
+const CRATES: Task = task(
+    "crates",
+    "Check that the Rust client can be published",
+    "nice -n 19 crates/xtask/check-crates",
+);
 /// Tests with real nodes often wait, so more of them run than there are cores.
 const TESTS: Task = task(
     "tests",
@@ -168,14 +172,22 @@ pub const CHORES: &[Task] = &[
         "Keep a data folder, an agent's folder and a backup of this version for the tests",
         r#"cluster-tests/releases/keep "$roster""#,
     ),
-    task("upgrade", "Test an upgrade under load from COMMIT, and the way back", "crates/xtask/upgrade"),
+    task(
+        "upgrade",
+        "Test an upgrade under load from COMMIT, and the way back",
+        "crates/xtask/upgrade",
+    ),
     task(
         "bench",
         "Measure a million instances (scale), or compare two builds (versus FILE)",
         "cargo build --release && cargo run --release --package roster-bench --",
     )
     .optimized(),
-    task("home", "Name the Go modules, the Maven group and the links after HOME", "crates/xtask/home"),
+    task(
+        "home",
+        "Name the Go modules, the Maven group and the links after HOME",
+        "crates/xtask/home",
+    ),
     task("compare", "Measure Roster, etcd and ZooKeeper in turn", "bench/compare/run").optimized(),
     task(
         "compare-xds",
@@ -183,9 +195,17 @@ pub const CHORES: &[Task] = &[
         r#"cargo build --release && go run -C bench/xds . "$(realpath "$target/release/roster")""#,
     )
     .optimized(),
-    task("release", "Set VERSION everywhere, and build the files of that release", "crates/xtask/release")
-        .optimized(),
-    task("advisories", "Look for known vulnerabilities in the dependencies", "crates/xtask/advisories"),
+    task(
+        "release",
+        "Set VERSION everywhere, and build the files of that release",
+        "crates/xtask/release",
+    )
+    .optimized(),
+    task(
+        "advisories",
+        "Look for known vulnerabilities in the dependencies",
+        "crates/xtask/advisories",
+    ),
 ];
 
 /// Returns the steps of a plan.

@@ -63,7 +63,8 @@ impl Applier {
         &self,
         entries: Vec<io::Result<EntryResponder<TypeConfig>>>,
     ) -> io::Result<()> {
-        let (count, small) = (entries.len(), limit!(SMALL_WORK_MAX));
+        let count = entries.len();
+        let small = limit!(SMALL_WORK_MAX);
         let decoder = Decoder::of(entries.iter().flatten().filter_map(|(it, _)| command_of(it)));
         let observer = self.observer.clone();
         let decoded = entries.into_iter().map(move |next| {
@@ -88,9 +89,12 @@ impl Applier {
 
     /// Applies the first entry, and further ones up to `work_max`. Publishes the result.
     fn apply_batch(&self, rest: &mut Entries, work_max: usize) -> io::Result<()> {
-        let (since, mut count, mut total) = (Stopwatch::start(), 0, 0);
+        let since = Stopwatch::start();
+        let mut count = 0;
+        let mut total = 0;
         let mut state = AppliedState::clone(&self.published.state());
-        let (mut changes, mut answers) = (Vec::new(), Vec::new());
+        let mut changes = Vec::new();
+        let mut answers = Vec::new();
         while let Some(work) = work_of_next(rest, &state.version)
             && (count == 0 || total + work <= work_max)
             && let Some(next) = rest.next()
@@ -166,7 +170,8 @@ impl Decoded {
     /// Applies an entry of any kind and advances the applied index.
     fn apply(self, state: &mut AppliedState) -> (Outcome, Option<Change>) {
         let Self { entry, command } = self;
-        let (id, revision) = (entry.log_id, Revision(entry.log_id.index));
+        let id = entry.log_id;
+        let revision = Revision(entry.log_id.index);
         if let EntryPayload::Membership(membership) = &entry.payload {
             state.membership = StoredMembership::new(Some(id), membership.clone());
         }

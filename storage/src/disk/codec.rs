@@ -110,7 +110,8 @@ impl Encode for StoredVote {
 
 impl Decode for StoredVote {
     fn decode<R: Read>(mut r: R) -> io::Result<Self> {
-        let (term, node) = (read_u64(&mut r)?, read_u64(&mut r)?);
+        let term = read_u64(&mut r)?;
+        let node = read_u64(&mut r)?;
         let mut vote = Vote::new(term, node);
         vote.committed = match read_array::<1>(&mut r)? {
             [0] => false,

@@ -72,7 +72,8 @@ fn is_intact(rest: &[u8]) -> bool {
         }
         _ => None,
     };
-    let (mut hasher, mut hashed) = (<Crc32fast as CodeqConfig>::Hasher::default(), 0);
+    let mut hasher = <Crc32fast as CodeqConfig>::Hasher::default();
+    let mut hashed = 0;
     let stored = rest.array_windows().map(|bytes| u64::from_be_bytes(*bytes));
     stored.enumerate().filter(|(_, sum)| (1..=u32::MAX.into()).contains(sum)).any(|(end, sum)| {
         hasher.write(&rest[hashed..end]);

@@ -131,7 +131,8 @@ impl LogStore {
 
     /// Reads the entries with the indexes `from..to`: the first, and further ones up to `bytes_max`.
     pub(super) fn read(&self, from: u64, to: u64, bytes_max: usize) -> io::Result<Vec<Entry>> {
-        let (mut entries, mut bytes) = (Vec::new(), 0);
+        let mut entries = Vec::new();
+        let mut bytes = 0;
         self.log.read(from, to.max(from), &mut |entry| {
             bytes += ENTRY_OVERHEAD_BYTES;
             if let EntryPayload::Normal(proposal) = &entry.payload {

@@ -44,7 +44,8 @@ pub struct Repair {
 /// if it finds other damage. The folder must be locked.
 pub(super) fn prepare(folder: &Path) -> Result<Vec<Repair>, DiskError> {
     let mut chunks = chunks(folder)?;
-    let (mut torn, mut end) = (Vec::new(), 0);
+    let mut torn = Vec::new();
+    let mut end = 0;
     while let Some(chunk) = chunks.pop() {
         let bytes = read_from_disk(&chunk).map_err(DiskError::io("read", &chunk))?;
         let tail = torn_tail(&bytes);

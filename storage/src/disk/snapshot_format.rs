@@ -431,7 +431,8 @@ fn read_restored(
     restore: Restore,
     on_progress: OnProgress<'_>,
 ) -> Result<(Catalog, FileChecksum), DiskError> {
-    let (path, mut restorer) = (input.path, Restorer::new(restore));
+    let path = input.path;
+    let mut restorer = Restorer::new(restore);
     let sum = read_records(input, header, on_progress, |block| restorer.add_all(block))?;
     if restorer.backup_hash() != header.records_hash() {
         return Err(DiskError::damaged(path, sum.bytes, WRONG_HASH));
@@ -464,7 +465,8 @@ fn read_records(
     on_progress: OnProgress<'_>,
     mut add: impl FnMut(HashedRecords) -> Result<(), Inconsistent>,
 ) -> Result<FileChecksum, DiskError> {
-    let (path, of) = (input.path, expected_records(input.file));
+    let path = input.path;
+    let of = expected_records(input.file);
     let mut records = 0;
     let ended = thread::scope(|scope| {
         let decode = |block: Block| block.decode(path, header.is_compressed);
@@ -675,7 +677,8 @@ mod tests {
     /// A ring is one record, and has up to a million ids.
     #[test]
     fn a_block_of_any_size_is_read_back() {
-        let (block, file) = (vec![7; 65 << 20], tempfile::tempfile().expect("a file"));
+        let block = vec![7; 65 << 20];
+        let file = tempfile::tempfile().expect("a file");
         write_block(&mut &file, &block).expect("it is written");
         let read = Checked::new(Path::new("file"), &file).block().expect("it is read");
         assert!(read.is_some_and(|read| read.bytes == block));

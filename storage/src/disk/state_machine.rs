@@ -253,7 +253,8 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
         let state = self.state.take();
         let state =
             state.ok_or_else(|| io::Error::other("this snapshot was already written"))??;
-        let (snapshots, observer) = (self.snapshots.clone(), self.observer.clone());
+        let snapshots = self.snapshots.clone();
+        let observer = self.observer.clone();
         let writing = world::thread("snapshot", WRITING_NICE, async move {
             observer.before_snapshot(state.version.revision()).await;
             may_stall!("the writing of a snapshot stood still");

@@ -147,7 +147,8 @@ pub(super) fn check<'a>(row: &Row, bytes: &'a [u8]) -> Result<Checked<'a>, Unrea
     if format != FORMAT {
         return Err(Unreadable::Format(format));
     }
-    let (from, upto) = (Revision(rest.u64()?), Revision(rest.u64()?));
+    let from = Revision(rest.u64()?);
+    let upto = Revision(rest.u64()?);
     if (from, upto, rest.u32()?) != (row.from, row.upto, row.parts) {
         return Err(Unreadable::Range { from, upto });
     }

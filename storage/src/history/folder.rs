@@ -100,7 +100,9 @@ fn opened(
 }
 
 fn read(folder: &Path, store: Section, notes: &mut Vec<String>) -> Result<Contents, StoreError> {
-    let (mut rows, mut gap_records, mut lost) = (Vec::new(), Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut gap_records = Vec::new();
+    let mut lost = Vec::new();
     let mut unreadable = |what: &str, key: &[u8], why: Unreadable| {
         notes.push(format!("{what} {key:02x?} of the history in {}: {why}", folder.display()));
     };

@@ -377,7 +377,8 @@ mod tests {
                 from: Revision(from), upto: Revision(from + covers), parts, bytes, oldest_ms,
                 newest_ms, marks: marks.into(),
             };
-            let (key, mut value) = (row.key(), row.value());
+            let key = row.key();
+            let mut value = row.value();
             prop_assert_eq!(Row::read(&key, &value)?, row);
             value[flip.index(key.len())] ^= 1;
             prop_assert!(Row::read(&key, &value).is_err());

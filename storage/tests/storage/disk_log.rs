@@ -108,7 +108,8 @@ async fn entries_dropped_from_the_cache_are_read_from_disk() {
 #[tokio::test]
 async fn entries_that_replace_those_of_a_later_term_stay_readable() {
     const BYTES: usize = 100_000;
-    let (folder, options) = (TempDir::new().expect("a folder"), LogOptions::default());
+    let folder = TempDir::new().expect("a folder");
+    let options = LogOptions::default();
     let (mut log, _) = open(folder.path(), options).expect("it opens");
     let per_chunk = (options.chunk_bytes / BYTES) as u64;
     let of_term =
@@ -456,11 +457,13 @@ async fn an_unknown_record_with_a_right_checksum_is_neither_damage_nor_a_torn_wr
     let file = async |last| {
         fs::read(newest(written(last, LogOptions::default()).await.path())).expect("a file")
     };
-    let (shorter, longer) = (file(2).await, file(3).await);
+    let shorter = file(2).await;
+    let longer = file(3).await;
     let repeated_entry = longer[shorter.len()..longer.len() - 8].to_vec();
     for record in [entry_of_new_kind, record_of_new_type, repeated_entry] {
         let folder = written(3, LogOptions::default()).await;
-        let (chunk, checksum) = (newest(folder.path()), Crc32fast::hash(&record).to_be_bytes());
+        let chunk = newest(folder.path());
+        let checksum = Crc32fast::hash(&record).to_be_bytes();
         let bytes = [fs::read(&chunk).expect("a file"), record, checksum.into()].concat();
         fs::write(&chunk, &bytes).expect("it is written");
         let error = open(folder.path(), LogOptions::default()).err();

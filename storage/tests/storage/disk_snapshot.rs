@@ -157,7 +157,8 @@ fn files(folder: &Path) -> Vec<String> {
 
 fn assert_same(a: &AppliedState, b: &AppliedState) {
     assert_eq!((a.applied, &a.membership), (b.applied, &b.membership));
-    let (a, b) = (&a.version, &b.version);
+    let a = &a.version;
+    let b = &b.version;
     assert_eq!(a.revision(), b.revision());
     assert_eq!(a.catalog, b.catalog);
     assert_eq!(a.catalog.state_hash(), b.catalog.state_hash());
@@ -339,7 +340,8 @@ async fn a_backup_of_a_later_version_is_verified_but_refused_with_both_versions(
         (1, least.clone(), "missing field"),
         (2, least, "it has format 2"),
     ] {
-        let (length, checksum) = (header.len() as u32, XxHash64::oneshot(0, &header));
+        let length = header.len() as u32;
+        let checksum = XxHash64::oneshot(0, &header);
         let numbers = [&format.to_be_bytes()[..], &length.to_be_bytes(), &checksum.to_be_bytes()];
         let head = [&head[..8], &numbers.concat(), &header].concat();
         fs::write(&path, joined(&head, &blocks, 0)).expect("it is written");
@@ -449,7 +451,8 @@ async fn a_snapshot_overwrites_the_spare_file() {
     let folder = tempfile::tempdir().expect("a folder");
     let mut machine = filled(folder.path(), 40).await;
     let first = snapshot(&mut machine).await;
-    let (room, bytes) = (inode(&first.path), first.bytes);
+    let room = inode(&first.path);
+    let bytes = first.bytes;
     drop(first);
     apply(&mut machine, vec![register(41)]).await;
     let second = snapshot(&mut machine).await;
@@ -524,7 +527,8 @@ fn send(from: &SnapshotFile, to: &Path) -> Incoming {
 
 #[tokio::test]
 async fn a_received_snapshot_is_installed_published_and_survives_a_restart() {
-    let (here, there) = (tempfile::tempdir().expect("one"), tempfile::tempdir().expect("two"));
+    let here = tempfile::tempdir().expect("one");
+    let there = tempfile::tempdir().expect("two");
     let mut sender = filled(here.path(), 50).await;
     let sent = snapshot(&mut sender).await;
     let mut receiver = filled(there.path(), 3).await;
@@ -547,7 +551,8 @@ async fn a_received_snapshot_is_installed_published_and_survives_a_restart() {
 
 #[tokio::test]
 async fn a_received_snapshot_that_cannot_be_loaded_fails_the_next_snapshot() {
-    let (here, there) = (tempfile::tempdir().expect("one"), tempfile::tempdir().expect("two"));
+    let here = tempfile::tempdir().expect("one");
+    let there = tempfile::tempdir().expect("two");
     let sent = snapshot(&mut filled(here.path(), 50).await).await;
     let mut receiver = filled(there.path(), 3).await;
     let received = send(&sent, there.path()).finish(sent.bytes, sent.checksum).expect("all came");
@@ -561,7 +566,8 @@ async fn a_received_snapshot_that_cannot_be_loaded_fails_the_next_snapshot() {
 
 #[tokio::test]
 async fn a_damaged_or_aborted_transfer_leaves_no_files() {
-    let (here, there) = (tempfile::tempdir().expect("one"), tempfile::tempdir().expect("two"));
+    let here = tempfile::tempdir().expect("one");
+    let there = tempfile::tempdir().expect("two");
     let sent = snapshot(&mut filled(here.path(), 20).await).await;
     let error = send(&sent, there.path()).finish(sent.bytes, sent.checksum ^ 1).err();
     assert!(matches!(error, Some(DiskError::Transfer { .. })), "{error:?}");

@@ -200,7 +200,8 @@ fn the_space_of_removed_blocks_is_used_again() {
     let temp_dir = tempfile::tempdir().expect("a folder");
     let limits = HistoryLimits { bytes_max: BYTES_MAX, age_max_ms: u64::MAX };
     let history = open(&temp_dir.path().join("history"), limits, SMALL);
-    let (mut written, mut largest) = (0, 0);
+    let mut written = 0;
+    let mut largest = 0;
     for from in (0..).step_by(100) {
         append(&history, from, from + 100);
         written += history.pending_bytes() as u64;
@@ -240,10 +241,12 @@ fn no_change_since_a_wall_time_is_left_out() {
     append(&history, 0, 300);
     history.sync(0).expect("it works");
     let all = crate::model::visible(0, 300, &interest(None));
-    let (first, last) = (&all[0].at, &all[all.len() - 1].at);
+    let first = &all[0].at;
+    let last = &all[all.len() - 1].at;
     assert!(last.stamp.wall_ms < wall_ms(last.revision.0 - 1), "the clock went back at the end");
     for change in &all {
-        let (wall, revision) = (change.at.stamp.wall_ms, change.at.revision);
+        let wall = change.at.stamp.wall_ms;
+        let revision = change.at.revision;
         let after = history.since(wall, wall_ms(300)).after();
         assert!(after <= revision, "{after} leaves out changes after {revision}");
         let later = all.iter().find(|later| later.at.stamp.wall_ms > wall);
@@ -296,7 +299,8 @@ fn changes_from_next_year_expire_with_the_changes_after_them() {
 #[test]
 fn revisions_without_changes_expire_only_with_the_changes_after_them() {
     let temp_dir = tempfile::tempdir().expect("a folder");
-    let (folder, age_max_ms) = (temp_dir.path().join("history"), wall_ms(1_000) - wall_ms(0));
+    let folder = temp_dir.path().join("history");
+    let age_max_ms = wall_ms(1_000) - wall_ms(0);
     for (from, changes) in [(0, Vec::new()), (10, changes(10, 20)), (20, Vec::new())] {
         let history = open(&folder, HistoryLimits { age_max_ms, ..UNLIMITED }, SMALL);
         history.append(Revision(from), Revision(from + 10), &changes);
@@ -407,7 +411,8 @@ fn readers_get_correct_changes_during_writing_and_trimming() {
     let done = AtomicBool::new(false);
     std::thread::scope(|scope| {
         for back in [0, 40, 200] {
-            let (history, done) = (&history, &done);
+            let history = &history;
+            let done = &done;
             scope.spawn(move || {
                 while !done.load(Ordering::Relaxed) {
                     let newest = history.newest().expect("there is one").0;

@@ -176,7 +176,8 @@ fn an_invalid_folder_is_set_aside_and_only_the_newest_are_kept() {
 fn a_history_with_another_format_is_refused_and_left_alone() {
     let (temp_dir, folder) = temp_folder();
     let sled = open_sled(&folder);
-    let (key, format) = ([b"R".as_slice(), &7_u64.to_be_bytes()].concat(), [3]);
+    let key = [b"R".as_slice(), &7_u64.to_be_bytes()].concat();
+    let format = [3];
     let sum = twox_hash::XxHash64::oneshot(0, &[key.as_slice(), &format].concat());
     sled.insert([&[0], &key[..]].concat(), [&format[..], &sum.to_be_bytes()].concat())
         .expect("it works");

@@ -200,7 +200,8 @@ pub fn read_forwards(
     interest: &EventFilter,
     count: usize,
 ) -> (Vec<(u64, u64)>, Vec<Gap>) {
-    let (mut ranges, mut gaps) = (Vec::new(), Vec::new());
+    let mut ranges = Vec::new();
+    let mut gaps = Vec::new();
     let mut from = 0;
     while from < newest {
         match history.after(Revision(from), interest, count) {
@@ -232,7 +233,8 @@ pub fn read_backwards(
     interest: &EventFilter,
     count: usize,
 ) -> (Vec<(u64, u64)>, Vec<Gap>) {
-    let (mut ranges, mut gaps) = (Vec::new(), Vec::new());
+    let mut ranges = Vec::new();
+    let mut gaps = Vec::new();
     let mut upto = newest;
     while upto > 0 {
         match history.before(Revision(upto + 1), interest, count) {

@@ -172,7 +172,9 @@ impl Budget {
         percent: u32,
     ) -> MappedMutexGuard<'_, Writes> {
         let mut writes = MutexGuard::map(self.allowance().writes.lock().await, |writes| {
-            let (last, debt, spent) = (Revision(0), Duration::ZERO, registry.apply_time_of(token));
+            let last = Revision(0);
+            let debt = Duration::ZERO;
+            let spent = registry.apply_time_of(token);
             writes.get_or_insert(Writes { last, debt, at: Instant::now(), spent })
         });
         // The leader answers before this node has applied a write, and knows what it took.

@@ -111,7 +111,8 @@ impl<'a> Operation<'a> {
     fn answer(&self, status: u16) -> &'a Value {
         let answers = &self.described["responses"];
         let answer = &answers[status.to_string()];
-        let (method, path) = (self.method, self.path);
+        let method = self.method;
+        let path = self.path;
         assert!(!answer.is_null(), "{method} {path}: {status} is not described");
         self.document.resolved(answer)
     }
@@ -138,7 +139,8 @@ fn fits(template: &str, path: &str) -> bool {
     if let Some(folder) = template.strip_suffix("{file}") {
         return path.len() > folder.len() && path.starts_with(folder);
     }
-    let (template, path) = (template.split('/'), path.split('/'));
+    let template = template.split('/');
+    let path = path.split('/');
     template.clone().count() == path.clone().count()
         && template.zip(path).all(|(part, segment)| {
             if part.starts_with('{') { !segment.is_empty() } else { part == segment }

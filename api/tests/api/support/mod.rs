@@ -306,7 +306,8 @@ impl Store for SingleNode {
             self.propose(command, None).await?;
         }
         if self.busy_writer.load(Ordering::Relaxed) {
-            let (app, policy) = ("busy".parse().expect("a name"), AppPolicy::default());
+            let app = "busy".parse().expect("a name");
+            let policy = AppPolicy::default();
             self.propose(Command::PutApp(PutApp { app, policy, condition: Condition::Any }), None)
                 .await?;
         }
@@ -571,7 +572,8 @@ impl Server {
 
     /// Sends a request and checks the answer against the OpenAPI document.
     pub async fn send(&self, request: Request<Body>) -> Reply {
-        let (method, path) = (request.method().to_string(), request.uri().to_string());
+        let method = request.method().to_string();
+        let path = request.uri().to_string();
         let reply = self.send_unchecked(request).await;
         let document = Document::get();
         document.describes((&method, &path), reply.status, &reply.headers, &reply.body);

@@ -44,7 +44,8 @@ async fn a_put_of_unknown_outcome_is_sent_to_the_next_node() {
 
 #[apply(simulated)]
 async fn a_lock_request_leaves_a_host_that_does_not_answer_attempts_to_connect() {
-    let (dead, _cut) = (address(9, 7400), impair(Impairment::Cut, |_, to| to == 9));
+    let dead = address(9, 7400);
+    let _cut = impair(Impairment::Cut, |_, to| to == 9);
     let acquired = json!({"name": "db", "fencing_token": 5, "mode": "exclusive", "revision": 5});
     let node = Scripted::start([Action::Answer(200, acquired)]).await;
     let client = Client::new(&format!("{dead},{}", node.address)).expect("a client");
@@ -159,7 +160,8 @@ async fn an_unanswered_write_has_an_unknown_outcome_and_an_unanswered_read_none(
         let client = Client::with(&list, no_retries).expect("a client");
         client.send(call).await.expect_err("one hangs, and the other knows no leader")
     };
-    let (wrote, read) = (error(put()).await, error(Call::get("/v1/apps".into())).await);
+    let wrote = error(put()).await;
+    let read = error(Call::get("/v1/apps".into())).await;
     assert_eq!((wrote.outcome(), read.outcome()), (Outcome::Unknown, Outcome::Nothing));
     let note = "(it may have taken effect)";
     assert!(wrote.to_string().contains(note), "{wrote}");
@@ -169,7 +171,8 @@ async fn an_unanswered_write_has_an_unknown_outcome_and_an_unanswered_read_none(
 #[apply(simulated)]
 async fn when_every_node_fails_a_refusal_is_reported_before_unreachable_nodes() {
     let node = Scripted::start([]).await;
-    let (first, last) = (unused_address(), unused_address());
+    let first = unused_address();
+    let last = unused_address();
     let list = format!("{first},{},{last}", node.address);
     let no_retries = Options { retry_timeout: Duration::ZERO, ..fast_options() };
     let client = Client::with(&list, no_retries).expect("a client");

@@ -97,7 +97,8 @@ fn start_tls_node(CertifiedKey { cert, signing_key }: &CertifiedKey<KeyPair>) ->
         .with_no_client_auth()
         .with_single_cert(vec![certificate], key)
         .expect("the key of the certificate");
-    let (config, listener) = (Arc::new(config), TcpListener::bind("127.0.0.1:0").expect("a port"));
+    let config = Arc::new(config);
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let address = listener.local_addr().expect("its address");
     #[expect(clippy::disallowed_methods, reason = "a real server, outside any simulation")]
     thread::spawn(move || {
@@ -118,7 +119,8 @@ fn start_tls_node(CertifiedKey { cert, signing_key }: &CertifiedKey<KeyPair>) ->
 async fn a_call_is_repeated_if_the_ca_file_has_the_ca_of_the_node_by_now() {
     let folder = tempfile::tempdir().expect("a folder");
     let file = folder.path().join("ca.crt");
-    let (node, other_ca) = (certificate(), certificate().cert.pem());
+    let node = certificate();
+    let other_ca = certificate().cert.pem();
     std::fs::write(&file, &other_ca).expect("written");
     let options = Options { ca_file: Some(file.clone()), ..fast_options() };
     let address = start_tls_node(&node);
@@ -147,7 +149,8 @@ fn a_token_is_not_shown_in_errors_or_debug_output() {
 #[tokio::test]
 async fn an_endpoint_without_a_scheme_means_tls_with_a_token_or_a_ca_file() {
     let folder = tempfile::tempdir().expect("a folder");
-    let (file, node) = (folder.path().join("ca.crt"), certificate());
+    let file = folder.path().join("ca.crt");
+    let node = certificate();
     std::fs::write(&file, node.cert.pem()).expect("written");
     let options = Options { ca_file: Some(file), ..fast_options() };
     let client = Client::with(&start_tls_node(&node).to_string(), options).expect("a client");

@@ -262,7 +262,8 @@ fn too_large() -> Action {
 
 #[apply(simulated)]
 async fn a_revision_too_large_to_buffer_restarts_a_watch_that_may_restart() {
-    let (begin, end) = (BEGIN.replace('4', "6"), END.replace('4', "6"));
+    let begin = BEGIN.replace('4', "6");
+    let end = END.replace('4', "6");
     let state = stream(&[&begin, &put(6, "b"), &end], Then::Stay);
     let node = Scripted::start([too_large(), state]).await;
     let mut watch = client(&[&node]).watch(WatchRequest { restart: true, ..from(4) });
@@ -316,7 +317,8 @@ async fn a_watch_sends_all_request_parameters() {
 async fn cancelling_the_wait_for_an_item_loses_nothing() {
     let node = Scripted::start([stream(&[&put(5, "a"), &put(6, "b")], Then::Stay)]).await;
     let mut watch = client(&[&node]).watch(from(4));
-    let (mut items, mut cancelled) = (Vec::new(), 0);
+    let mut items = Vec::new();
+    let mut cancelled = 0;
     while items.len() < 2 {
         // Each wait is polled once and then dropped, while simulated time goes on in between.
         match watch.next().now_or_never() {
@@ -337,7 +339,8 @@ async fn a_subscriber_is_back_within_its_lease_whatever_a_proxy_asks() {
         let refusal = Response::builder().status(503).header("retry-after", "20");
         Action::Raw(refusal.body(Body::empty()).expect("a response"))
     };
-    let (first, last) = (stream(&[BEGIN, END], Then::Break), stream(&[&put(5, "a")], Then::Stay));
+    let first = stream(&[BEGIN, END], Then::Break);
+    let last = stream(&[&put(5, "a")], Then::Stay);
     let node = Scripted::start([first, later(), later(), later(), later(), last]).await;
     let request = WatchRequest { subscriber: Some("s".into()), ..WatchRequest::default() };
     let began = Instant::now();

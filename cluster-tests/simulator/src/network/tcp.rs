@@ -201,7 +201,8 @@ impl Network {
 
     pub fn connect(&mut self, host: Host, owner: Process, to: SocketAddr) -> SocketId {
         let number = self.next_id();
-        let (id, from) = (SocketId(number * 2), address(host, EPHEMERAL_PORTS | number as u16));
+        let id = SocketId(number * 2);
+        let from = address(host, EPHEMERAL_PORTS | number as u16);
         self.sockets.insert(id, Socket::new(from, Some(owner)));
         self.sockets.insert(id.peer(), Socket::new(to, None));
         self.send(id, Payload::Syn);
@@ -399,7 +400,8 @@ impl Network {
             Impairment::Jitter(delay) => delay.mul_f64(fastrand::f64()),
             Impairment::Cut | Impairment::Loss(_) | Impairment::Refusal => Duration::ZERO,
         });
-        let (sent, due) = (self.now, self.now + STEP + delays.sum());
+        let sent = self.now;
+        let due = self.now + STEP + delays.sum();
         self.socket(id).sending.push_back(Packet { payload, sent, due, backoff: RETRANSMIT_MIN });
         self.busy.insert(id);
     }

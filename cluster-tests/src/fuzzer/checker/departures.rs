@@ -27,7 +27,8 @@ impl Checker {
 
     /// Returns the departures from an app after the revision `checked`, which it advances. A drain is none.
     pub fn departures(&self, app: &str, checked: &mut u64) -> Vec<Departure> {
-        let (seen, mut departures) = (self.0.lock(), Vec::new());
+        let seen = self.0.lock();
+        let mut departures = Vec::new();
         let steps = seen.log.range(*checked..);
         for ((before, old), (&revision, new)) in steps.clone().zip(steps.skip(1)) {
             *checked = revision;

@@ -33,7 +33,8 @@ const EXCUSED_FOR: Duration = Duration::from_secs(60);
 impl Checker {
     /// Takes what the running process shows with `observe!`.
     pub fn observe(&self, event: &dyn Any) {
-        let (node, mut seen) = (simulator::host(), self.0.lock());
+        let node = simulator::host();
+        let mut seen = self.0.lock();
         if let Some(applied) = event.downcast_ref() {
             seen.applied(node, applied);
         } else if let Some(step) = event.downcast_ref() {
@@ -102,8 +103,10 @@ impl Seen {
     }
 
     fn applied(&mut self, node: Host, applied: &Applied) {
-        let (id, catalog) = (applied.entry.log_id, &applied.state.version.catalog);
-        let (level, binary) = (catalog.clock().level, Binary::this());
+        let id = applied.entry.log_id;
+        let catalog = &applied.state.version.catalog;
+        let level = catalog.clock().level;
+        let binary = Binary::this();
         assert!(level <= binary.level, "S24: node {node} applies level {level} with {binary}");
         // A node that has the same state as another one, and applies the same entry, adds nothing.
         let follows = self.applied.insert(node, id.index) == Some(id.index - 1);
@@ -119,8 +122,10 @@ impl Seen {
         if first.state_hash() != catalog.state_hash() {
             let records =
                 |it: &Catalog| BTreeSet::from_iter(it.records().map(|it| format!("{it:?}")));
-            let (own, others) = (records(catalog), records(first));
-            let (more, fewer) = (own.difference(&others).next(), others.difference(&own).next());
+            let own = records(catalog);
+            let others = records(first);
+            let more = own.difference(&others).next();
+            let fewer = others.difference(&own).next();
             panic!(
                 "S9: at revision {}, node {node} has {more:?}, and another node {fewer:?}",
                 id.index
@@ -130,7 +135,9 @@ impl Seen {
 
     /// Checks an entry that no node has applied before.
     fn committed(&mut self, node: Host, Applied { entry, outcome, state }: &Applied) {
-        let (id, revision, catalog) = (entry.log_id, entry.log_id.index, &state.version.catalog);
+        let id = entry.log_id;
+        let revision = entry.log_id.index;
+        let catalog = &state.version.catalog;
         let voters = state.membership.membership().get_joint_config().iter();
         let majority = voters.map(|voters| voters.len() / 2 + 1).min().expect("there are voters");
         let stored = self.disks.values().filter(|disk| disk.has_ever_synced(id)).count();
@@ -219,7 +226,9 @@ impl Seen {
                 }
                 None => Model::new(began_after, limits),
             };
-            let (records, write, answer) = (model.records().into(), Write::Other, Ok(Reply::Done));
+            let records = model.records().into();
+            let write = Write::Other;
+            let answer = Ok(Reply::Done);
             self.log.insert(
                 began_after,
                 Step { applied: None, time: now(), write, answer, model, records },
@@ -256,7 +265,8 @@ impl Seen {
             lease.evicted = Some((now(), ttl));
             lease.check(*number);
             if let Some((node, renewed)) = lease.loyal_to.zip(lease.renewed) {
-                let (leader, counts_from) = (self.leaders[&entry.term], renewed.max(opened));
+                let leader = self.leaders[&entry.term];
+                let counts_from = renewed.max(opened);
                 let contact = self.contacts.get(&(leader, node));
                 let is_in_contact = contact.is_some_and(|(since, last)| {
                     *since <= counts_from && now() <= *last + CONTACT_GAP_MAX

@@ -107,7 +107,8 @@ impl Checker {
         let [before, after] =
             [revision - 1, revision].map(|it| seen.log[&it].records.get(&instance));
         if before != after {
-            let (newest, acknowledged) = (seen.newest, seen.acknowledged.clone());
+            let newest = seen.newest;
+            let acknowledged = seen.acknowledged.clone();
             seen.drains.push(Drain { instance, revision, newest, acknowledged });
         }
     }
@@ -131,7 +132,8 @@ impl Seen {
             return;
         }
         let run = listener.run();
-        let (who, upto) = (&run.who, run.upto);
+        let who = &run.who;
+        let upto = run.upto;
         let wanted = |all: &Records, record: &Record| {
             is_wanted(&run.interest, record) && (!*is_filtered || is_serving(all, record))
         };
@@ -165,7 +167,8 @@ impl Seen {
             upto == run.after || self.log.contains_key(&upto),
             "S10: {who} has revision {upto}, and no node"
         );
-        let (mut earlier, mut last_change) = (None, None);
+        let mut earlier = None;
+        let mut last_change = None;
         for (revision, step) in self.log.range((Excluded(*checked), Included(upto))) {
             let events = run.revisions.get(revision).map_or(&[][..], Vec::as_slice);
             events.iter().for_each(|event| apply(copy, event));

@@ -43,7 +43,8 @@ impl Program {
     async fn survey(self: Rc<Self>, node: u64) {
         let client = self.plain_client(self.token(setup::PLAIN)).with_timeout(ANSWERS_WITHIN);
         loop {
-            let (sent, answer) = (now(), client.at(node).get(&instance("none", "it")).await);
+            let sent = now();
+            let answer = client.at(node).get(&instance("none", "it")).await;
             self.checker.surveyed(node, sent, answer.is_err_and(|it| it.status() == Some(404)));
             sleep(ASKED_EVERY).await;
         }
@@ -56,7 +57,8 @@ impl Program {
         let urls = Vec::from_iter(nodes.iter().map(|id| format!("http://{}", addresses(*id)[0])));
         let token = self.token(setup::PLAIN).map(|name| Token::Text(token_text(name)));
         let client = Client::with(&urls.join(","), Options { token, ..Options::default() });
-        let (client, who) = (client.expect("a client"), format!("the caller of nodes {nodes:?}"));
+        let client = client.expect("a client");
+        let who = format!("the caller of nodes {nodes:?}");
         let cache = loop {
             match client.follow_instances(CALLED).await {
                 Ok(cache) => break cache,
@@ -85,7 +87,8 @@ impl Program {
         // A caller of xDS knows it only by its address.
         let ip = Ipv4Addr::from_bits(0x7f00_0000 + fastrand::u32(..1 << 24));
         let id = format!("{:08x}", ip.to_bits());
-        let (path, record) = (instance(CALLED, &id), json!({"ttl": "15s", "ip": ip, "port": 80}));
+        let path = instance(CALLED, &id);
+        let record = json!({"ttl": "15s", "ip": ip, "port": 80});
         let register = self.request(Method::PUT, &path).json(record);
         let incarnation = self.call_in_order(&register).await.ok()?.json()["incarnation"].as_u64();
         sleep(any_ms(0..=2_000)).await;

@@ -20,8 +20,8 @@ impl Program {
     /// Drains an instance of the app that others follow, or of one that none does, just as a new
     /// subscriber comes. Succeeds if the drain is complete.
     pub(super) async fn drain(self: &Rc<Self>) -> Option<()> {
-        let (app, id) =
-            (any([APP.into(), format!("{APP}-{}", self.number)]), self.number.to_string());
+        let app = any([APP.into(), format!("{APP}-{}", self.number)]);
+        let id = self.number.to_string();
         let path = instance(&app, &id);
         let serve = async || {
             let record = json!({"ip": "192.0.2.1", "persistent": true});
@@ -77,7 +77,8 @@ impl Program {
     }
 
     async fn follow_at_one_node(self: &Rc<Self>, app: &str, name: &str) -> Option<()> {
-        let (client, node) = (self.plain_client(self.token(setup::PLAIN)), self.any_node_id());
+        let client = self.plain_client(self.token(setup::PLAIN));
+        let node = self.any_node_id();
         let query = format!("app={app}&subscriber={name}");
         let mut stream = Stream::open(&client.at(node), &query, Form::Lines).await.ok()?;
         let who = format!("the subscriber {name} at node {node}");

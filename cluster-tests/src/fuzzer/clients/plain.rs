@@ -80,8 +80,8 @@ impl Request {
 impl Program {
     /// Returns a request with a token that is never revoked, if the cluster has tokens.
     pub(super) fn request(&self, method: Method, path: impl ToString) -> Request {
-        let (token, patience) =
-            (self.token(setup::PLAIN), any([PATIENCE, PATIENCE, FULL_PATIENCE]));
+        let token = self.token(setup::PLAIN);
+        let patience = any([PATIENCE, PATIENCE, FULL_PATIENCE]);
         Request {
             method,
             path: path.to_string(),

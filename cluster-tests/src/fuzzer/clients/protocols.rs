@@ -31,10 +31,8 @@ impl Program {
         self.checker.answered(app, if is_stale { 0 } else { known }, answer.revision);
         let records = self.checker.records(answer.revision)?;
         let own = records.keys().filter(|it| it.kind == "instance" && it.scope == app);
-        let (expected, found) = (
-            BTreeSet::from_iter(own.map(|it| it.id.clone())),
-            BTreeSet::from_iter(ids(&answer.json())),
-        );
+        let expected = BTreeSet::from_iter(own.map(|it| it.id.clone()));
+        let found = BTreeSet::from_iter(ids(&answer.json()));
         assert_eq!(
             found, expected,
             "S1: the list of {app} at revision {} (left) is not the model's",
@@ -45,7 +43,8 @@ impl Program {
 
     /// Sends a heartbeat, whose success promises the instance a whole TTL (S4).
     async fn renew_as(&self, key: Key, request: &Request) -> Option<()> {
-        let (known, sent) = (self.checker.newest(), now());
+        let known = self.checker.newest();
+        let sent = now();
         let answer = self.call_in_order(request).await.ok()?;
         // Sentinel's refusals have the status 200.
         let is_accepted = !answer.text.contains(r#""success":false"#);
@@ -62,7 +61,8 @@ impl Program {
     }
 
     pub(super) async fn use_eureka(&self) -> Option<()> {
-        let (id, apps) = (fastrand::u8(..4).to_string(), "/eureka/apps/EUREKA");
+        let id = fastrand::u8(..4).to_string();
+        let apps = "/eureka/apps/EUREKA";
         let request = match fastrand::u8(..11) {
             0 | 1 => self.request(Method::POST, apps).json(json!({"instance": {
                 "instanceId": id, "app": "EUREKA", "hostName": "host", "ipAddr": "192.0.2.1",
@@ -104,11 +104,9 @@ impl Program {
                 .await;
         }
         // A machine may restart, or take the address of one of another app.
-        let (app, port, pid) = (
-            any(["machines", "machines", "other-machines"]),
-            fastrand::u8(1..=4),
-            any([1, 1, 1, 2]),
-        );
+        let app = any(["machines", "machines", "other-machines"]);
+        let port = fastrand::u8(1..=4);
+        let pid = any([1, 1, 1, 2]);
         let path = format!(
             "/registry/machine?app={app}&app_type=0&hostname=host&ip=192.0.2.2&port={port}&pid={pid}&v=1.8.9&version=1"
         );

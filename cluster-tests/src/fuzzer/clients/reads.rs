@@ -35,7 +35,8 @@ fn instances(list: &Value) -> Records {
 
 impl Program {
     pub(super) async fn read_any(&self) -> Option<()> {
-        let (key, lock) = (any_key(), any_lock().name);
+        let key = any_key();
+        let lock = any_lock().name;
         let app = any([&*key.app, &*key.app, "pay"]);
         let one = |kind| {
             let key = &key;
@@ -114,7 +115,8 @@ impl Program {
         waking: impl Fn(&Record) -> bool,
         parse: impl Fn(&Value) -> Records,
     ) -> Option<(String, u64, Records)> {
-        let (known, is_stale) = (self.checker.newest(), one_in(3));
+        let known = self.checker.newest();
+        let is_stale = one_in(3);
         let least = (is_stale && fastrand::bool()).then_some(known);
         let index = (known > 0 && one_in(4)).then(|| known - fastrand::u64(..3));
         let request = Request { token: self.any_token(), ..self.request(Method::GET, path) }
@@ -122,7 +124,8 @@ impl Program {
             .query("min_revision", least)
             .query("index", index)
             .query("wait", index.map(|_| any(["500ms", "2s"])));
-        let (sent, result) = (now(), self.call(&request).await);
+        let sent = now();
+        let result = self.call(&request).await;
         let revision = request.revision_of(&result)?;
         index.inspect(|index| self.checker.waited(&request.path, sent, *index, waking));
         self.checker.answered(
@@ -150,8 +153,8 @@ impl Program {
         let path = format!("/v1/locks/{}/check?fencing_token={token}", lock.name);
         sleep(any_ms(0..=100)).await;
         let answer = self.call_in_order(&self.request(Method::GET, &path)).await.ok()?;
-        let (records, held) =
-            (self.checker.records(answer.revision)?, format!("{:?}", Some(token)));
+        let records = self.checker.records(answer.revision)?;
+        let held = format!("{:?}", Some(token));
         let holds = records.iter().any(|(it, text)| it.scope == lock.name && *text == held);
         assert_eq!(answer.json()["holds"], holds, "S12: {path} at revision {}", answer.revision);
         Some(())
@@ -166,7 +169,8 @@ impl Program {
         let index = self.recent_revision()?;
         let path = format!("/v1/changes?app={app}&kind=instance&index={index}");
         let request = self.request(Method::GET, path).query("wait", one_in(2).then_some("2s"));
-        let (sent, answer) = (now(), self.call_in_order(&request).await.ok()?);
+        let sent = now();
+        let answer = self.call_in_order(&request).await.ok()?;
         let id = |it: &Value| it["id"].as_str().expect("an id").to_owned();
         let found = views(&answer.json(), "changed")
             .map(|it| Record::new("instance", app, id(it)))
@@ -193,7 +197,8 @@ impl Program {
         events.iter_mut().filter_map(Value::as_object_mut).for_each(|it| drop(it.remove("more")));
         let number = |it: &Value| it.as_u64().expect("a revision");
         // A page may end within a revision.
-        let (mut first, mut last) = (since + 1, answer.revision);
+        let mut first = since + 1;
+        let mut last = answer.revision;
         if !page["next_cursor"].is_null() {
             let cut = number(&events.last()?["revision"]);
             (first, last) = if order == "asc" { (first, cut - 1) } else { (cut + 1, last) };
@@ -215,7 +220,8 @@ impl Program {
         let request = self.request(Method::GET, path).query("limit", Some(fastrand::u8(1..=3)));
         let request = request.at(self.any_node_id());
         let first = self.call_in_order(&request).await.ok()?;
-        let (mut page, mut found) = (first.json(), Records::new());
+        let mut page = first.json();
+        let mut found = Records::new();
         loop {
             for (record, text) in instances(&page) {
                 assert!(!found.contains_key(&record), "S1: {} has {record} twice", request.path);
@@ -256,7 +262,8 @@ impl Program {
                 from.map(|it| format!("from={it}")).unwrap_or_default(),
                 interest.query()
             );
-            let (node, form) = (self.any_node_id(), any([Form::Lines, Form::Sse]));
+            let node = self.any_node_id();
+            let form = any([Form::Lines, Form::Sse]);
             let who = format!("the watch {query} of {} at node {node}", self.who);
             log(&who);
             let opened = now();

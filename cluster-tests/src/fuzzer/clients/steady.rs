@@ -52,10 +52,12 @@ impl Program {
     pub(super) async fn stay_loyal(self: &Rc<Self>) -> Option<()> {
         let mut sessions = BTreeMap::new();
         loop {
-            let (nodes, model) = (self.shared.nodes.lock().clone(), self.checker.model());
+            let nodes = self.shared.nodes.lock().clone();
+            let model = self.checker.model();
             sessions.retain(|_, session| model.sessions.contains_key(session));
             sessions.iter().for_each(|(node, session)| self.send_heartbeat(*session, *node));
-            let (sent, mut missing) = (now(), nodes.iter().filter(|it| !sessions.contains_key(it)));
+            let sent = now();
+            let mut missing = nodes.iter().filter(|it| !sessions.contains_key(it));
             if let Some(&node) = missing.next()
                 && let Some(session) = self.open_session(HEARTBEAT_EVERY).await
             {
@@ -74,7 +76,8 @@ impl Program {
     }
 
     fn send_heartbeat(self: &Rc<Self>, session: u64, node: u64) {
-        let (program, sent) = (self.clone(), now());
+        let program = self.clone();
+        let sent = now();
         let request = self.request(Method::PUT, format!("/v1/sessions/{session}/heartbeat"));
         spawn_local(async move {
             if program.call_in_order(&request.at(node).patient()).await.is_ok() {
@@ -100,7 +103,8 @@ impl Program {
 
     /// Takes what it holds, and checks for ever that it still has that.
     async fn keep(&self, held: Held, session: u64) -> Option<()> {
-        let (set, session) = (setup::STEADY, session.to_string());
+        let set = setup::STEADY;
+        let session = session.to_string();
         let (take, look, pointer) = match held {
             Held::Lock => (
                 self.request(Method::POST, format!("/v1/locks/{set}/acquire"))
@@ -118,7 +122,8 @@ impl Program {
         while self.call_in_order(&take).await.is_err() {
             sleep(HEARTBEAT_EVERY).await;
         }
-        let (generation, mut first) = (self.checker.generation(u64::MAX), None);
+        let generation = self.checker.generation(u64::MAX);
+        let mut first = None;
         loop {
             sleep(HEARTBEAT_EVERY).await;
             let Ok(answer) = self.call_in_order(&self.request(Method::GET, &look)).await else {

@@ -49,7 +49,9 @@ impl Shown {
 
 /// Returns a few views that a write may change, and one of all other kinds.
 fn views_of(write: &Write, key: &Key, model: &Model) -> Vec<View> {
-    let (app, id, set) = (format!("/v1/apps/{QUIET}"), &key.id, format!("/v1/shard-sets/{QUIET}"));
+    let app = format!("/v1/apps/{QUIET}");
+    let id = &key.id;
+    let set = format!("/v1/shard-sets/{QUIET}");
     let live = model.instances.get(key);
     let of_session = |number| format!("/v1/sessions/{number}");
     let mut waiting = match write {
@@ -100,7 +102,8 @@ impl Program {
     }
 
     async fn compare_around_write(&self) -> Option<()> {
-        let (draw, key) = (self.draw(), Key::new(QUIET, any([0, 0, 1])));
+        let draw = self.draw();
+        let key = Key::new(QUIET, any([0, 0, 1]));
         let write = match fastrand::u8(..4) {
             0 => draw.about_lock(Lock { kind: "lock", name: QUIET.into() }),
             1 | 2 if !draw.model.instances.contains_key(&key) => {
@@ -126,7 +129,8 @@ impl Program {
         before: Shown,
         written: impl Future<Output = ()> + Clone,
     ) -> Option<()> {
-        let (path, waits) = (&view.path, view.can_wait && !one_in(4));
+        let path = &view.path;
+        let waits = view.can_wait && !one_in(4);
         let request = self.request(Method::GET, path).at(self.any_node_id()).patient();
         let (other, waiting) = abortable(async {
             if fastrand::bool() {

@@ -94,10 +94,10 @@ impl Draw {
 
     pub fn about_instance(&self, key: Key) -> Write {
         let live = self.model.instances.get(&key);
-        let (revision, document) =
-            (live.map(|it| it.revision), self.model.documents.get(&key).map(|it| it.revision));
-        let (app, app_revision) =
-            (key.app.clone(), self.model.apps.get(&key.app).map(|it| it.revision));
+        let revision = live.map(|it| it.revision);
+        let document = self.model.documents.get(&key).map(|it| it.revision);
+        let app = key.app.clone();
+        let app_revision = self.model.apps.get(&key.app).map(|it| it.revision);
         let patch = Patch {
             key: key.clone(),
             incarnation: mostly(self.near(live.map(|it| it.incarnation))),
@@ -113,8 +113,9 @@ impl Draw {
                 let ttl_ms =
                     any([plain.ttl_ms, plain.ttl_ms, plain.ttl_ms, None, Some(TTL_MS_PERSISTENT)])
                         .filter(|_| session.is_none());
-                let (takeover, creates_app, condition) =
-                    (one_in(5), !one_in(5), self.condition(revision));
+                let takeover = one_in(5);
+                let creates_app = !one_in(5);
+                let condition = self.condition(revision);
                 Write::Register(Register {
                     session,
                     ttl_ms,
@@ -154,7 +155,8 @@ impl Draw {
             }
             17 => Write::ClearOverride(key),
             18 | 19 => {
-                let (value, condition) = (now().as_millis().to_string(), self.condition(document));
+                let value = now().as_millis().to_string();
+                let condition = self.condition(document);
                 Write::PutDocument { key, value, creates_app: !one_in(3), condition }
             }
             20 => Write::DeleteDocument { key, condition: self.unchanged(document) },
@@ -172,10 +174,8 @@ impl Draw {
         let Some(session) = self.session() else { return self.open_session() };
         let known = self.model.locks.get(&lock).and_then(fastrand::choice);
         let new = Owner { session, name: any(["", "other"]).into() };
-        let (by, token) = (
-            known.map_or(new.clone(), |it| it.by.clone()),
-            self.near(known.and_then(|it| it.token)),
-        );
+        let by = known.map_or(new.clone(), |it| it.by.clone());
+        let token = self.near(known.and_then(|it| it.token));
         match fastrand::u8(..16) {
             0..=7 => Write::Acquire {
                 lock,
@@ -218,7 +218,8 @@ impl Program {
                 | Write::Leave { .. }
         );
         if !takes_key || fastrand::bool() {
-            let (known, sent) = (self.checker.newest(), now());
+            let known = self.checker.newest();
+            let sent = now();
             if let (_, Ok(Reply::Holds(token))) = self.attempt(&write, &request, known).await? {
                 self.checker.was_woken(&request.path, sent, token);
             }
@@ -260,7 +261,8 @@ impl Program {
             let why = "S1: its error said that it had no effect";
             entries.iter().for_each(|entry| self.checker.must_not_be_applied(&entry.name(), why));
         }
-        let (revision, answer) = (request.revision_of(&result)?, answer_to(write, &result));
+        let revision = request.revision_of(&result)?;
+        let answer = answer_to(write, &result);
         self.checker.answered(&request.path, known, revision);
         match (&entries[..], &answer) {
             ([_, .., last @ Write::Batch(items)], Ok(Reply::Each(all))) => {
@@ -335,10 +337,8 @@ impl Program {
                 self.request(Method::DELETE, format!("/v1/sessions/{session}"))
             }
             Write::Acquire { lock, by, is_shared, waits } => {
-                let (mode, wait) = (
-                    if *is_shared { "shared" } else { "exclusive" },
-                    waits.then(|| any([50, 500, 3_000])),
-                );
+                let mode = if *is_shared { "shared" } else { "exclusive" };
+                let wait = waits.then(|| any([50, 500, 3_000]));
                 to_lock(
                     lock,
                     "acquire",
@@ -368,7 +368,8 @@ impl Program {
 
     /// Sends a heartbeat for one of these clients' instances or sessions.
     pub(super) async fn renew_any(&self) -> Option<()> {
-        let (draw, key) = (self.draw(), any_key());
+        let draw = self.draw();
+        let key = any_key();
         let live = draw.model.instances.get(&key);
         let session = live.map_or(draw.session().unwrap_or(1), |live| live.session);
         // What has ended meanwhile must be refused.
@@ -402,7 +403,8 @@ impl Program {
     async fn renew(&self, session: u64, of: Option<(&Key, u64)>) -> Option<()> {
         let path = match of {
             Some((key, incarnation)) => {
-                let (instance, is_observed) = (client::instance(&key.app, &key.id), one_in(2));
+                let instance = client::instance(&key.app, &key.id);
+                let is_observed = one_in(2);
                 format!("{instance}/heartbeat?incarnation={incarnation}&observed={is_observed}")
             }
             None => format!("/v1/sessions/{session}/heartbeat"),
@@ -415,7 +417,8 @@ impl Program {
         };
         let (before, lasts_until) = self.checker.certain(session)?;
         let request = self.request(Method::PUT, &path);
-        let (sent, result) = (now(), self.call_in_order(&request).await);
+        let sent = now();
+        let result = self.call_in_order(&request).await;
         let revision = request.revision_of(&result)?;
         if result.is_ok() {
             let has_begun =
@@ -455,8 +458,11 @@ impl Program {
 
     /// Changes the ring or the shard sets of `b`, or the way in which `a` is evicted.
     pub(super) async fn administer(&self) -> Option<()> {
-        let (ring, set, count) = ("/v1/apps/b/ring", "/v1/shard-sets/b", fastrand::u8(1..=6));
-        let (mode, further) = (any(["allow", "suspend"]), format!("{set}-{}", fastrand::u8(..3)));
+        let ring = "/v1/apps/b/ring";
+        let set = "/v1/shard-sets/b";
+        let count = fastrand::u8(1..=6);
+        let mode = any(["allow", "suspend"]);
+        let further = format!("{set}-{}", fastrand::u8(..3));
         let kind = fastrand::u8(..11);
         let request = match kind {
             0 | 1 => self.request(Method::PUT, ring).json(json!({"replicas": count})),
@@ -530,7 +536,8 @@ fn answer_to(write: &Write, result: &CallResult) -> Answer {
         |code: &Value| serde_json::from_value::<Option<Code>>(code.clone()).expect("a known code");
     let answer =
         result.as_ref().map_err(|error| code(&error.problem().body["code"]).expect("a code"))?;
-    let (body, created) = (answer.json(), answer.status == 201);
+    let body = answer.json();
+    let created = answer.status == 201;
     let number =
         |field: &str| body[field].as_u64().unwrap_or_else(|| panic!("{body} lacks {field}"));
     Ok(match write {

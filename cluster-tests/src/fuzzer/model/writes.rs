@@ -234,7 +234,8 @@ impl Write {
     /// and tiny ones have one item.
     pub fn entries(&self, are_tiny: bool) -> Vec<Self> {
         let Self::Batch(items) = self else { return vec![self.clone()] };
-        let (mut entries, mut keys) = (vec![Vec::new()], BTreeSet::new());
+        let mut entries = vec![Vec::new()];
+        let mut keys = BTreeSet::new();
         for item in items {
             let (Self::Register(Register { key, .. }) | Self::Deregister { key, .. }) = item else {
                 unreachable!("a batch has no {item:?}")

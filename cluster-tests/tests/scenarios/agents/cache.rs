@@ -32,7 +32,8 @@ async fn subscribers(cluster: &Cluster, app: &str) -> Vec<Value> {
 
 /// Drains the instance `a` with a wait, and returns how long that took.
 async fn drain(cluster: &Cluster, app: &str) -> Duration {
-    let (client, began) = (cluster.client().with_timeout(RECOVERS_WITHIN), Instant::now());
+    let client = cluster.client().with_timeout(RECOVERS_WITHIN);
+    let began = Instant::now();
     let path = instance(app, "a") + "/override?wait=15s";
     let answer = client.at(1).put(&path, &json!({"state": "draining"})).await.expect("drained");
     assert_eq!(answer.json()["drain"]["complete"], true);
@@ -116,7 +117,8 @@ async fn an_agent_that_restarts_beside_a_frozen_node_asks_the_others_before_it_a
     let cluster = three_nodes().start().await;
     let (leader, followers) = cluster.leader_and_followers().await;
     let endpoints = cluster.endpoints(followers[0] as usize - 1);
-    let (client, record) = (cluster.client(), json!({"ip": "10.0.0.1", "persistent": true}));
+    let client = cluster.client();
+    let record = json!({"ip": "10.0.0.1", "persistent": true});
     for app in ["pay", "cart"] {
         client.at(leader).put(&instance(app, "a"), &record).await.expect("registered");
     }
@@ -163,7 +165,8 @@ async fn an_agent_that_restarts_without_nodes_answers_what_it_knew_and_denies_no
 #[apply(simulated)]
 async fn random_names_cost_few_requests_and_are_not_followed() {
     let cluster = cluster_of(&["pay"]).await;
-    let (host, began) = (Host::start(&cluster, 1).await, Instant::now());
+    let host = Host::start(&cluster, 1).await;
+    let began = Instant::now();
     let asker = async |asker| {
         for number in 0..30 {
             assert_eq!(host.resolve(&format!("none-{asker}-{number}")).await, "NXDOMAIN");
@@ -204,7 +207,8 @@ async fn equal_blocking_queries_are_one_to_the_nodes_and_a_drain_lets_their_clie
 #[apply(simulated)]
 async fn equal_lists_at_the_same_time_share_a_request_to_the_nodes() {
     let cluster = cluster_of(&["pay"]).await;
-    let (host, path) = (Host::start(&cluster, 1).await, "/v1/catalog/services");
+    let host = Host::start(&cluster, 1).await;
+    let path = "/v1/catalog/services";
     let lists = join_all((0..20).map(async |_| host.port.at(0).get(path).await)).await;
     assert!(lists.into_iter().all(|list| list.expect("a list").json()["pay"].is_array()));
     let metrics = Metrics::of(&cluster.client().at(1)).await.expect("metrics");
@@ -215,8 +219,8 @@ async fn equal_lists_at_the_same_time_share_a_request_to_the_nodes() {
 #[apply(simulated)]
 async fn a_client_that_any_change_wakes_then_reads_it_also_if_the_cache_gets_it_late() {
     let cluster = node_with_tokens().await;
-    let (client, record) =
-        (cluster.client(), json!({"ip": "10.0.0.1", "port": 80, "persistent": true}));
+    let client = cluster.client();
+    let record = json!({"ip": "10.0.0.1", "port": 80, "persistent": true});
     client.at(1).put(&instance("pay", "a"), &record).await.expect("registered");
     let token = put_token(&cluster, json!({"grants": ["read pay"]})).await;
     let host =
@@ -263,9 +267,11 @@ async fn a_revoked_token_gets_no_old_list_in_an_outage() {
 async fn a_blocking_query_sees_an_app_appear_in_any_spelling() {
     let cluster = cluster_of(&["other"]).await;
     let host = Host::start(&cluster, 1).await;
-    let (port, path) = (host.port.with_timeout(RECOVERS_WITHIN), "/v1/health/service/orders");
+    let port = host.port.with_timeout(RECOVERS_WITHIN);
+    let path = "/v1/health/service/orders";
     let index = port.at(0).get(path).await.expect("a list").consul_index.expect("an index");
-    let (at, query) = (port.at(0), format!("{path}?index={index}"));
+    let at = port.at(0);
+    let query = format!("{path}?index={index}");
     let register = async {
         sleep(LEASE).await;
         let record = json!({"ip": "10.0.0.1", "port": 80});
@@ -298,7 +304,8 @@ async fn what_the_cluster_has_refused_stays_out_after_a_restart_without_nodes() 
 #[apply(simulated)]
 async fn dns_has_nothing_that_the_cluster_refuses_and_a_lost_grant_costs_only_its_app() {
     let cluster = node_with_tokens().await;
-    let (client, record) = (cluster.client(), json!({"ip": "10.0.0.9", "persistent": true}));
+    let client = cluster.client();
+    let record = json!({"ip": "10.0.0.9", "persistent": true});
     for app in ["pay", "cart"] {
         client.at(1).put(&instance(app, "a"), &record).await.expect("registered");
     }
@@ -306,7 +313,8 @@ async fn dns_has_nothing_that_the_cluster_refuses_and_a_lost_grant_costs_only_it
     let host = Host::with(&format!("http://{}", cluster.api(1)), token, settings(1), Vec::new());
     assert_eq!(host.resolve("cart").await, "10.0.0.9");
     for hangs_up_after_ms in 1..20 {
-        let (at, body) = (host.port.at(0), json!({"Name": "pay", "Port": 80}));
+        let at = host.port.at(0);
+        let body = json!({"Name": "pay", "Port": 80});
         let register = at.put("/v1/agent/service/register", &body);
         drop(timeout(Duration::from_millis(hangs_up_after_ms), register).await);
         holds_throughout("DNS lacks it", Duration::from_millis(300), async || {

@@ -60,7 +60,8 @@ async fn without_nodes_an_agent_has_the_name_from_its_folder_or_none_at_all() {
     first.agent.stop().await;
 
     cluster.kill_all();
-    let (again, new) = (start(1), start(2));
+    let again = start(1);
+    let new = start(2);
     assert_eq!(again.datacenter().await, Ok("east".into()));
     assert_eq!(new.datacenter().await, Err(500));
     assert_eq!(

@@ -222,7 +222,8 @@ async fn a_host_has_its_address_whatever_its_health_and_also_in_an_outage() {
     let mut cluster =
         cluster_with(vec![json!({"app": "db", "id": "outside", "ip": "db.example", "port": 1})])
             .await;
-    let (one, two) = (Host::start(&cluster, 1).await, Host::start(&cluster, 2).await);
+    let one = Host::start(&cluster, 1).await;
+    let two = Host::start(&cluster, 2).await;
     two.put(
         "service/register",
         json!({"Name": "pay", "Address": "10.9.9.9", "Check": {"TTL": "1h"}}),
@@ -330,8 +331,8 @@ async fn an_asker_keeps_its_part_in_a_new_order_and_another_gets_another() {
     let settings = Settings { truncates: false, ..Settings::of(vec!["*".into()]) };
     let (cluster, zone) = zone_with(settings, many(100)).await;
     let query = query("pay.service.roster", A, None);
-    let (first, again) =
-        (send(&zone, &query, Transport::Udp).await, send(&zone, &query, Transport::Udp).await);
+    let first = send(&zone, &query, Transport::Udp).await;
+    let again = send(&zone, &query, Transport::Udp).await;
     let path = "/v1/apps/pay/instances/new";
     cluster.client().at(1).put(path, &json!({"ip": "10.0.1.1"})).await.expect("registered");
     sleep(Duration::from_secs(1)).await;

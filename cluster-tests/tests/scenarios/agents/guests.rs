@@ -83,8 +83,8 @@ async fn a_caller_has_the_grants_of_its_token_and_none_of_the_agent() {
 async fn a_token_is_taken_where_consul_takes_it_and_nothing_goes_without_a_valid_one() {
     let cluster = secured().await;
     let (_host, port) = start(&cluster).await;
-    let (token, at) =
-        (put_secret(&cluster, "reader", "A", json!({"grants": ["read *"]})).await, port.at(0));
+    let token = put_secret(&cluster, "reader", "A", json!({"grants": ["read *"]})).await;
+    let at = port.at(0);
     let path = "/v1/catalog/services";
     let in_header = at.request(Method::GET, path).header("x-consul-token", &token);
     assert_eq!(status(at.send(in_header.header("host", "host.docker.internal")).await), 200);
@@ -227,7 +227,8 @@ async fn a_token_gets_no_more_services_and_checks_than_its_quota_and_the_agent_a
     }
     assert_eq!(services(&small).await, Ok(vec!["pay".into()]));
 
-    let (caller, mut statuses) = (team(&cluster, &port, "A", "0s").await, Vec::new());
+    let caller = team(&cluster, &port, "A", "0s").await;
+    let mut statuses = Vec::new();
     for id in 0..33 {
         let body =
             json!({"Name": "pay", "ID": id.to_string(), "Checks": vec![json!({"TTL": "1h"}); 32]});

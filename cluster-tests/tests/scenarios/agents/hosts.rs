@@ -29,7 +29,8 @@ async fn a_drain_of_a_host_waits_for_all_its_apps_and_outlasts_a_reboot() {
             file(),
         )
     };
-    let (host, caller) = (boot(), Host::start(&cluster, 2).await);
+    let host = boot();
+    let caller = Host::start(&cluster, 2).await;
     caller.until_resolves_to(&[1]).await;
     assert_eq!(caller.resolve("cart").await, "10.0.0.1");
     let client = cluster.client().with_timeout(RECOVERS_WITHIN);
@@ -123,7 +124,8 @@ async fn dns_answers_from_the_address_that_was_asked_and_beside_silent_connectio
     let zone = roster_agent::dns::Zone::new(&agent, all).expect("a zone");
     let served = roster_agent::dns::serve(&agent, ([0, 0, 0, 0], 0).into(), zone).await;
     let asked = std::net::SocketAddr::from(([127, 0, 0, 2], served.expect("it listens").port()));
-    let (query, mut answer) = (query("roster", RecordType::SOA, None), [0; 512]);
+    let query = query("roster", RecordType::SOA, None);
+    let mut answer = [0; 512];
     let socket = UdpSocket::bind("127.0.0.1:0").await.expect("a port");
     socket.send_to(&query, asked).await.expect("sent");
     assert_eq!(socket.recv_from(&mut answer).await.expect("an answer").1, asked);

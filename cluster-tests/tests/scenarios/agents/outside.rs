@@ -21,7 +21,8 @@ impl Host {
         let read = async |kind| {
             self.port.at(0).get(&format!("/v1/{kind}/node/rds")).await.expect("a node").json()
         };
-        let (node, checks) = (read("catalog").await, read("health").await);
+        let node = read("catalog").await;
+        let checks = read("health").await;
         let line = |check: &Value| {
             let id = check["ServiceID"].as_str().expect("an id");
             format!("{id} {} {}", node["Services"][id]["Address"], check["Status"]).replace('"', "")
@@ -147,7 +148,8 @@ async fn checks_that_several_agents_add_at_once_are_all_kept() {
 #[apply(simulated)]
 async fn a_service_gets_the_check_that_its_node_gets_at_the_same_time() {
     let cluster = three_nodes().start().await;
-    let (one, two) = (Host::start(&cluster, 1).await, Host::start(&cluster, 2).await);
+    let one = Host::start(&cluster, 1).await;
+    let two = Host::start(&cluster, 2).await;
     let add = |id: usize| on_rds("10.0.0.9", json!({"Service": "db", "ID": id.to_string()}));
     assert_eq!(join_all((0..32).map(|id| one.catalog("register", add(id)))).await, [200; 32]);
     for (id, status) in (32..40).zip(["critical", "passing"].into_iter().cycle()) {
@@ -169,7 +171,8 @@ async fn a_token_neither_changes_nor_inherits_what_another_team_has_on_a_node() 
         let token = put_secret(&cluster, app, "A", grants).await;
         Host::with(&format!("http://{}", cluster.api(1)), Some(token), settings(number), Vec::new())
     };
-    let (one, other) = (team("cart", 1).await, team("db", 2).await);
+    let one = team("cart", 1).await;
+    let other = team("db", 2).await;
     let mut failing = on_rds("10.0.0.6", json!({"Service": "cart"}));
     failing["Check"] = json!({"Name": "ping"});
     let mut modest = on_rds("10.0.0.9", json!({"Service": "db"}));

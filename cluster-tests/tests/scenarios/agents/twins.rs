@@ -201,7 +201,8 @@ async fn a_restored_cluster_loses_what_an_agent_has_given_up_and_keeps_the_rest_
     let host =
         Host::with(&cluster.endpoints(0), None, settings, vec![pay("old", true), pay("pay", true)]);
     until_listed(&cluster, AT_ONCE, &["old@host-1 up", "pay@host-1 up"]).await;
-    let (client, backup) = (cluster.client(), simulator::folder().join("backup"));
+    let client = cluster.client();
+    let backup = simulator::folder().join("backup");
     let download = client.at(1).begin(client.at(1).request(Method::GET, "/v1/backup")).await;
     fs::write(&backup, download.expect("it begins").bytes().await.expect("it ends"))
         .expect("written");

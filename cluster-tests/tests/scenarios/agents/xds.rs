@@ -119,8 +119,8 @@ pub(super) async fn drain(
     id: u8,
     wait: Duration,
 ) -> (DrainView, Duration) {
-    let (began, path) =
-        (Instant::now(), format!("apps/{app}/instances/{id}/health?wait={}ms", wait.as_millis()));
+    let began = Instant::now();
+    let path = format!("apps/{app}/instances/{id}/health?wait={}ms", wait.as_millis());
     let drain = put(cluster, &path, json!({"status": "draining"})).await["drain"].take();
     (serde_json::from_value(drain).expect("a drain"), began.elapsed())
 }
@@ -309,7 +309,8 @@ async fn callers_are_still_awaited_if_the_next_agent_ends_before_it_has_told_of_
     sleep(A_MOMENT).await;
     let listed: SubscriberList =
         cluster.client().at(2).get("/v1/apps/pay/subscribers").await.expect("a list").parse();
-    let (apps, subscriber) = (vec!["pay".into()], listed.subscribers[0].id.clone());
+    let apps = vec!["pay".into()];
+    let subscriber = listed.subscribers[0].id.clone();
     let next = roster_client::Client::new(&cluster.endpoints(1)).expect("a client");
     let request = WatchRequest { apps, subscriber, ..WatchRequest::default() };
     next.watch(request).next().await.expect("an event");
@@ -354,7 +355,8 @@ async fn without_its_agent_a_caller_is_awaited_for_30_seconds_and_only_for_its_a
 #[apply(simulated)]
 async fn the_nodes_learn_of_a_first_caller_at_once_and_pass_over_an_agent_that_hangs_with_it() {
     let cluster = cluster().await;
-    let (endpoints, port) = (cluster.endpoints(1), address(AGENT, 8502));
+    let endpoints = cluster.endpoints(1);
+    let port = address(AGENT, 8502);
     let agent = simulator::spawn(AGENT, "agent", move || {
         let client = roster_client::Client::new(&endpoints).expect("a client");
         async move {
@@ -387,7 +389,8 @@ async fn the_nodes_learn_of_a_first_caller_at_once_and_pass_over_an_agent_that_h
 async fn streams_that_lag_on_other_names_hold_no_drain_however_many_they_are() {
     let cluster = cluster().await;
     let (_host, port, mut honest) = host_and_caller(&cluster, settings(1)).await;
-    let (connection, mut silent) = (Connection::to(port).await.expect("a connection"), Vec::new());
+    let connection = Connection::to(port).await.expect("a connection");
+    let mut silent = Vec::new();
     register(&cluster, "aaaaaaaaaaaa", 1, json!({})).await;
     for number in 0..4 {
         // They are other spellings of that app, or like no app at all.
@@ -409,8 +412,10 @@ async fn an_agent_without_nodes_takes_no_list_from_a_caller() {
     host.agent.stop_for_restart().await;
     cluster.kill_all();
     let start = |settings| Host::with(&cluster.endpoints(1), None, settings, Vec::new());
-    let (again, empty) = (start(lasting(1)), start(settings(2)));
-    let (port, other) = (again.serve_xds(), empty.serve_xds());
+    let again = start(lasting(1));
+    let empty = start(settings(2));
+    let port = again.serve_xds();
+    let other = empty.serve_xds();
     assert_eq!(Caller::of(port, "pay").await.takes().await, [1, 2, 3]);
     // What the data folder has may be older than what a caller has.
     let mut callers = [caller.returned(port).await, Caller::of(other, "pay").await];
@@ -483,7 +488,8 @@ async fn dns_and_xds_keep_to_a_zone_as_the_vectors_say() {
     for (number, case) in
         serde_json::from_str::<Vec<Case>>(cases).expect("cases").into_iter().enumerate()
     {
-        let (app, mut expected) = (format!("app{number}"), Vec::new());
+        let app = format!("app{number}");
+        let mut expected = Vec::new();
         put(&cluster, &format!("apps/{app}"), json!({"own_zone_first": case.own_zone_first})).await;
         for (id, [name, zone, state]) in (1..).zip(&case.instances) {
             let more = match state.as_str() {

@@ -130,8 +130,8 @@ async fn next_revision_events(stream: &mut Stream) -> Vec<Event> {
 #[apply(simulated)]
 async fn a_victory_that_is_read_after_the_lease_is_an_error() {
     let cluster = three_nodes().nodes(1).start().await;
-    let (client, ttl) =
-        (Client::new(&cluster.endpoints(0)).expect("a client"), Duration::from_secs(2));
+    let client = Client::new(&cluster.endpoints(0)).expect("a client");
+    let ttl = Duration::from_secs(2);
     let session = SessionSettings { ttl: Some(ttl), ..Default::default() };
     // Chance decides whether the answer or the end of the lease is noticed first.
     for _ in 0..16 {

@@ -153,8 +153,8 @@ impl Contender {
     /// Releases the lock, which must still be held. The idempotency key makes each attempt get the
     /// answer of the one that took effect.
     async fn release(&mut self, token: u64) {
-        let (path, key) =
-            (format!("/v1/locks/{}/release", self.lock), format!("{} {token}", self.lock));
+        let path = format!("/v1/locks/{}/release", self.lock);
+        let key = format!("{} {token}", self.lock);
         loop {
             let node = self.any_node();
             match self

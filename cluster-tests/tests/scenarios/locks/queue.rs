@@ -30,7 +30,8 @@ async fn a_lock_survives_a_leader_crash_and_a_restart_of_all_nodes() {
     let client = cluster.client();
     let first = client.at(cluster.leader().await);
     let [holder, other] = ["holder", "other"].map(|name| session(&first, name, "10m"));
-    let (holder, other) = (holder.await, other.await);
+    let holder = holder.await;
+    let other = other.await;
     let fencing_token = acquire(&first, LOCK, &holder, "0s").await.expect("it is free");
     for all_die in [false, true] {
         let leader = cluster.leader().await;
@@ -115,7 +116,8 @@ async fn a_waiter_that_has_left_a_hanging_node_waits_on_when_that_node_resumes()
     let mut cluster = three_nodes().start().await;
     let client = cluster.client();
     let (leader, followers) = cluster.leader_and_followers().await;
-    let (at, hanging) = (client.at(leader), followers[0]);
+    let at = client.at(leader);
+    let hanging = followers[0];
     let holder = session(&at, "holder", "10m").await;
     let waiter = session(&at, "waiter", "10m").await;
     let fencing_token = acquire(&at, LOCK, &holder, "0s").await.expect("it is free");
@@ -171,11 +173,13 @@ async fn a_waiter_that_disconnects_without_a_leader_leaves_the_queue_once_there_
     let cluster = three_nodes().start().await;
     let client = cluster.client();
     let (leader, followers) = cluster.leader_and_followers().await;
-    let (at, asked) = (client.at(leader), client.at(followers[0]));
+    let at = client.at(leader);
+    let asked = client.at(followers[0]);
     let holder = session(&at, "holder", "10m").await;
     let waiter = session(&at, "waiter", "10m").await;
     let fencing_token = acquire(&at, LOCK, &holder, "0s").await.expect("it is free");
-    let (with_timeout, node) = (client.with_timeout(LONG), followers[0]);
+    let with_timeout = client.with_timeout(LONG);
+    let node = followers[0];
     let waiting =
         tokio::spawn(async move { acquire(&with_timeout.at(node), LOCK, &waiter, "10m").await });
     wait_for_queue_length(&at, PATH, 1).await;
@@ -237,7 +241,8 @@ async fn many_waiters_get_the_lock_once_each_in_the_order_of_their_requests() {
     let fencing_token = acquire(&at, LOCK, &holder, "0s").await.expect("it is free");
     let mut waiter_tasks = JoinSet::new();
     for number in 0..WAITERS {
-        let (client, mut seed) = (client.clone(), seed.split());
+        let client = client.clone();
+        let mut seed = seed.split();
         waiter_tasks.spawn(async move {
             let mut any = || 1 + seed.below(3) as u64;
             let own = session(&client.at(any()), &format!("waiter {number}"), "10m").await;
@@ -267,7 +272,8 @@ async fn many_waiters_get_the_lock_once_each_in_the_order_of_their_requests() {
             .filter(move |one| one.what == "put" && one.fencing_token.is_some() == won);
         puts.map(|one| one.session.as_str()).filter(|session| *session != session_number(&holder))
     };
-    let (queued, won): (Vec<_>, Vec<_>) = (puts(false).collect(), puts(true).collect());
+    let queued: Vec<_> = puts(false).collect();
+    let won: Vec<_> = puts(true).collect();
     assert_eq!(queued.len(), WAITERS);
     assert_eq!(won, queued, "the lock was not granted in the order of the requests");
     let answered: Vec<_> = served.iter().map(|(session, _)| session_number(session)).collect();

@@ -62,7 +62,8 @@ async fn a_cluster_grows_from_one_node_to_five_and_shrinks_to_three_despite_fail
     for _ in 2..=5 {
         cluster.add_node(1);
     }
-    let (client, history) = (cluster.client(), History::new());
+    let client = cluster.client();
+    let history = History::new();
     let cluster_id = client.at(1).node().await.expect("its status").cluster_id;
     let shape = Shape {
         app: "pay".into(),

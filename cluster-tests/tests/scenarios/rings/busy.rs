@@ -51,7 +51,8 @@ async fn every_ring_epoch_has_one_assignment_on_all_nodes_despite_failures() {
     let plan = three_nodes().snapshot_every(SNAPSHOT_EVERY);
     let mut cluster = plan.start().await;
     let client = cluster.client();
-    let (watch_history, ring_history) = (WatchHistory::new(), RingHistory::new());
+    let watch_history = WatchHistory::new();
+    let ring_history = RingHistory::new();
     let (leader, followers) = cluster.leader_and_followers().await;
     let [steady, behind] = [followers[0], followers[1]];
     let snapshots = cluster.data_dir(leader).join("snapshots");
@@ -262,7 +263,8 @@ impl RotatingTask {
         let mut nodes = self.client.ids().into_iter().cycle();
         while self.received.upto < *upto.borrow() {
             let node = nodes.next().expect("they come again");
-            let (from, interest) = (self.received.upto, self.received.interest.clone());
+            let from = self.received.upto;
+            let interest = self.received.interest.clone();
             let query = format!("wait=2s&from={from}{}", interest.query());
             match Stream::open(&self.client.at(node), &query, Form::Lines).await {
                 Ok(stream) => {

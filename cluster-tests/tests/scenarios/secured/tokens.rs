@@ -51,7 +51,8 @@ async fn secured_node(folder: &Path, log: &str) -> (Cluster, Client) {
 async fn a_token_and_a_key_appear_nowhere() {
     let folder = TempDir::new().expect("a folder");
     let (cluster, client) = secured_node(folder.path(), "debug").await;
-    let (admin, ci) = (cluster.client(), client.at(1));
+    let admin = cluster.client();
+    let ci = client.at(1);
     let admin = admin.at(1);
     ci.register("pay", "a", "10m").await.expect("registered");
     let machine = "?app=pay&ip=192.0.2.1&port=8719";
@@ -98,7 +99,8 @@ async fn a_token_and_a_key_appear_nowhere() {
 async fn a_quiet_log_names_who_sent_forbidden_items_read_a_backup_or_asked_to_change_a_node() {
     let folder = TempDir::new().expect("a folder");
     let (cluster, client) = secured_node(folder.path(), "warn").await;
-    let (admin, ci) = (cluster.client(), client.at(1));
+    let admin = cluster.client();
+    let ci = client.at(1);
     let admin = admin.at(1);
     let denied = async || {
         let metrics = Metrics::of(&admin).await.expect("metrics");
@@ -144,7 +146,8 @@ async fn no_watch_gets_a_change_after_the_revocation_of_its_token() {
     cluster.ready().await;
     cluster.use_token().await;
     restart_all(&mut cluster, &[]).await;
-    let (admin, client) = (cluster.client(), cluster.client().with_token(Some(CI.into())));
+    let admin = cluster.client();
+    let client = cluster.client().with_token(Some(CI.into()));
     let token = json!({"grants": ["join pay"], "sha256": CI_SHA256});
     admin.at(1).put("/v1/tokens/ci", &token).await.expect("created");
     admin.at(1).register("pay", "first", "10m").await.expect("registered");
@@ -180,9 +183,12 @@ const CAMPAIGN: &str = "/v1/elections/pay/campaign";
 async fn a_revocation_ends_the_requests_that_wait_for_a_change() {
     let folder = TempDir::new().expect("a folder");
     let (cluster, client) = secured_node(folder.path(), "info").await;
-    let (admin, client) = (cluster.client(), client.with_timeout(READY_WITHIN));
-    let (admin, ci) = (admin.at(1), client.at(1));
-    let (holder, waiter) = (open_session(&admin).await, open_session(&ci).await);
+    let admin = cluster.client();
+    let client = client.with_timeout(READY_WITHIN);
+    let admin = admin.at(1);
+    let ci = client.at(1);
+    let holder = open_session(&admin).await;
+    let waiter = open_session(&ci).await;
     admin.register("pay", "a", "10m").await.expect("registered");
     wait_in_queue(&admin, ACQUIRE, &holder).await.expect("the lock is free");
     let index = wait_in_queue(&admin, CAMPAIGN, &holder).await.expect("elected").revision;
@@ -211,9 +217,12 @@ async fn a_revocation_ends_the_requests_that_wait_for_a_change() {
 async fn a_waiter_whose_token_is_rotated_stays_in_the_queue_to_repeat_its_request() {
     let folder = TempDir::new().expect("a folder");
     let (cluster, client) = secured_node(folder.path(), "info").await;
-    let (admin, client) = (cluster.client(), client.with_timeout(READY_WITHIN));
-    let (admin, ci) = (admin.at(1), client.at(1));
-    let (holder, waiter) = (open_session(&admin).await, open_session(&ci).await);
+    let admin = cluster.client();
+    let client = client.with_timeout(READY_WITHIN);
+    let admin = admin.at(1);
+    let ci = client.at(1);
+    let holder = open_session(&admin).await;
+    let waiter = open_session(&ci).await;
     wait_in_queue(&admin, ACQUIRE, &holder).await.expect("the lock is free");
     let rotate = async {
         until_waiting_requests(&admin, 1).await;

@@ -141,7 +141,8 @@ impl Scenario {
         let others_take_over = async {
             self.keeps_its_shards_until_evicted(&id, &worker).await;
             until("others work on its shards", PLANNED_WITHIN, async || {
-                let (mut left, existing) = (self.not_taken_from(&worker), by_id(&at, SET).await);
+                let mut left = self.not_taken_from(&worker);
+                let existing = by_id(&at, SET).await;
                 left.retain(|shard| existing.contains_key(shard));
                 if left.is_empty() { Ok(()) } else { Err(format!("not on {left:?}")) }
             })
@@ -215,7 +216,8 @@ impl Scenario {
 
     /// Waits until all shards are evenly assigned and none is about to move.
     async fn wait_until_balanced(&self) {
-        let (wanted, workers) = (self.transports.len(), self.running.len());
+        let wanted = self.transports.len();
+        let workers = self.running.len();
         let leader = self.cluster.leader().await;
         let at = self.client.at(leader);
         until("all shards are assigned", PLANNED_WITHIN * 2, async || {
@@ -248,7 +250,8 @@ impl Scenario {
                 let held = self.running.iter().flat_map(|(id, worker)| {
                     worker.held().into_iter().map(|held| (Some(id.clone()), held))
                 });
-                let (assigned, held) = (BTreeSet::from_iter(assigned), BTreeSet::from_iter(held));
+                let assigned = BTreeSet::from_iter(assigned);
+                let held = BTreeSet::from_iter(held);
                 let wrong = Vec::from_iter(assigned.symmetric_difference(&held));
                 if wrong.is_empty() { Ok(()) } else { Err(format!("node {node}: {wrong:?}")) }
             })

@@ -81,7 +81,8 @@ async fn register_transports(at: &NodeClient<'_>) {
                        "port": 8719, "session": session})
             })
             .collect();
-        let (key, body) = (format!("b{first}"), json!({"items": items}));
+        let key = format!("b{first}");
+        let body = json!({"items": items});
         at.post_once("/v1/instances:batch", &key, &body).await.expect("registered");
     }
 }

@@ -64,7 +64,8 @@ async fn small_sets_are_spread_over_workers_that_came_before_or_after_them() {
 async fn a_persistent_instance_is_no_worker() {
     let mut cluster = three_nodes().nodes(1).snapshot_every(10).start().await;
     let client = cluster.client();
-    let (at, persistent) = (client.at(1), json!({"persistent": true}));
+    let at = client.at(1);
+    let persistent = json!({"persistent": true});
     at.put(&instance("workers", "earlier"), &persistent).await.expect("registered");
     at.register("workers", "real", "10m").await.expect("registered");
     put_static(&at, "jobs", 6).await;
@@ -97,14 +98,16 @@ impl ShardWork for Starts {
 #[apply(simulated)]
 async fn a_rollout_of_eight_workers_moves_each_shard_once() {
     let cluster = three_nodes().start().await;
-    let (client, starts) =
-        (Client::new(&cluster.endpoints(0)).expect("a client"), Arc::<Starts>::default());
+    let client = Client::new(&cluster.endpoints(0)).expect("a client");
+    let starts = Arc::<Starts>::default();
     let plain = cluster.client();
     let at = plain.at(1);
     at.put("/v1/apps/workers", &json!({})).await.expect("created");
     put_static(&at, "jobs", 64).await;
     let start = async |id| {
-        let (set, app, registration) = ("jobs".into(), "workers".into(), Registration::default());
+        let set = "jobs".into();
+        let app = "workers".into();
+        let registration = Registration::default();
         let settings = ShardWorkerSettings { set, app, id, registration };
         client.work_on_shards(settings, starts.clone()).await.expect("it starts")
     };

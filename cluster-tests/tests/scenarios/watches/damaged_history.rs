@@ -27,10 +27,12 @@ fn history_of(cluster: &Cluster, node: u64) -> PathBuf {
 #[tokio::test]
 async fn watches_resume_from_the_history_on_disk_also_after_a_restart() {
     let mut cluster = little_in_memory().start().await;
-    let (client, watch_history) = (cluster.client(), WatchHistory::new());
+    let client = cluster.client();
+    let watch_history = WatchHistory::new();
     let (writer, followers) = cluster.leader_and_followers().await;
     let reference = reference(&client, writer, &watch_history).await;
-    let (mut first, mut last) = (0, 0);
+    let mut first = 0;
+    let mut last = 0;
     for i in 0..CHANGES {
         last = register(&client, writer, "pay", &format!("i{}", i % 9)).await;
         first = if i == 0 { last } else { first };
@@ -59,7 +61,8 @@ async fn watches_resume_from_the_history_on_disk_also_after_a_restart() {
 async fn a_damaged_history_neither_stops_a_node_nor_hides_events() {
     let mut seed = Seed::from_env("a_damaged_history");
     let mut cluster = little_in_memory().start().await;
-    let (client, watch_history) = (cluster.client(), WatchHistory::new());
+    let client = cluster.client();
+    let watch_history = WatchHistory::new();
     let (writer, followers) = cluster.leader_and_followers().await;
     let victim = followers[0];
     let reference = reference(&client, writer, &watch_history).await;

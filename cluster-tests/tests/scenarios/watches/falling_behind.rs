@@ -25,9 +25,11 @@ const SLEEPS_MAX: usize = 5;
 #[apply(simulated)]
 async fn watchers_of_a_node_that_skipped_to_a_snapshot_learn_that_they_missed_events() {
     let cluster = three_nodes().snapshot_every(40).start().await;
-    let (client, watch_history) = (cluster.client(), WatchHistory::new());
+    let client = cluster.client();
+    let watch_history = WatchHistory::new();
     let (writer, followers) = cluster.leader_and_followers().await;
-    let (asleep, awake) = (followers[0], followers[1]);
+    let asleep = followers[0];
+    let awake = followers[1];
     let before = register(&client, writer, "pay", "before").await;
     cluster.converged().await;
     let reference = reference(&client, awake, &watch_history).await;
@@ -112,7 +114,8 @@ async fn write_until_there_is_another_snapshot(cluster: &Cluster, writer: u64) -
 #[apply(simulated)]
 async fn watchers_of_a_briefly_paused_node_get_every_event() {
     let cluster = three_nodes().start().await;
-    let (client, watch_history) = (cluster.client(), WatchHistory::new());
+    let client = cluster.client();
+    let watch_history = WatchHistory::new();
     let (writer, followers) = cluster.leader_and_followers().await;
     let reference = reference(&client, writer, &watch_history).await;
     let (mut stream, mut listener) = watch_from_snapshot(&client, followers[0]).await;

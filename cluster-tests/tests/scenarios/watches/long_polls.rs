@@ -18,7 +18,8 @@ const UNMOVED_FOR: Duration = Duration::from_millis(300);
 /// Starts a long poll. Its `wait` is longer than the client's timeout, so it succeeds only if its
 /// result changes.
 fn poll(client: &Client, node: u64, path: &str, index: u64) -> JoinHandle<CallResult> {
-    let (client, path) = (client.clone(), format!("{path}?index={index}&wait=5m"));
+    let client = client.clone();
+    let path = format!("{path}?index={index}&wait=5m");
     tokio::spawn(async move { client.at(node).get(&path).await })
 }
 
@@ -84,12 +85,13 @@ async fn a_long_poll_returns_when_its_object_is_deleted() {
     let cluster = three_nodes().start().await;
     let client = cluster.client();
     let (writer, followers) = cluster.leader_and_followers().await;
-    let (list, one) = ("/v1/apps/pay/instances", instance("pay", "a"));
+    let list = "/v1/apps/pay/instances";
+    let one = instance("pay", "a");
     register(&client, writer, "pay", "b").await;
     for node in [followers[0], writer] {
         let known = register(&client, writer, "pay", "a").await;
-        let (listing, reading) =
-            (poll(&client, node, list, known), poll(&client, node, &one, known));
+        let listing = poll(&client, node, list, known);
+        let reading = poll(&client, node, &one, known);
         deregister(&client, writer, "pay", "a").await;
         let left = answer(listing).await.expect("listed").json();
         assert_eq!(left["instances"].as_array().map(Vec::len), Some(1), "node {node}: {left}");
@@ -115,7 +117,8 @@ async fn a_long_poll_that_times_out_returns_the_current_result() {
             let poll = format!("{path}?index={}&wait=200ms", before.revision);
             let after = client.at(node).get(&poll).await.expect("read");
             assert_eq!(after.status, 200);
-            let (before, after) = (before.json(), after.json());
+            let before = before.json();
+            let after = after.json();
             assert_eq!(after["instances"], before["instances"], "node {node}");
             assert_eq!(after["counts"], before["counts"], "node {node}");
         }

@@ -109,7 +109,8 @@ struct Watching {
 
 impl Watching {
     fn start(cluster: &Cluster, watch_history: &WatchHistory, seed: &mut Seed) -> Self {
-        let (stop, outcomes) = (Arc::<AtomicBool>::default(), Arc::<Outcomes>::default());
+        let stop = Arc::<AtomicBool>::default();
+        let outcomes = Arc::<Outcomes>::default();
         let mut full_watches = JoinSet::new();
         for first in 0..2 {
             let client = Resuming::new(&cluster.endpoints(first)).expect("a client");
@@ -251,7 +252,8 @@ impl RandomReader {
     /// Counts a refusal; panics if the error is not one of the documented ones. `known` is the
     /// newest revision that any client had seen before the request.
     async fn refused(&self, failed: &CallError, from: Option<u64>, known: u64) {
-        let (from, problem) = (from.unwrap_or(0), failed.problem());
+        let from = from.unwrap_or(0);
+        let problem = failed.problem();
         let number = |name: &str| problem.body[name].as_u64();
         let count = match (failed.status(), failed.code()) {
             (Some(410), "compacted") => {
@@ -279,7 +281,8 @@ impl RandomReader {
     async fn list(mut self) {
         let client = self.client.with_timeout(Duration::from_secs(1));
         while self.is_running() {
-            let (node, app) = (self.any_node(), APPS[self.seed.below(APPS.len())]);
+            let node = self.any_node();
+            let app = APPS[self.seed.below(APPS.len())];
             let list = client.at(node).get(&format!("/v1/apps/{app}/instances?limit=10000")).await;
             if let Ok(list) = list {
                 self.watch_history.listed(node, app, &list.json());

@@ -38,9 +38,11 @@ fn small_queues() -> Plan {
 #[tokio::test]
 async fn stalled_watchers_cost_little_memory_and_learn_that_they_missed_events() {
     let cluster = three_nodes().set("--watch-cache-mib", 1).set("--history-mib", 0).start().await;
-    let (client, watch_history) = (cluster.client(), WatchHistory::new());
+    let client = cluster.client();
+    let watch_history = WatchHistory::new();
     let (writer, followers) = cluster.leader_and_followers().await;
-    let (watched, unwatched) = (followers[0], followers[1]);
+    let watched = followers[0];
+    let unwatched = followers[1];
     let mut first = 0;
     for round in 0..3 {
         first = put_many(&client, writer, "pay", INSTANCES, BYTES, round).await;
@@ -58,7 +60,8 @@ async fn stalled_watchers_cost_little_memory_and_learn_that_they_missed_events()
     cluster.converged().await;
 
     let memory = async |node| client.at(node).node().await.expect("status").memory_bytes;
-    let (with, without) = (memory(watched).await, memory(unwatched).await);
+    let with = memory(watched).await;
+    let without = memory(unwatched).await;
     println!(
         "memory with {READERS} stalled watchers: {} MiB, without: {} MiB, after {} MiB of changes",
         with / MIB,
@@ -97,7 +100,8 @@ async fn a_watcher_that_resumes_reading_in_time_gets_everything_from_the_history
 
 async fn resume_reading_in_time(plan: Plan, has_history: bool) {
     let cluster = plan.start().await;
-    let (client, watch_history) = (cluster.client(), WatchHistory::new());
+    let client = cluster.client();
+    let watch_history = WatchHistory::new();
     let (writer, followers) = cluster.leader_and_followers().await;
     let first = put_many(&client, writer, "pay", INSTANCES, BYTES, 0).await;
     let reference = reference(&client, writer, &watch_history).await;

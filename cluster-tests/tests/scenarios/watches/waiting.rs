@@ -163,7 +163,8 @@ async fn after_a_crash_of_the_watched_node_last_event_id_resumes_at_another() {
     let mut cluster = three_nodes().start().await;
     let client = cluster.client();
     let (writer, followers) = cluster.leader_and_followers().await;
-    let (watched, third) = (followers[0], followers[1]);
+    let watched = followers[0];
+    let third = followers[1];
     let mut stream = Stream::open(&client.at(watched), "", Form::Sse).await.expect("a stream");
     let mut listener = Listener::new(format!("node {watched}"), Interest::all(), None);
     while listener.upto().is_none() {

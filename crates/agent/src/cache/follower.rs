@@ -117,7 +117,8 @@ impl Follower {
     }
 
     async fn tidy(&self) {
-        let (mut own_app, mut was_refused) = (self.own_app(), false);
+        let mut own_app = self.own_app();
+        let mut was_refused = false;
         loop {
             let until = Instant::now() + Duration::from_millis(fastrand::u64(LOOK_UP_EVERY_MS));
             while Instant::now() < until {
@@ -165,7 +166,8 @@ impl Follower {
     /// Does one round after the other, while any name wants one.
     async fn look_up(&self) {
         let client = self.client.retrying_for(RETRY_TIMEOUT);
-        let (mut rested_at, datacenter) = (Instant::now(), self.cache.remote.as_deref());
+        let mut rested_at = Instant::now();
+        let datacenter = self.cache.remote.as_deref();
         loop {
             let Some((number, keys)) = self.cache.state.lock().begin_round() else {
                 self.cache.wants.notified().await;
@@ -243,7 +245,8 @@ impl Follower {
             let Some(entry) = state.entries.get_mut(key) else { continue };
             let found = names.remove(key);
             entry.is_readable = found.is_some();
-            let (count, found) = (entry.apps.len(), found.unwrap_or_default());
+            let count = entry.apps.len();
+            let found = found.unwrap_or_default();
             entry.apps.retain(|app, _| found.contains_key(app.as_str()));
             let mut has_changed = entry.apps.len() != count;
             for (name, expected) in &found {
@@ -268,7 +271,8 @@ impl Follower {
         if let Some(why) = failure.clone().filter(|_| self.cache.datacenter.borrow().is_err()) {
             self.cache.datacenter.send_modify(|it| *it = Err(why));
         }
-        let (mut state, mut has_missed) = (self.cache.state.lock(), false);
+        let mut state = self.cache.state.lock();
+        let mut has_missed = false;
         (state.round_began_at, state.round_ended_at) = (None, Some(Instant::now()));
         state.failure.clone_from(&failure);
         for key in keys {
@@ -296,7 +300,8 @@ impl Follower {
 
     fn request(&self, apps: &[String], from: Option<Revision>) -> WatchRequest {
         let kinds = vec!["app".into(), "instance".into()];
-        let (subscriber, subscriber_app) = (Some(self.subscriber.clone()), self.own_app());
+        let subscriber = Some(self.subscriber.clone());
+        let subscriber_app = self.own_app();
         WatchRequest {
             apps: apps.into(),
             kinds,
@@ -366,7 +371,8 @@ impl Follower {
 
     async fn follow(&self, apps: &[String]) -> Result<Infallible, Error> {
         let from = self.cache.state.lock().oldest_of(apps);
-        let (mut watch, mut is_new) = (self.client.watch(self.request(apps, from)), true);
+        let mut watch = self.client.watch(self.request(apps, from));
+        let mut is_new = true;
         loop {
             let update = next_update(&mut watch).await?;
             let mut state = self.cache.state.lock();

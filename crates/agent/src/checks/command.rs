@@ -31,7 +31,8 @@ pub(super) async fn run(command: &[String]) -> Outcome {
         .spawn()
         .map_err(|e| format!("cannot run it: {e}"))?;
     let group = Group(child.id().and_then(|id| Pid::from_raw(id.try_into().ok()?)));
-    let (out, err) = (beginning(child.stdout.take()), beginning(child.stderr.take()));
+    let out = beginning(child.stdout.take());
+    let err = beginning(child.stderr.take());
     let ended = async {
         let status = child.wait().await;
         // A process that it has left behind would keep the pipes open.

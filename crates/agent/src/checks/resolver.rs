@@ -30,7 +30,8 @@ impl Resolver {
             return running.await;
         }
         let turn = self.turns.clone().acquire_owned().await;
-        let (all, name) = (self.running.clone(), authority.to_owned());
+        let all = self.running.clone();
+        let name = authority.to_owned();
         let start = || {
             let task = tokio::spawn(async move {
                 let found = roster_world::look_up(name.clone()).await;

@@ -117,7 +117,8 @@ async fn deregister(
     let is_about_service = Fields::names(&body, "ServiceID");
     let parse = || {
         let node: String = fields.take("Node")?.ok_or("Node is missing")?;
-        let (service, check) = (fields.take::<String>("ServiceID")?, fields.take("CheckID")?);
+        let service = fields.take::<String>("ServiceID")?;
+        let check = fields.take("CheckID")?;
         fields.take::<String>("Address")?;
         fields.end(&IGNORED).map(|()| (node, service, check))
     };
@@ -175,7 +176,8 @@ impl Catalog {
         let turn = self.turn.clone().lock_owned().await;
         let rounds = async move {
             let client = &self.agent.0.client;
-            let (_turn, (_, grants)) = (turn, identify(client).await.map_err(failed)?);
+            let _turn = turn;
+            let (_, grants) = identify(client).await.map_err(failed)?;
             let mut is_written = false;
             for round in 0..ROUNDS_MAX {
                 let before = read(client, &node, &grants).await.map_err(failed)?;
@@ -335,7 +337,8 @@ fn service(mut fields: Fields) -> Result<Service, String> {
 
 impl Check {
     fn parse(mut fields: Fields) -> Result<Self, String> {
-        let (id, name) = (fields.take::<String>("CheckID")?, fields.take::<String>("Name")?);
+        let id = fields.take::<String>("CheckID")?;
+        let name = fields.take::<String>("Name")?;
         let id = id.or_else(|| name.clone()).ok_or("a check needs a CheckID or a Name")?;
         let passes = match fields.take::<String>("Status")?.as_deref() {
             Some("unknown") => true,
@@ -393,7 +396,8 @@ impl Member {
         let id = service_id(&instance.id, &instance.hostname).filter(|_| is_of_node)?;
         let mut record = Registration { persistent: true, ..Registration::default() };
         record.update(instance.clone());
-        let (app, extras) = (instance.app.as_str().into(), Extras::of(payload));
+        let app = instance.app.as_str().into();
+        let extras = Extras::of(payload);
         Some(Self { app, id: id.into(), record, extras, may_join })
     }
 

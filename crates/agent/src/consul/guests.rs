@@ -87,7 +87,8 @@ struct Access {
 /// Returns the routes of a port at which every request needs a token, and starts the guests that the data
 /// folder has.
 pub(super) fn router(host: &Agent, resources: Resources) -> Router {
-    let ((changing, suspended), new_secrets) = (Default::default(), TurnsBy::new());
+    let (changing, suspended) = Default::default();
+    let new_secrets = TurnsBy::new();
     let guests =
         Arc::new(Guests { host: host.clone(), resources, changing, new_secrets, suspended });
     guests.resume();
@@ -245,7 +246,8 @@ impl Guests {
         let client = self.host.0.client.with_token(Token::Text(secret.into()));
         let client = client.map_err(|why| AgentError::Invalid(why.to_string()))?;
         let agent = Agent::start_within(Limits::of_guest(), client, settings, Vec::new())?;
-        let (last_refused, used_at) = (String::new(), Instant::now());
+        let last_refused = String::new();
+        let used_at = Instant::now();
         let access = Mutex::new(Access { secrets, last_refused, grants: None, used_at });
         let guest =
             Arc::new(Guest { router: super::router(&agent, &self.resources), agent, access });
@@ -324,7 +326,8 @@ impl Guests {
         self.host.0.guests.lock().remove(name);
         let services = guest.agent.0.host.lock().to_store();
         if !services.is_empty() {
-            let (secret, since) = (guest.access.lock().last_refused.clone(), Instant::now());
+            let secret = guest.access.lock().last_refused.clone();
+            let since = Instant::now();
             self.suspended.lock().insert(name.clone(), Suspended { secret, services, since });
         }
         guest.agent.stop().await;
@@ -349,7 +352,8 @@ impl Guest {
     /// Returns whether it knows a secret as valid, and if so notes the use. Digests are compared, so that
     /// the time tells nothing.
     fn accepts(&self, secret: &str) -> bool {
-        let (mut access, digest) = (self.access.lock(), Sha256::digest(secret));
+        let mut access = self.access.lock();
+        let digest = Sha256::digest(secret);
         let is_known = access.secrets.iter().any(|known| Sha256::digest(known) == digest);
         if is_known {
             access.used_at = Instant::now();

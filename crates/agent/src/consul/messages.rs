@@ -141,13 +141,15 @@ pub(super) fn service_named_by(name: &str, mut fields: Fields) -> Result<Service
 }
 
 fn weights(mut fields: Fields) -> Result<Weights, String> {
-    let (passing, warning) = (fields.take("Passing")?, fields.take("Warning")?);
+    let passing = fields.take("Passing")?;
+    let warning = fields.take("Warning")?;
     fields.end(&[])?;
     Ok(Weights { passing: passing.unwrap_or(1), warning: warning.unwrap_or(0) })
 }
 
 fn tagged_address(mut fields: Fields) -> Result<TaggedAddress, String> {
-    let (address, port) = (fields.take("Address")?, fields.take("Port")?);
+    let address = fields.take("Address")?;
+    let port = fields.take("Port")?;
     fields.end(&[])?;
     Ok(TaggedAddress { address: address.unwrap_or_default(), port: port.unwrap_or_default() })
 }

@@ -143,7 +143,8 @@ fn index(listing: &Listing) -> u64 {
 
 fn encode(listing: &Listing, form: Form, selection: &Selection, datacenter: &str) -> Bytes {
     let is_whole = listing.apps.values().filter(|instances| !instances.is_empty()).count() == 1;
-    let (indexes, mut list) = (Indexes::new(listing.began_after), Vec::new());
+    let indexes = Indexes::new(listing.began_after);
+    let mut list = Vec::new();
     for (app, instances) in &listing.apps {
         for (id, listed) in instances {
             let service =

@@ -156,7 +156,8 @@ async fn checks(
     Path(state): Path<String>,
     uri: Uri,
 ) -> Result<Response, Refusal> {
-    let ([.., other], wanted) = (STATE_PATHS, format!("/v1/health/state/{}", state.to_lowercase()));
+    let [.., other] = STATE_PATHS;
+    let wanted = format!("/v1/health/state/{}", state.to_lowercase());
     let path = STATE_PATHS.into_iter().find(|it| *it == wanted).unwrap_or(other);
     read(relays, path, uri).await
 }
@@ -208,7 +209,8 @@ impl Relay {
         is_consistent: bool,
         wait: Duration,
     ) -> Option<(Shared<Asking>, bool)> {
-        let (mut polls, key) = (self.polls.lock(), (path.into(), index, is_consistent));
+        let mut polls = self.polls.lock();
+        let key = (path.into(), index, is_consistent);
         polls.retain(|_, poll| poll.upgrade().is_some_and(|it| it.peek().is_none()));
         if let Some(running) = polls.get(&key).and_then(WeakShared::upgrade) {
             return Some((running, false));

@@ -30,7 +30,8 @@ pub(super) fn router(agent: &Agent) -> Router {
 }
 
 async fn describe(State(agent): State<Agent>) -> Result<Response, Refusal> {
-    let (host, datacenter) = (&agent.0.settings, datacenter(&agent).await?);
+    let host = &agent.0.settings;
+    let datacenter = datacenter(&agent).await?;
     Ok(Json(AgentSelf::new(&host.name, &host.ip, &datacenter)).into_response())
 }
 
@@ -61,8 +62,8 @@ async fn service(
     Path(id): Path<String>,
     uri: Uri,
 ) -> Result<Response, Refusal> {
-    let (known, until) =
-        (parameter(&uri, "hash"), Instant::now() + query(&agent, &uri).await?.0.wait);
+    let known = parameter(&uri, "hash");
+    let until = Instant::now() + query(&agent, &uri).await?.0.wait;
     let mut changes = agent.0.wanted.subscribe();
     loop {
         let view = agent.0.host.lock().services.get(&id).map(|it| service_view(&it.service));
@@ -196,7 +197,8 @@ fn check_views(entry: &Entry, agent: &Agent) -> impl Iterator<Item = (String, Va
         (id, view)
     };
     let checks = monitors.iter().map(move |(id, monitor)| {
-        let (check, health) = (&monitor.check, monitor.health());
+        let check = &monitor.check;
+        let health = monitor.health();
         let name =
             check.name.clone().unwrap_or_else(|| format!("Service '{}' check", service.name));
         let status = if health.status == HealthStatus::Healthy { "passing" } else { "critical" };

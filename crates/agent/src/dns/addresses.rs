@@ -82,7 +82,8 @@ impl Addresses {
 
     /// Finds hosts at the nodes of a cluster.
     pub fn of_hosts(agent: &Agent, client: &Client, settings: Settings) -> Arc<Self> {
-        let (client, settings) = (client.retrying_for(TIMEOUT), Arc::new(settings));
+        let client = client.retrying_for(TIMEOUT);
+        let settings = Arc::new(settings);
         Self::new(
             agent,
             Box::new(move |name| host(client.clone(), settings.clone(), name).boxed()),
@@ -145,11 +146,13 @@ impl Addresses {
     }
 
     fn end(&self, name: String, result: Result<Found, Unknown>) {
-        let (mut state, now) = (self.state.lock(), Instant::now());
+        let mut state = self.state.lock();
+        let now = Instant::now();
         state.pending.remove(&name).into_iter().for_each(|(_, ended)| ended.cancel());
         let (last, failing_since) =
             state.known.remove(&name).map(|it| (it.found, it.failing_since)).unzip();
-        let (last, failing_since) = (last.filter(|it| !it.is_empty()), failing_since.flatten());
+        let last = last.filter(|it| !it.is_empty());
+        let failing_since = failing_since.flatten();
         let (found, failing_since) = match (result, self.absent_after) {
             (Ok(found), _) => (Some(found), None),
             (Err(Unknown::Refused(_)), _) => (None, None),

@@ -89,7 +89,8 @@ impl Udp {
             Own::V4(it) => ControlMessage::Ipv4PacketInfo(it),
             Own::V6(it) => ControlMessage::Ipv6PacketInfo(it),
         });
-        let (parts, asker) = ([IoSlice::new(packet)], SockaddrStorage::from(route.asker));
+        let parts = [IoSlice::new(packet)];
+        let asker = SockaddrStorage::from(route.asker);
         let _ =
             sendmsg(self.0.as_raw_fd(), &parts, own.as_slice(), MsgFlags::empty(), Some(&asker));
     }

@@ -177,11 +177,13 @@ impl Zone {
             AppName::check(app)
                 .map_err(|why| AgentError::Invalid(format!("the app {app:?} for DNS {why}")))?;
         }
-        let (salt, cache) = (hash(&agent.0.settings.name), &agent.0.cache);
+        let salt = hash(&agent.0.settings.name);
+        let cache = &agent.0.cache;
         settings.apps.iter().filter(|app| !app.ends_with('*')).for_each(|app| cache.pin(app));
         let counter =
             |(_, code)| agent.0.counters.dns_answers.get_or_create(&[("code", code)]).clone();
-        let (host, datacenters) = (&agent.0.settings, agent.0.datacenters.iter());
+        let host = &agent.0.settings;
+        let datacenters = agent.0.datacenters.iter();
         Ok(Arc::new(Self {
             own: (host.name.to_ascii_lowercase(), Host::of(&host.ip).into_iter().collect()),
             hosts: datacenters
@@ -204,7 +206,8 @@ impl Zone {
         asker: IpAddr,
         transport: Transport,
     ) -> Option<Vec<u8>> {
-        let (mut search, datacenters) = (Search::default(), &self.agent.0.datacenters);
+        let mut search = Search::default();
+        let datacenters = &self.agent.0.datacenters;
         loop {
             let mut reply = self.reply(packet, asker, transport, &mut search)?;
             match reply.lacks.take().filter(|_| {
@@ -255,8 +258,8 @@ impl Zone {
         if is_answer {
             return None;
         }
-        let (id, op_code) =
-            (u16::from_be_bytes([header[0], header[1]]), OpCode::from_u8(header[2] >> 3 & 0xf));
+        let id = u16::from_be_bytes([header[0], header[1]]);
+        let op_code = OpCode::from_u8(header[2] >> 3 & 0xf);
         let refusal = |code| {
             Some(Reply {
                 bytes: Message::error_msg(id, op_code, code).to_vec().ok()?,
@@ -452,8 +455,8 @@ impl Zone {
             *weights.entry((&target.host, target.port)).or_default() += u64::from(target.weight);
         }
         let largest = weights.values().copied().max().unwrap_or_default().max(1);
-        let (mut records, mut last) =
-            (Records { exists: !targets.is_empty(), ..Records::default() }, None);
+        let mut records = Records { exists: !targets.is_empty(), ..Records::default() };
+        let mut last = None;
         for ((host, port), weight) in weights {
             let ip = if let Host::Ip(ip) = host { Some(*ip) } else { None };
             if let Some(ip) = ip.filter(|ip| last.replace(*ip) != Some(*ip)) {

@@ -52,7 +52,9 @@ fn explain(text: &str, error: &toml::de::Error) -> At<String> {
 
 fn first_slip(table: Table, entries: &DeTable<'_>) -> Option<At<String>> {
     let slips = entries.iter().filter_map(|(key, value)| {
-        let (at, key, value) = (key.span().start, &**key.get_ref(), value.get_ref());
+        let at = key.span().start;
+        let key = &**key.get_ref();
+        let value = value.get_ref();
         let inner = match (table, key) {
             (Table::Top, "service") => Some(Table::Service),
             (Table::Service, "check") => Some(Table::Check),

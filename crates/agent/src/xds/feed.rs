@@ -92,11 +92,13 @@ struct Endpoint {
 impl Feed {
     /// Starts the feed of a valid name. Without one, it has only an empty list.
     pub fn start(server: &Server, name: Option<String>) -> Arc<Self> {
-        let ((sender, offers), newest) = (watch::channel(None), Newest::default());
+        let (sender, offers) = watch::channel(None);
+        let newest = Newest::default();
         let (made_of, left_out) = Default::default();
         let mut maker =
             Maker { server: server.clone(), sender, newest: newest.clone(), made_of, left_out };
-        let (own, closed) = (server.clone(), maker.sender.clone());
+        let own = server.clone();
+        let closed = maker.sender.clone();
         server.0.agent.spawn(async move {
             let made = async {
                 match name {
@@ -126,11 +128,15 @@ struct Maker {
 
 impl Maker {
     async fn follow(&mut self, name: &str) {
-        let (agent, mut fetched) = (self.server.0.agent.clone(), BTreeMap::new());
+        let agent = self.server.0.agent.clone();
+        let mut fetched = BTreeMap::new();
         let datacenters = &agent.0.datacenters;
         loop {
-            let ((app, scope), mut seen, mut lacks) = (self.parse(name), Vec::new(), None);
-            let (key, mut first_was_confirmed) = (key_of(app), None);
+            let (app, scope) = self.parse(name);
+            let mut seen = Vec::new();
+            let mut lacks = None;
+            let key = key_of(app);
+            let mut first_was_confirmed = None;
             let look = |place: usize| {
                 let known =
                     datacenters[place].at_once(&key).or_else(|| fetched.get(&place).cloned());
@@ -208,7 +214,9 @@ impl Maker {
         }
         let policy = app_in(&listing, app).map(|it| listing.policy(it)).unwrap_or_default();
         let mut content = Content { own_zone_first: policy.own_zone_first, ..Content::default() };
-        let (mut left_out, mut is_warm, now_ms) = (Vec::new(), true, wall_ms());
+        let mut left_out = Vec::new();
+        let mut is_warm = true;
+        let now_ms = wall_ms();
         let instances = listing.apps.get(app).into_iter().flatten();
         for (id, listed) in instances.filter(|(_, it)| it.state.is_in_service()) {
             let age_ms = now_ms.saturating_sub(listed.serving_since_ms);
@@ -221,7 +229,8 @@ impl Maker {
         }
         content.shorten(&self.server.0.agent.0.settings.name);
         let detail = (!left_out.is_empty()).then(|| {
-            let (count, first) = (left_out.len(), &left_out[..left_out.len().min(NAMED_MAX)]);
+            let count = left_out.len();
+            let first = &left_out[..left_out.len().min(NAMED_MAX)];
             short(&format!(
                 "leaves out {count} without an IP address and a port: {}",
                 first.join(", ")

@@ -103,13 +103,15 @@ pub(super) struct Resources(Bytes);
 impl Resources {
     pub fn new<T: Message>(type_url: &str, all: impl IntoIterator<Item = T>) -> Self {
         let any = |it: T| Any { type_url: type_url.into(), value: it.encode_to_vec() };
-        let (resources, type_url) = (all.into_iter().map(any).collect(), type_url.into());
+        let resources = all.into_iter().map(any).collect();
+        let type_url = type_url.into();
         Self(DiscoveryResponse { resources, type_url, ..Default::default() }.encode_to_vec().into())
     }
 
     /// Returns the two parts of a response as gRPC sends it. Its version is also its nonce.
     pub fn framed(self, version: &str) -> [Bytes; 2] {
-        let (version_info, nonce) = (version.into(), version.into());
+        let version_info = version.into();
+        let nonce = version.into();
         let own = DiscoveryResponse { version_info, nonce, ..Default::default() };
         [framed_before(&own, self.0.len()), self.0]
     }

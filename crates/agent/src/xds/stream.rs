@@ -93,8 +93,8 @@ pub(super) async fn serve(
     head.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     let Ok(output) = respond.send_response(head, false) else { return };
     let (request, input) = request.into_parts();
-    let (mut call, counters) =
-        (Call { input, unparsed: BytesMut::new(), output }, &server.0.agent.0.counters);
+    let mut call = Call { input, unparsed: BytesMut::new(), output };
+    let counters = &server.0.agent.0.counters;
     let end = match server.0.streams.try_acquire() {
         _ if request.uri.path() != METHOD => {
             let why = format!("Roster's agent serves only {METHOD}; in Envoy, set api_type: GRPC");
@@ -141,7 +141,8 @@ async fn converse(server: &Server, peer: &Peer, call: &mut Call) -> End {
             );
         }
     };
-    let (agent, node) = (&server.0.agent.0, first.node.take().unwrap_or_default());
+    let agent = &server.0.agent.0;
+    let node = first.node.take().unwrap_or_default();
     let who = Who {
         app: Some(short(&node.cluster)).filter(|app| !app.is_empty()),
         protocol: "xds".into(),
@@ -287,7 +288,8 @@ impl Subscription {
 impl Stream<'_> {
     async fn run(&mut self, call: &mut Call, first: DiscoveryRequest) -> Result<Infallible, End> {
         let _counted = self.server.0.agent.0.counters.xds_streams.clone();
-        let (mut request, turns) = (Some(first), &self.peer.turns);
+        let mut request = Some(first);
+        let turns = &self.peer.turns;
         loop {
             if let Some(answer) = request.take().map(|it| self.take(it)).transpose()?.flatten() {
                 call.send(answer.framed(&self.next_version())).await?;
@@ -333,7 +335,8 @@ impl Stream<'_> {
             return Err(too_many(NAMES_BYTES_MAX, "bytes of names in a request"));
         }
         let mut names = BTreeSet::from_iter(std::mem::take(&mut request.resource_names));
-        let (server, kind) = (self.server, request.type_url.as_str());
+        let server = self.server;
+        let kind = request.type_url.as_str();
         let refusal = request.error_detail.as_ref().map(|it| short(&it.message));
         Ok(match kind {
             LISTENER | CLUSTER => {
@@ -394,8 +397,8 @@ impl Stream<'_> {
 
     fn subscribe(&mut self, names: BTreeSet<String>, version: &str) -> Result<(), End> {
         let earlier = Some(version).filter(|it| !it.is_empty() && self.assignments.is_none());
-        let (came_with_one, former) =
-            (earlier.is_some(), earlier.and_then(|it| Some(it.rsplit_once('/')?.0)));
+        let came_with_one = earlier.is_some();
+        let former = earlier.and_then(|it| Some(it.rsplit_once('/')?.0));
         let all = self.assignments.get_or_insert_default();
         for (name, _) in all.extract_if(.., |name, _| !names.contains(name)) {
             self.presence.unfollow(&name);
@@ -434,7 +437,8 @@ impl Stream<'_> {
         let (offer, name, subscription) = due.min_by_key(|(.., it)| it.sent_as)?;
         (subscription.sent, subscription.sent_as) = (Some(offer.list.version), self.answers + 1);
         self.presence.gets(name, offer.basis);
-        let (resources, name) = (offer.list.answer(name, &self.zone, self.is_java), name.clone());
+        let resources = offer.list.answer(name, &self.zone, self.is_java);
+        let name = name.clone();
         let sent = Sent { name, version: self.next_version(), at: Instant::now() };
         Some(resources.framed(&self.unanswered.insert(sent).version))
     }

@@ -52,7 +52,8 @@ type Requests = Arc<Mutex<Vec<String>>>;
 /// Starts a server that redirects `/STATUS?LOCATION`, and passes all else.
 fn recording_server() -> (SocketAddr, Requests) {
     let listener = roster_world::listen(any_port()).expect("it listens");
-    let (address, requests) = (listener.local_addr().expect("an address"), Requests::default());
+    let address = listener.local_addr().expect("an address");
+    let requests = Requests::default();
     let of_server = requests.clone();
     tokio::spawn(async move {
         while let Ok((mut socket, _)) = listener.accept().await {
@@ -89,8 +90,8 @@ fn start(checks: impl IntoIterator<Item = Value>) -> Local {
 
 #[apply(simulated)]
 async fn an_http_check_judges_the_status_and_what_it_searches_and_delays_no_other() {
-    let (stalling, endless) =
-        ("HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\nUP", "HTTP/1.1 200 OK\r\n\r\n");
+    let stalling = "HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\nUP";
+    let endless = "HTTP/1.1 200 OK\r\n\r\n";
     let in_parts = "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n2\r\nis\r\n1\r\nU\r\n1\r\nP\r\n0\r\n\r\n";
     let large = &*format!("{endless}{}UP", "x".repeat(2_000_000)).leak();
     let crowded = &*format!("HTTP/1.1 204 No Content\r\n{}\r\n", "a: b\r\n".repeat(300)).leak();
@@ -187,7 +188,8 @@ async fn a_redirect_takes_no_secret_to_another_server() {
         ("308?//127.0.0.1:OTHER/end", &["POST", "X-Key", "||body"]),
         ("307?http://localhost:OTHER/end?secret", &["POST"]),
     ] {
-        let ((first, at_first), (other, at_other)) = (recording_server(), recording_server());
+        let (first, at_first) = recording_server();
+        let (other, at_other) = recording_server();
         let path = path.replace("OTHER", &other.port().to_string());
         let result = result_of(json!({
             "follow_redirects": true,
@@ -205,7 +207,8 @@ async fn a_redirect_takes_no_secret_to_another_server() {
 
 #[apply(simulated)]
 async fn a_check_from_consuls_port_follows_redirects_unless_it_disables_them() {
-    let (local, url) = (Local::start(), format!("http://{}/302?/end", recording_server().0));
+    let local = Local::start();
+    let url = format!("http://{}/302?/end", recording_server().0);
     let checks =
         [false, true].map(|it| json!({"HTTP": url, "Interval": "1s", "DisableRedirects": it}));
     local.put("service/register", &json!({"Name": "pay", "Checks": checks}).to_string()).await;
@@ -263,7 +266,8 @@ async fn only_results_in_a_row_change_the_health() {
     let local = start([json!({
         "http": format!("http://{address}"), "interval": "1s", "jitter": "0s", "healthy_after": 2, "unhealthy_after": 3,
     })]);
-    let (mut between_runs, mut seen) = (Instant::now() + Duration::from_millis(500), String::new());
+    let mut between_runs = Instant::now() + Duration::from_millis(500);
+    let mut seen = String::new();
     for result in "-+-++--+---+-++".chars() {
         *answer.lock() = if result == '+' { OK } else { FAILING };
         sleep_until(between_runs).await;
@@ -310,8 +314,8 @@ async fn https_needs_a_trusted_certificate_but_no_orderly_end() {
     let config =
         config.with_safe_default_protocol_versions().expect("versions").with_no_client_auth();
     let config = config.with_single_cert(vec![own.cert.der().clone()], key).expect("they match");
-    let (acceptor, listener) =
-        (TlsAcceptor::from(Arc::new(config)), roster_world::listen(any_port()).expect("a port"));
+    let acceptor = TlsAcceptor::from(Arc::new(config));
+    let listener = roster_world::listen(any_port()).expect("a port");
     let url = format!("https://{}/", listener.local_addr().expect("an address"));
     tokio::spawn(async move {
         while let Ok((socket, _)) = listener.accept().await {

@@ -266,7 +266,8 @@ async fn a_script_runs_only_if_nobody_else_may_change_its_file_or_its_folder() {
                    check = { id = \"up\", service_id = \"db\", args = [\"true\"] }";
     let allow = |path: &Path, mode| fs::set_permissions(path, Permissions::from_mode(mode));
     for (text, line) in [(inside, 1), (outside, 2)] {
-        let (own, shared) = (folder(&[("db.hcl", text)]), folder(&[]));
+        let own = folder(&[("db.hcl", text)]);
+        let shared = folder(&[]);
         let file = own.path().join("db.hcl");
         symlink(&file, shared.path().join("link.hcl")).expect("a link");
         read_folder(&shared).expect("both are ours");

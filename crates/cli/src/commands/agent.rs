@@ -130,7 +130,8 @@ impl RemoteOptions {
             let file = |all: &[(String, String)]| {
                 all.iter().find(|(it, _)| it == name).map(|(_, file)| file.into())
             };
-            let (ca_file, token) = (file(ca_files), file(token_files).map(Token::File));
+            let ca_file = file(ca_files);
+            let token = file(token_files).map(Token::File);
             let client =
                 Connection { ca_file, token, ..Connection::open(endpoints.clone()) }.client();
             Ok(Remote {
@@ -189,7 +190,8 @@ impl HostOptions {
         let log =
             tracing_subscriber::fmt().with_writer(io::stderr).with_ansi(io::stderr().is_terminal());
         drop(log.with_target(false).log_internal_errors(false).try_init());
-        let (zone, ttl) = (self.zone.clone(), self.ttl.map(|Span(ttl)| ttl));
+        let zone = self.zone.clone();
+        let ttl = self.ttl.map(|Span(ttl)| ttl);
         let settings =
             Settings { name: name.clone(), ip: ip.clone(), zone, role, ttl, data_dir, remotes };
         let agent =

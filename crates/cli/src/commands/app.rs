@@ -281,7 +281,8 @@ const NO_LABEL: &str = "(not-a-label)";
 fn listed_row(table: &mut Table, line: &AppLine) {
     let AppLine { app, kind, counts, revision } = line;
     let CountsView { up, suspect, starting, unhealthy, draining, maintenance } = counts;
-    let (all, label) = (counts.total(), dns_label(app).unwrap_or_else(|| NO_LABEL.into()));
+    let all = counts.total();
+    let label = dns_label(app).unwrap_or_else(|| NO_LABEL.into());
     table.row(&[
         app,
         &all,

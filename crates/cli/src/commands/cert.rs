@@ -184,8 +184,10 @@ impl Ca {
         if !crt.exists() && !key.exists() {
             return Ok(None);
         }
-        let (pem, key_pem) = (read_ca_file(folder, &crt)?, read_ca_file(folder, &key)?);
-        let (crt, key_file) = (crt.display(), key.display());
+        let pem = read_ca_file(folder, &crt)?;
+        let key_pem = read_ca_file(folder, &key)?;
+        let crt = crt.display();
+        let key_file = key.display();
         let key = KeyPair::from_pem(&key_pem).map_err(|e| format!("{key_file}: {e}"))?;
         for der in CertificateDer::pem_slice_iter(pem.as_bytes()) {
             let der = der.map_err(|e| format!("{crt}: {e}"))?;
@@ -209,7 +211,8 @@ impl Ca {
         // Each CA has a unique name. If names were equal, a client with the CA of another cluster
         // would report a bad signature instead of an unknown issuer.
         let name = format!("Roster CA {:08x}", fastrand::u32(..));
-        let (mut params, key) = (named(&name), new_key()?);
+        let mut params = named(&name);
+        let key = new_key()?;
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         params.not_after = OffsetDateTime::now_utc() + CA_LIFETIME;
@@ -255,7 +258,8 @@ impl Ca {
 /// Reads a file of the CA in `folder`. Refuses a file that belongs to neither this user nor root,
 /// since its owner may have planted it to get a CA that the nodes trust.
 fn read_ca_file(folder: &Path, path: &Path) -> Result<String, String> {
-    let (name, folder) = (path.display(), folder.display());
+    let name = path.display();
+    let folder = folder.display();
     let unreadable =
         |e: io::Error| format!("cannot read {name}, which {folder} needs to add nodes: {e}");
     let file = File::open(path).map_err(unreadable)?;

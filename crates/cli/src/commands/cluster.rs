@@ -107,7 +107,8 @@ fn status_text(status: &ClusterView, writable: &Result<(), Error>, style: TableS
         Err(_) if outage(status).is_some() => "writes fail".to_owned(),
         Err(e) => format!("writes fail: {}", escaped(&reason(e))),
     };
-    let (voters, backup) = (voters_text(status), backup_text(status));
+    let voters = voters_text(status);
+    let backup = backup_text(status);
     let mut text =
         format!("{}\n{writes}\n{voters}\n{backup}\n\n{}", headline(status), table.text());
     if !status.alarms.is_empty() {
@@ -122,7 +123,8 @@ fn status_text(status: &ClusterView, writable: &Result<(), Error>, style: TableS
 
 fn voters_text(status: &ClusterView) -> String {
     let voting = status.nodes.iter().filter(|node| node.votes).count();
-    let (wanted, all) = (status.voters, status.nodes.len());
+    let wanted = status.voters;
+    let all = status.nodes.len();
     let advice = if wanted > all { "; add nodes with `roster serve --join`" } else { "" };
     format!("voters: {voting}, wanted: {wanted}{advice}")
 }

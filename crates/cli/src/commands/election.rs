@@ -202,7 +202,8 @@ impl Campaign {
     /// Holds leadership until a signal arrives, which counts as success, or until leadership is
     /// lost.
     async fn lead(&self, mut held: HeldLock, signals: &mut Signals) -> Result<(), CommandError> {
-        let (fencing_token, session) = (held.fencing_token(), held.session());
+        let fencing_token = held.fencing_token();
+        let session = held.session();
         let printed = match self.target.output {
             Output::Json => {
                 let name = &self.name;

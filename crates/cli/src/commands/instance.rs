@@ -446,8 +446,10 @@ impl List {
     /// Shows a placeholder for an instance that was deleted or no longer matches the filter. Its
     /// state says why the instance is gone.
     fn show_gone(&self, table: &mut Table, event: &Event) -> Result<(), CommandError> {
-        let (app, id) = (event.app.as_deref().unwrap_or_default(), &event.id);
-        let (incarnation, reason) = (event.incarnation, &event.reason);
+        let app = event.app.as_deref().unwrap_or_default();
+        let id = &event.id;
+        let incarnation = event.incarnation;
+        let reason = &event.reason;
         let state = format!("deleted, {}", reason.as_deref().unwrap_or("deleted"));
         match self.target.output {
             Output::Json => {
@@ -551,7 +553,8 @@ impl Show {
         }
         if let Some(set) = &instance.overridden {
             let mut table = self.target.table(&["OVERRIDE", "SINCE", "EXPIRES", "REASON"]);
-            let (expires, reason) = (or_dash(set.expires), dash_if_empty(&set.reason));
+            let expires = or_dash(set.expires);
+            let reason = dash_if_empty(&set.reason);
             table.row(&[&instance.state, &set.since, &expires, &reason]);
             text += &format!("\n\n{}", table.text());
         }
@@ -598,7 +601,8 @@ impl Report {
     async fn run(self) -> Result<(), CommandError> {
         let body = HealthBody { status: self.status, detail: Some(self.detail.into()) };
         let call = Call::put(self.which.path(&["health"])?).json(&body)?;
-        let (name, status) = (self.which.name()?, self.status.as_str());
+        let name = self.which.name()?;
+        let status = self.status.as_str();
         let text = |ChangedView { revision, .. }| {
             format!("instance {} is {status} as of revision {revision}", escaped(&name))
         };
@@ -608,7 +612,8 @@ impl Report {
 
 impl Override {
     async fn set_override(self, state: OutOfServiceState) -> Result<(), CommandError> {
-        let (reason, expires) = (Some(self.reason.into()), self.expires.map(Into::into));
+        let reason = Some(self.reason.into());
+        let expires = self.expires.map(Into::into);
         let body = OverrideBody { state, reason, expires };
         // Check first that the instance exists. The API would take any id into maintenance, but
         // on the command line an unknown name is most likely a typo.
@@ -665,7 +670,8 @@ impl Overrides {
             columns: &["APP", "ID", "STATE", "SINCE", "EXPIRES", "REASON"],
             row: |table, OverrideView { app, id, state, set, .. }| {
                 let state = State::from(OverrideState::from(*state)).as_str();
-                let (expires, reason) = (or_dash(set.expires), dash_if_empty(&set.reason));
+                let expires = or_dash(set.expires);
+                let reason = dash_if_empty(&set.reason);
                 table.row(&[app, id, &state, &set.since, &expires, &reason]);
             },
             name: |it| qualified(&it.app, &it.id),

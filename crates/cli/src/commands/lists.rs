@@ -102,14 +102,16 @@ impl<T: Serialize + DeserializeOwned> Source<'_, T> {
     ) -> Result<(), CommandError> {
         let decode =
             |answer: &mut Answer, _: &mut Position| self.entries(&[answer.json()?], follow);
-        let (Self { target, call, columns, .. }, paging) = (&self, Paging { limit: None, follow });
+        let Self { target, call, columns, .. } = &self;
+        let paging = Paging { limit: None, follow };
         Listing { target, call, columns, is_paged: false, decode: &decode }
             .show(paging, request)
             .await
     }
 
     fn entries(&self, items: &[T], Follow { watch }: Follow) -> Result<Vec<Entry>, Error> {
-        let (output, mut table) = (self.target.output, Table::new(self.columns));
+        let output = self.target.output;
+        let mut table = Table::new(self.columns);
         let entry = |item: &T| {
             if watch || output.is_table() {
                 (self.row)(&mut table, item);
@@ -154,13 +156,15 @@ impl Listing<'_> {
     /// Prints the objects, and after each later read those that have changed.
     async fn follow(&self, client: &Client, request: WatchRequest) -> Result<(), CommandError> {
         let read = async || {
-            let (mut all, mut position) = (Vec::new(), Position::new(None));
+            let mut all = Vec::new();
+            let mut position = Position::new(None);
             while let Some((_, entries)) = self.next(client, &mut position).await? {
                 all.extend(entries);
             }
             Ok((all, position.revision))
         };
-        let (mut table, mut known) = (self.target.table(self.columns), BTreeMap::new());
+        let mut table = self.target.table(self.columns);
+        let mut known = BTreeMap::new();
         // Reading a single object fails once it is deleted. Treat that error as an empty list, so
         // that the object's row is shown as deleted.
         let show =
@@ -170,7 +174,8 @@ impl Listing<'_> {
 
     /// Prints up to `limit` objects, page by page.
     async fn print(&self, client: &Client, limit: Option<usize>) -> Result<(), CommandError> {
-        let (mut table, mut position) = (self.target.table(self.columns), Position::new(limit));
+        let mut table = self.target.table(self.columns);
+        let mut position = Position::new(limit);
         while let Some((answer, entries)) = self.next(client, &mut position).await? {
             match self.target.output {
                 Output::Json => print_json(&String::from_utf8_lossy(&answer.body))?,
@@ -490,7 +495,8 @@ mod tests {
                 let (mut connection, _) = listener.accept().await.expect("a connection");
                 let length = connection.read(&mut [0; 4096]).await.expect("a request");
                 assert!(length > 0, "the connection was closed");
-                let (body, head) = (body.to_string(), "connection: close\r\ncontent-length:");
+                let body = body.to_string();
+                let head = "connection: close\r\ncontent-length:";
                 let answer = format!("HTTP/1.1 {status} \r\n{head} {}\r\n\r\n{body}", body.len());
                 connection.write_all(answer.as_bytes()).await.expect("sent");
             }
@@ -501,7 +507,9 @@ mod tests {
     #[tokio::test]
     async fn a_list_that_starts_again_has_each_object_once() {
         let page = |names: &[&str], next_cursor: Option<&str>| {
-            let (holding, waiting, revision) = (0, 0, Revision(9));
+            let holding = 0;
+            let waiting = 0;
+            let revision = Revision(9);
             let lock = |name: &&str| LockView {
                 name: (*name).into(),
                 holders: Vec::new(),
@@ -519,7 +527,8 @@ mod tests {
             page(&["d", "e"], None),
         ])
         .await;
-        let (call, name) = (Call::get("/v1/locks".into()), |lock: &LockView| lock.name.clone());
+        let call = Call::get("/v1/locks".into());
+        let name = |lock: &LockView| lock.name.clone();
         let mut pages = Vec::new();
         each_page::<LockList>(&client, &call, name, Some(4), |answer, locks| {
             assert_eq!(answer.json::<LockList>().expect("a page").locks, locks);

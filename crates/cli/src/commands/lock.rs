@@ -243,7 +243,8 @@ impl Acquire {
             }
             Output::Name => print_name(&self.name),
             Output::Table | Output::Wide => {
-                let (name, session) = (escaped(&self.name), escaped(&session));
+                let name = escaped(&self.name);
+                let session = escaped(&session);
                 print(&format!(
                     "lock {name} is held by session {session} with fencing token {fencing_token}"
                 ))
@@ -252,7 +253,8 @@ impl Acquire {
     }
 
     async fn acquire(&self, client: &Client, session: &str) -> Result<AcquiredLock, Error> {
-        let (mode, Span(wait)) = (mode(self.shared), self.wait);
+        let mode = mode(self.shared);
+        let Span(wait) = self.wait;
         client.acquire_lock(&self.name, session, &self.owner, mode, wait).await
     }
 
@@ -312,7 +314,8 @@ pub(super) async fn force_release(
     target
         .send(call, name, |BrokenView { broken, revision, .. }| {
             let sessions: Vec<_> = broken.iter().map(|holder| holder.session.to_string()).collect();
-            let (name, sessions) = (escaped(name), sessions.join(", "));
+            let name = escaped(name);
+            let sessions = sessions.join(", ");
             format!("{what} {name} was taken from session {sessions} at revision {revision}")
         })
         .await

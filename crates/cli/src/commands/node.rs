@@ -154,7 +154,8 @@ async fn list(target: &Target) -> Result<(), CommandError> {
 fn table(cluster: &ClusterView, style: TableStyle) -> String {
     let mut table = Table::with(&["NODE", "ROLE", "API", ">LAG", "VERSION", "MAY STOP"], style);
     for node in &cluster.nodes {
-        let (lag, version) = (or_dash(node.lag), or_dash(node.version.as_ref()));
+        let lag = or_dash(node.lag);
+        let version = or_dash(node.version.as_ref());
         let may_stop = if node.may_stop { "yes" } else { "no" };
         table.row(&[&node.id, &role(node), &node.api, &lag, &version, &may_stop]);
     }

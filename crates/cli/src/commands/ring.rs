@@ -177,7 +177,8 @@ impl App {
 impl Get {
     async fn run(self) -> Result<(), CommandError> {
         let App { app, target } = &self.of;
-        let (apps, kinds) = (vec![app.clone()], vec!["ring".into()]);
+        let apps = vec![app.clone()];
+        let kinds = vec!["ring".into()];
         let request = WatchRequest { apps, kinds, ..WatchRequest::default() };
         let call = Call::get(ring_path(app, &[])?);
         show_and_watch(target, self.follow, request, call, &|answer| {
@@ -219,7 +220,8 @@ impl Lookup {
         if self.local {
             return self.target.read(async |client| self.compute(client).await).await;
         }
-        let (keys, replicas) = (self.keys.iter().collect(), self.replicas.map(Integer));
+        let keys = self.keys.iter().collect();
+        let replicas = self.replicas.map(Integer);
         let body = OwnersBody { keys, replicas, epoch: None };
         let call = Call::post(ring_path(&self.app, &["owners"])?).json(&body)?;
         self.target.show(call, &self.app, |found| self.text(found)).await
@@ -282,7 +284,8 @@ fn simulated_text(target: &Target, simulated: &SimulatedView) -> String {
     }
     let mut table = target.table(&["WORKER", ">WEIGHT", ">NEW WEIGHT", ">SHARE", ">NEW SHARE"]);
     for worker in workers {
-        let (before, after) = (percent(worker.share_before), percent(worker.share_after));
+        let before = percent(worker.share_before);
+        let after = percent(worker.share_after);
         table.row(&[&worker.id, &worker.weight_before, &worker.weight_after, &before, &after]);
     }
     text += &table.text();
@@ -328,8 +331,8 @@ impl Create {
     async fn change(&self, client: &Client) -> Result<(), CommandError> {
         let there = client.send(Call::get(ring_path(&self.app, &[])?)).await?;
         let ring: RingDescription = there.json()?;
-        let (seed, replicas) =
-            (self.seed.unwrap_or(ring.seed), self.replicas.unwrap_or(ring.replicas));
+        let seed = self.seed.unwrap_or(ring.seed);
+        let replicas = self.replicas.unwrap_or(ring.replicas);
         if (seed, replicas) == (ring.seed, ring.replicas) {
             return self.print_unchanged(&there, &ring);
         }

@@ -155,7 +155,8 @@ impl CheckOptions {
 
 impl RunService {
     pub async fn run(self) -> Result<(), CommandError> {
-        let (given, checks) = (&self.checks, self.checks.checks());
+        let given = &self.checks;
+        let checks = self.checks.checks();
         let names_files = given.check_ca_file.is_some() || given.check_cert_file.is_some();
         if names_files && checks.iter().all(|it| it.http.is_none() && !it.tls) {
             return Err(CommandError::usage(

@@ -230,7 +230,8 @@ impl KeepAlive {
     async fn keep_known(&self, session: &str) -> Result<(), CommandError> {
         let stop = shutdown::on_signal().map_err(CommandError::Signals)?;
         let client = self.target.client()?;
-        let (mut is_first, mut is_unheard) = (true, false);
+        let mut is_first = true;
+        let mut is_unheard = false;
         loop {
             let begun = Instant::now();
             let call = Call::put(session_path(session, &["heartbeat"])?);

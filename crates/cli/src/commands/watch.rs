@@ -41,7 +41,8 @@ pub struct Watch {
 
 impl Watch {
     pub async fn run(self) -> Result<(), CommandError> {
-        let (output, style) = (self.target.output, self.target.style());
+        let output = self.target.output;
+        let style = self.target.style();
         if output.is_table() && style.headers {
             print(HEADER)?;
         }

@@ -90,7 +90,8 @@ impl ConnectionOptions {
             }
             None => (None, None, None),
         };
-        let (endpoints, token) = (given.or(known), token.or(login_token));
+        let endpoints = given.or(known);
+        let token = token.or(login_token);
         let is_default = endpoints.is_none();
         let endpoints = endpoints.unwrap_or_else(|| DEV_ENDPOINTS.into());
         let options = Options { ca_file: self.ca.file().or(login_ca), token, ..Options::default() };
@@ -155,7 +156,8 @@ impl Connection {
     /// # Errors
     /// See [`Connection::client`].
     pub fn client_with(&self, options: Options) -> Result<Client, Error> {
-        let (ca_file, token) = (self.ca_file.clone(), self.token.clone());
+        let ca_file = self.ca_file.clone();
+        let token = self.token.clone();
         Client::with(&self.endpoints, Options { ca_file, token, ..options })
     }
 }

@@ -25,7 +25,8 @@ impl AssignmentDiff<'_> {
     /// workers have the same weight.
     pub fn min_moves(&self, workers: &[String]) -> usize {
         let shards = self.after.len();
-        let (quota, extra) = (shards / workers.len().max(1), shards % workers.len().max(1));
+        let quota = shards / workers.len().max(1);
+        let extra = shards % workers.len().max(1);
         let had = workers.iter().map(|worker| {
             let stays = |(shard, holder): &(&String, &String)| {
                 *holder == worker && self.after.contains_key(*shard)
@@ -45,7 +46,8 @@ impl AssignmentDiff<'_> {
             let own = holders.iter().filter(|(_, holder)| *holder == worker);
             own.map(|(shard, _)| shard.clone()).collect()
         };
-        let (before, after) = (of(self.before), of(self.after));
+        let before = of(self.before);
+        let after = of(self.after);
         (before.len(), after.len(), before.intersection(&after).count())
     }
 }

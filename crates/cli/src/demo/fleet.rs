@@ -197,7 +197,8 @@ impl Fleet {
         self.services_ever += count;
         let services = self.services();
         let registering = (first..first + count).map(|number| {
-            let (client, app) = (self.client(number), services[number % services.len()].clone());
+            let client = self.client(number);
+            let app = services[number % services.len()].clone();
             async move {
                 let ip = address_of("10.20", number);
                 let id = format!("{ip}:8719");
@@ -305,7 +306,8 @@ impl Fleet {
     /// Returns the holder of each shard according to the cluster, and the number of shards that
     /// have no holder or are about to move to another worker.
     pub async fn holders(&self) -> Result<(Holders, usize), Error> {
-        let (mut holders, mut pending) = (Holders::new(), 0);
+        let mut holders = Holders::new();
+        let mut pending = 0;
         let call = Call::get(path(&["v1", "shard-sets", self.set(), "shards"])?);
         let list: SetShardList = self.client(0).send(call.params(&LARGEST_PAGE)?).await?.json()?;
         for shard in list.shards {

@@ -82,7 +82,8 @@ async fn run_scenario(
     begun: Instant,
     StopSignals { stop, force }: &StopSignals,
 ) -> Result<(), CommandError> {
-    let (welcome, dashboard) = (cluster.welcome(), cluster.dashboard());
+    let welcome = cluster.welcome();
+    let dashboard = cluster.dashboard();
     let seconds = begun.elapsed().as_secs_f64();
     print(&format!("{welcome} ({seconds:.1} s)\nDashboard: {dashboard}"))?;
     let fleet = Fleet::new(&cluster.connection, demo.instances, demo.workers);

@@ -181,7 +181,8 @@ impl<'a> Scenario<'a> {
         let alive: Vec<String> = self.fleet.workers.keys().cloned().collect();
         let diff = AssignmentDiff { before, after: &after.holders };
         print(&indented(&ownership(&diff, &alive)))?;
-        let (moved, min_moves) = (diff.moved(), diff.min_moves(&alive));
+        let moved = diff.moved();
+        let min_moves = diff.min_moves(&alive);
         print(&format!("\n   Shards moved: {moved}; minimum possible: {min_moves}."))?;
         print("   The dead instances' shards were deleted, with one event each:\n")?;
         print(&indented(&deletions_table(&after.deleted)))

@@ -33,7 +33,8 @@ impl DevAgent {
             Ok(address) => address,
             Err(_) => dns::serve(&agent, at(0), all).await?,
         };
-        let (consul, xds) = (consul::Server::new(&agent), xds::Server::new(&agent, Vec::new())?);
+        let consul = consul::Server::new(&agent);
+        let xds = xds::Server::new(&agent, Vec::new())?;
         let others = || {
             let consul = consul.listen(at(CONSUL_PORT)).or_else(|_| consul.listen(at(0)))?;
             Ok([consul, xds.listen(at(xds::USUAL_PORT)).or_else(|_| xds.listen(at(0)))?])

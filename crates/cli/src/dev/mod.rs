@@ -313,7 +313,8 @@ impl Folder {
         let folder = tempfile::Builder::new().prefix(TEMPORARY).tempdir()?;
         // Lock the file under a temporary name, then rename it. If an unlocked file had the final
         // name, `delete_abandoned` in another process could delete the directory.
-        let (new, named) = (folder.path().join("new-lock"), folder.path().join(LOCK));
+        let new = folder.path().join("new-lock");
+        let named = folder.path().join(LOCK);
         let lock = File::create(&new)?;
         lock.lock()?;
         std::fs::rename(new, named)?;
@@ -490,7 +491,8 @@ async fn is_ready(connection: &Connection, folder: &Path) -> bool {
 
 fn print_welcome(LocalCluster { dev, nodes, folder }: &LocalCluster, agent: Option<&DevAgent>) {
     let addresses: Vec<_> = (0..nodes.len()).map(|index| address(dev, index)).collect();
-    let (first, last) = (url(&addresses[0]), url(&addresses[nodes.len() - 1]));
+    let first = url(&addresses[0]);
+    let last = url(&addresses[nodes.len() - 1]);
     let endpoints = addresses.join(",");
     let program = invocation(std::env::var_os("CARGO").is_some());
     // Add `--endpoint` to the example commands printed below, since a stored login or
@@ -501,7 +503,8 @@ fn print_welcome(LocalCluster { dev, nodes, folder }: &LocalCluster, agent: Opti
     let mut curl = "curl";
     if dev.secure {
         let path = |name: &str| shell_word(&folder.path().join(name).display().to_string());
-        let (ca, token) = (path(&format!("{CERTS}/ca.crt")), path(TOKEN_FILE));
+        let ca = path(&format!("{CERTS}/ca.crt"));
+        let token = path(TOKEN_FILE);
         text += &format!(
             "It requires TLS and a token. Paste this line into each terminal that is to use it:\n\n  \
              export ROSTER_ENDPOINT={endpoints} ROSTER_CA_FILE={ca} ROSTER_TOKEN_FILE={token}\n\n"

@@ -144,7 +144,8 @@ mod tests {
     #[test]
     fn zero_chooses_free_ports() {
         let ports = Ports::choose(Ports { api: 0, peer: 0 }, 3).expect("some are free");
-        let (api, peer) = (ports.api..ports.api + 3, ports.peer..ports.peer + 3);
+        let api = ports.api..ports.api + 3;
+        let peer = ports.peer..ports.peer + 3;
         assert!(!api.clone().any(|port| peer.contains(&port)), "{ports:?}");
         assert!(api.chain(peer).all(|port| port > 1_024), "{ports:?}");
     }

@@ -30,9 +30,11 @@ pub(crate) fn row(event: &Event, is_listed: bool, coloured: bool) -> String {
     };
     let action = painted(action, colour.filter(|_| coloured));
     let time = event.time.map_or_else(|| "-".into(), |time| time.to_string());
-    let (kind, name) = (escaped(&event.kind), escaped(&name(event)));
+    let kind = escaped(&event.kind);
+    let name = escaped(&name(event));
     let space = " ".repeat(NAME_WIDTH.saturating_sub(name.width()));
-    let (revision, details) = (event.revision, details(event));
+    let revision = event.revision;
+    let details = details(event);
     let row = format!("{time:<24}  {revision:>16}  {action}  {kind:<8}  {name}{space}  {details}");
     row.trim_end().to_owned()
 }

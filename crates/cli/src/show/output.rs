@@ -321,7 +321,8 @@ mod tests {
         };
         let codes = [400, 403, 404, 409, 412, 429, 500, 503, 504].map(refused);
         assert_eq!(codes, [2, 1, 3, 4, 4, 1, 1, 5, 5]);
-        let (endpoint, detail) = (String::new(), String::new());
+        let endpoint = String::new();
+        let detail = String::new();
         assert_eq!(
             code_of(&Error::NoAnswer {
                 endpoint,

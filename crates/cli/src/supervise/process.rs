@@ -174,7 +174,8 @@ impl Process {
     /// Asks the orphans to stop that have not been asked yet. Returns false if none is left.
     fn tell_orphans(&mut self) -> bool {
         self.reap();
-        let (mut orphans, stop) = (self.children(), self.stop.unwrap_or(Signal::TERM));
+        let mut orphans = self.children();
+        let stop = self.stop.unwrap_or(Signal::TERM);
         let are_left = !orphans.is_empty();
         // What a shell starts with `&` ignores SIGINT and SIGQUIT.
         let signal_for = |pid| if ignores(pid, stop) { Signal::TERM } else { stop };
@@ -204,8 +205,8 @@ impl Process {
 
     /// Returns the command, if it runs, and the orphans.
     fn children(&self) -> Vec<Pid> {
-        let (command, guard) =
-            (self.status.is_none().then_some(self.pid), self.guard.as_ref().map(Guard::group));
+        let command = self.status.is_none().then_some(self.pid);
+        let guard = self.guard.as_ref().map(Guard::group);
         let orphans =
             own_children().into_iter().filter(|pid| ![command, guard].contains(&Some(*pid)));
         orphans.chain(command).collect()

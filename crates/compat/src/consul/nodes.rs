@@ -28,7 +28,8 @@ fn host(catalog: &Catalog, apps: &Apps, name: &HostName) -> Option<Host> {
 }
 
 async fn hosts(catalog: &Catalog, apps: &Apps) -> Vec<Host> {
-    let (mut timer, mut hosts) = (YieldTimer::within(Duration::MAX), Vec::new());
+    let mut timer = YieldTimer::within(Duration::MAX);
+    let mut hosts = Vec::new();
     for name in catalog.hosts_after(None) {
         let _ = timer.maybe_yield().await;
         hosts.extend(host(catalog, apps, name));
@@ -47,11 +48,13 @@ pub(super) async fn encode_members(cluster: Cluster<'_>, apps: &Apps) -> Bytes {
 /// Encodes each node once. Of the instances of one that is no host, the first app's counts.
 pub(super) async fn encode_nodes(cluster: Cluster<'_>, apps: &Apps) -> Vec<Bytes> {
     let Cluster { catalog, datacenter } = cluster;
-    let (hosts, mut of_hosts) = (hosts(catalog, apps).await, Vec::new());
+    let hosts = hosts(catalog, apps).await;
+    let mut of_hosts = Vec::new();
     for (host, index) in &hosts {
         push_item(&mut of_hosts, &NodeEntry::of_host(host, *index, datacenter));
     }
-    let (mut timer, mut lists) = (YieldTimer::within(Duration::MAX), vec![of_hosts.into()]);
+    let mut timer = YieldTimer::within(Duration::MAX);
+    let mut lists = vec![of_hosts.into()];
     let mut seen = BTreeSet::from_iter(hosts.iter().map(|(host, _)| host.host.as_str()));
     for (name, app) in apps.of(catalog) {
         let _ = timer.maybe_yield().await;
@@ -66,7 +69,8 @@ pub(super) fn may_be_on(event: &Event, node: &HostName) -> bool {
     let (Event::InstancePut { key, .. } | Event::InstanceDeleted { key, .. }) = event else {
         return false;
     };
-    let (id, node) = (key.id.as_str().as_bytes(), node.as_str().as_bytes());
+    let id = key.id.as_str().as_bytes();
+    let node = node.as_str().as_bytes();
     id[id.len().saturating_sub(node.len())..].eq_ignore_ascii_case(node)
 }
 
@@ -96,7 +100,8 @@ impl<'a> Node<'a> {
                 datacenter,
             };
         }
-        let (mut timer, mut services) = (YieldTimer::within(Duration::MAX), Vec::new());
+        let mut timer = YieldTimer::within(Duration::MAX);
+        let mut services = Vec::new();
         for (name, app) in apps.of(catalog) {
             let _ = timer.maybe_yield().await;
             services.extend(cluster.services_of(name, app).filter(|it| is_it(it.node)));

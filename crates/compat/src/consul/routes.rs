@@ -285,7 +285,8 @@ async fn of_service(api: Api, name: AppName, query: ConsulQuery, form: Form) -> 
         api.await_change(poll, interest, changes_instances, known).await?;
     }
     let version = query.read(&api, Subject::from(&readable)).await?;
-    let (names, selection) = (apps_of_service(&api, &name), query.params.selection.of(form));
+    let names = apps_of_service(&api, &name);
+    let selection = query.params.selection.of(form);
     let count = names.iter().map(|name| instance_count(&version.catalog, name)).sum();
     let text = format!("consul {form:?} {names:?} {selection:?}");
     let answer = move |api: Api, version: Arc<Version>| async move {
@@ -295,8 +296,8 @@ async fn of_service(api: Api, name: AppName, query: ConsulQuery, form: Form) -> 
         let changed = last_change(&version.catalog, &names).unwrap_or(version.revision());
         Ok(indexed(&version, changed, array(lists)))
     };
-    let (question, revision) =
-        (Question::about(count, text, query.compression), version.revision());
+    let question = Question::about(count, text, query.compression);
+    let revision = version.revision();
     let answer = api.shared_answer(question, version, answer).await?;
     subscription.into_iter().for_each(|it| it.answered(revision));
     Ok(dated(&api, answer))
@@ -312,7 +313,8 @@ async fn encode_service(
     let found = names.iter().filter_map(|name| catalog.app_entry(name));
     let found: Vec<_> = found.filter(|(_, app)| !app.instances.is_empty()).collect();
     let is_whole = found.len() == 1;
-    let (mut timer, mut lists) = (YieldTimer::within(Duration::MAX), Vec::new());
+    let mut timer = YieldTimer::within(Duration::MAX);
+    let mut lists = Vec::new();
     for (name, app) in found {
         if form == Form::Health && is_whole && *selection == Selection::default() {
             lists.push(ConsulLists::of(api).services.encoded(catalog, name, app));
@@ -429,7 +431,8 @@ async fn of_all(api: Api, query: ConsulQuery, whole: Whole) -> HandlerResult {
     let version = query.read(&api, apps.subject()).await?;
     let question = Question::long(format!("consul {whole:?} {apps:?}"), query.compression);
     let answer = move |api: Api, version: Arc<Version>| async move {
-        let (cache, catalog) = (ConsulLists::of(&api), &version.catalog);
+        let cache = ConsulLists::of(&api);
+        let catalog = &version.catalog;
         let cluster = Cluster::new(&api, catalog);
         let body = match whole {
             Whole::Services => object(cached_lists(&cache.tags, catalog, &apps).await),
@@ -451,7 +454,8 @@ async fn of_all(api: Api, query: ConsulQuery, whole: Whole) -> HandlerResult {
 }
 
 async fn encode_checks(cluster: Cluster<'_>, apps: &Apps, wanted: &str) -> Vec<Bytes> {
-    let (mut timer, mut lists) = (YieldTimer::within(Duration::MAX), Vec::new());
+    let mut timer = YieldTimer::within(Duration::MAX);
+    let mut lists = Vec::new();
     for (name, app) in apps.of(cluster.catalog) {
         let _ = timer.maybe_yield().await;
         let found = cluster.services_of(name, app).filter(|one| status(&one.member) == wanted);

@@ -210,7 +210,8 @@ impl Registration {
         if field("ipAddr").is_empty() {
             return Err(Invalid::new("ip", "is missing; give it as ipAddr"));
         }
-        let (plain, secure) = (port(&info["port"], true)?, port(&info["securePort"], false)?);
+        let plain = port(&info["port"], true)?;
+        let secure = port(&info["securePort"], false)?;
         let open = plain.into_iter().chain(secure).find(|(number, is_on)| *is_on && *number > 0);
         let metadata = entries(&info["metadata"]);
         let seconds =

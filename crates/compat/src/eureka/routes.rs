@@ -535,7 +535,8 @@ async fn with_vip(
         let has_vip = |names: &[u8]| {
             names.split(|byte| *byte == b',').any(|name| name == vip.as_str().as_bytes())
         };
-        let (mut counts, mut lists) = (Vec::new(), Vec::new());
+        let mut counts = Vec::new();
+        let mut lists = Vec::new();
         for ((name, app), _) in apps.of(catalog).zip(of_apps).filter(|(_, all)| has_vip(all)) {
             let found: Vec<_> = members(catalog, name, app)
                 .filter(|member| vips(member, field).is_some_and(|own| has_vip(own.as_bytes())))
@@ -593,7 +594,8 @@ async fn delta(
 
 async fn read_delta(api: &Api, format: Format, last: Option<&Delta>) -> Result<Delta, ApiError> {
     let version = api.read_even_without_leader(Subject::Everything).await?;
-    let (revision, read_at) = (version.revision(), Instant::now());
+    let revision = version.revision();
+    let read_at = Instant::now();
     let quiet = last.map_or(Duration::ZERO, |last| last.quiet(revision));
     let quiet_since = read_at - quiet;
     let Some(changed) = changed(api, &version, quiet).await? else {
@@ -602,7 +604,8 @@ async fn read_delta(api: &Api, format: Format, last: Option<&Delta>) -> Result<D
     };
     let here = api.clone();
     let encode = async move {
-        let (cache, all) = (here.cache::<EurekaLists>(), Apps::Readable(Readable::default()));
+        let cache = here.cache::<EurekaLists>();
+        let all = Apps::Readable(Readable::default());
         let counts = cached_lists(&cache.counts, &version.catalog, &all).await;
         (hash(&counts), encode_changes(format, &version.catalog, &changed))
     };
@@ -645,7 +648,9 @@ async fn changed(
         newest_first: false,
         count: 1_000,
     };
-    let (begun, mut changed, mut bytes) = (Instant::now(), Changed::new(), 0);
+    let begun = Instant::now();
+    let mut changed = Changed::new();
+    let mut bytes = 0;
     while query.after < query.upto {
         if begun.elapsed() > HISTORY_TIME_MAX || bytes > limit!(HISTORY_BYTES_MAX) {
             return Ok(None);
@@ -852,7 +857,8 @@ async fn heartbeat(
     Key(key): Key,
     LenientQuery(dirty): LenientQuery<DirtyParams>,
 ) -> Result<Answer, ApiError> {
-    let (key, sent_ms) = (upper_key(key)?, dirty.last_dirty_timestamp);
+    let key = upper_key(key)?;
+    let sent_ms = dirty.last_dirty_timestamp;
     let target = HeartbeatTarget::Instance { key: key.clone(), incarnation: None };
     let Renewal { revision, result } = api.registry.heartbeat(Heartbeat::of(target)).await?;
     result.map_err(|why| ApiError::from(why).at(revision))?;
@@ -1024,7 +1030,8 @@ mod tests {
     /// large as the full list.
     #[test]
     fn old_changes_leave_a_delta_also_while_nothing_changes() {
-        let (revision, minutes) = (Revision(7), Duration::from_secs(4 * 60));
+        let revision = Revision(7);
+        let minutes = Duration::from_secs(4 * 60);
         let read_at = Instant::now() - minutes;
         let last = Delta {
             read_at,

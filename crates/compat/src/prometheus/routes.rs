@@ -114,7 +114,8 @@ async fn matching(
     apps: &Apps,
     wanted: &Wanted,
 ) -> Result<Bytes, TimeLimitExceeded> {
-    let (mut timer, mut list) = (YieldTimer::default(), Vec::new());
+    let mut timer = YieldTimer::default();
+    let mut list = Vec::new();
     for (name, app) in apps.of(&version.catalog) {
         for (id, instance) in &app.instances {
             timer.maybe_yield().await?;

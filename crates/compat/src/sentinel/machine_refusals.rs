@@ -87,7 +87,8 @@ impl MachineRefusals {
     pub fn record(&self, why: MachineRefusal, machine: SmolStr, detail: &str) {
         self.counts[why as usize].fetch_add(1, Ordering::Relaxed);
         if self.log.admit((why, machine.clone())).is_some() {
-            let (reason, remedy) = (why.as_str(), why.remedy());
+            let reason = why.as_str();
+            let remedy = why.remedy();
             // Truncate `detail`, which may quote a value of any length from the client.
             let detail = format!("{detail:.200}");
             tracing::warn!(reason, machine = %machine, "Sentinel heartbeat refused: {detail:?}; {remedy}");

@@ -73,7 +73,8 @@ mod tests {
 
     #[test]
     fn a_regular_interval_between_registrations_gives_a_longer_ttl() {
-        let (machines, begun) = (RareHeartbeats::default(), Instant::now());
+        let machines = RareHeartbeats::default();
+        let begun = Instant::now();
         let key =
             |id: &str| InstanceKey::new("pay".parse().expect("a name"), id.parse().expect("an id"));
         let seconds = Duration::from_secs;
@@ -90,7 +91,8 @@ mod tests {
 
     #[test]
     fn the_number_of_remembered_machines_is_limited() {
-        let (machines, begun) = (RareHeartbeats::default(), Instant::now());
+        let machines = RareHeartbeats::default();
+        let begun = Instant::now();
         let register = |number: usize, at| {
             let id = number.to_string().parse().expect("an id");
             machines.registered(&InstanceKey::new("pay".parse().expect("a name"), id), at);

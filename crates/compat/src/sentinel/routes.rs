@@ -593,7 +593,8 @@ async fn names(api: Api) -> Result<Answer, ApiError> {
 async fn briefs(api: Api) -> Result<Answer, ApiError> {
     let readable = api.registry.readable()?;
     let version = api.read(Subject::Readable(&readable), LINEARIZABLE_READ).await?;
-    let (there, names) = (version.clone(), readable.clone());
+    let there = version.clone();
+    let names = readable.clone();
     let sessions = api.run_in_background(async move { sessions_of_all(&there, &names) }).await?;
     let heard = fetch_last_heartbeats(&api, sessions).await?;
     let here = api.clone();
@@ -679,7 +680,8 @@ fn by_address(version: &Version, app: &AppName) -> Vec<Arc<Instance>> {
     let instances = version.catalog.app(app).into_iter().flat_map(|app| machines_of(app));
     let mut instances: Vec<_> = instances.map(|(_, instance)| instance.clone()).collect();
     instances.sort_by(|one, other| {
-        let (one, other) = (&one.profile, &other.profile);
+        let one = &one.profile;
+        let other = &other.profile;
         (one.ip(), one.port()).cmp(&(other.ip(), other.port()))
     });
     instances

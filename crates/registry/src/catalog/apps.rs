@@ -70,7 +70,8 @@ impl Catalog {
         if let Some(set) = self.set_with_workers(&c.app) {
             return Err(Refusal::AppInUse { app: c.app.clone(), set: set.clone() });
         }
-        let (instances, documents) = (app.instances.len() as u64, app.documents.len() as u64);
+        let instances = app.instances.len() as u64;
+        let documents = app.documents.len() as u64;
         if instances + documents > 0 && !c.cascade {
             return Err(Refusal::AppNotEmpty { app: c.app.clone(), instances, documents });
         }

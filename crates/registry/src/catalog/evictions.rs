@@ -23,7 +23,8 @@ impl Catalog {
         c: &Suspect,
         events: &mut Vec<Event>,
     ) -> SessionsChanged {
-        let (mut changed, mut dropped) = (0, 0);
+        let mut changed = 0;
+        let mut dropped = 0;
         for suspicion in &c.sessions {
             let known = self.sessions.get(&suspicion.session).cloned();
             match known.filter(|s| c.term == at.term && s.touched == suspicion.touched) {
@@ -69,7 +70,8 @@ impl Catalog {
     /// or an election. Those stop working when their heartbeats fail, so keeping them would only
     /// keep others from taking over.
     pub fn may_preserve(&self, session: SessionId) -> bool {
-        let (mut is_on, mut is_worker) = (false, false);
+        let mut is_on = false;
+        let mut is_worker = false;
         for app in self.instances_of_session(session).filter_map(|key| self.apps.get(&key.app)) {
             match app.record.policy.self_preservation {
                 Some(false) => return false,

@@ -288,7 +288,8 @@ impl Catalog {
             last: InstanceState { instance: removed.clone(), state },
             reason: reason.clone(),
         });
-        let (key, reason) = (key.clone(), reason.clone());
+        let key = key.clone();
+        let reason = reason.clone();
         events.push(Event::ShardDeleted { key, incarnation, reason: reason.clone(), held });
         if let Some(mut session) = self.sessions.get(&removed.session).cloned() {
             session.attachments -= 1;
@@ -338,7 +339,8 @@ impl Catalog {
         value: Session,
         events: &mut Vec<Event>,
     ) {
-        let (ttl_ms, touched) = (value.ttl_ms(), value.touched);
+        let ttl_ms = value.ttl_ms();
+        let touched = value.touched;
         events.push(Event::SessionPut { session, ttl_ms, touched });
         self.store_renewed_session(at, session, value, events);
     }
@@ -479,7 +481,8 @@ fn patched(
         });
     }
     if new.len() > METADATA_ENTRIES_MAX {
-        let (entries, limit) = (new.len() as u64, METADATA_ENTRIES_MAX as u64);
+        let entries = new.len() as u64;
+        let limit = METADATA_ENTRIES_MAX as u64;
         return Err(Refusal::TooMuchMetadata { entries, limit });
     }
     Ok(new)

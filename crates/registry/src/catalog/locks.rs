@@ -247,7 +247,8 @@ impl Catalog {
             session.attachments -= 1;
             self.insert_session(lock_request.by.session, session);
         }
-        let (lock_request, reason) = (lock_request.clone(), reason.clone());
+        let lock_request = lock_request.clone();
+        let reason = reason.clone();
         events.push(Event::LockRequestEnded { lock: lock.clone(), lock_request, reason });
         self.touched.locks.insert(lock.clone());
     }

@@ -66,7 +66,8 @@ impl Catalog {
         let Some(app) = self.apps.get(&key.app) else { return };
         let Some(ring) = &app.ring else { return };
         let live = app.instances.get(&key.id).filter(|_| self.state_of(key).is_in_service());
-        let (old, wanted) = (ring.weight_of(&key.id), live.map(|live| live.profile.weight()));
+        let old = ring.weight_of(&key.id);
+        let wanted = live.map(|live| live.profile.weight());
         if old == wanted {
             return;
         }

@@ -52,7 +52,8 @@ impl Catalog {
     /// request has renewed since. Ends none if the leader's term has changed between the decision
     /// and the log entry (invariants S5, S6).
     pub(super) fn evict(&mut self, at: At, c: &Evict, events: &mut Vec<Event>) -> SessionsChanged {
-        let (mut ended, mut dropped) = (0, 0);
+        let mut ended = 0;
+        let mut dropped = 0;
         for eviction in &c.sessions {
             let touched = self.sessions.get(&eviction.session).map(|s| s.touched);
             sometimes!(c.term != at.term, "an eviction was applied in another term");

@@ -253,7 +253,8 @@ impl Catalog {
             let set = Arc::make_mut(set);
             let mut changes = set.table.finish(at.revision);
             add_moved(&mut changes, &moved, &set.table);
-            let (epoch, counts) = (set.table.epoch(), set.table.counts());
+            let epoch = set.table.epoch();
+            let counts = set.table.counts();
             let has_no_workers =
                 counts.suspect > 0 || (counts.unassigned > 0 && counts.available_workers == 0);
             let workers = set.record.config.workers.clone();
@@ -279,7 +280,8 @@ impl Catalog {
                 let apps = (before, &workers);
                 emit_assignment_changes(&name, apps, change, address, has_moved, why, events);
             }
-            let (scaling, now_ms) = (self.scaled(&name), self.clock.wall_ms);
+            let scaling = self.scaled(&name);
+            let now_ms = self.clock.wall_ms;
             self.change_shard_set(&name, |record| {
                 record.epoch = epoch;
                 record.scaling = scaling;
@@ -502,7 +504,8 @@ fn add_moved(changes: &mut Vec<Changed>, moved: &BTreeSet<ShardId>, table: &Shar
         |shard: &&ShardId| changes.binary_search_by(|change| change.shard.cmp(shard)).is_err();
     let moved = moved.iter().filter(is_unchanged).filter_map(|shard| {
         let record = table.shard(shard).filter(|record| !record.deleted)?;
-        let (before, now) = (Some(record.clone()), Some(record.clone()));
+        let before = Some(record.clone());
+        let now = Some(record.clone());
         Some(Changed { shard: shard.clone(), before, now })
     });
     let moved: Vec<_> = moved.collect();

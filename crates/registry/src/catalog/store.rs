@@ -34,7 +34,8 @@ impl Catalog {
     pub(super) fn insert_app(&mut self, name: AppName, record: AppRecord) {
         self.hash.change_app(&name, None, Some(&record));
         self.charge(record.token.as_ref(), Usage::default(), Usage::of_app(&name));
-        let (instances, documents) = (OrdMap::new(), OrdMap::new());
+        let instances = OrdMap::new();
+        let documents = OrdMap::new();
         let app = App {
             name: Arc::new(name.clone()),
             record,
@@ -100,7 +101,8 @@ impl Catalog {
         mut instance: Instance,
         change: impl FnOnce(&mut AppRecord),
     ) -> Option<Inserted> {
-        let (session, size) = (instance.session, Usage::of_instance(&key.id, &instance));
+        let session = instance.session;
+        let size = Usage::of_instance(&key.id, &instance);
         let mut old_size = Usage::default();
         let (old, inserted) = self.within_app(&key.app, |app, hash, suspects| {
             app.shapes.share(&mut instance.profile);
@@ -153,7 +155,8 @@ impl Catalog {
         name: DocumentName,
         document: Arc<Document>,
     ) -> Option<()> {
-        let (token, size) = (document.token.clone(), Usage::of_document(&name, &document));
+        let token = document.token.clone();
+        let size = Usage::of_document(&name, &document);
         self.remove_document(app, &name);
         self.within_app(app, |known, hash, _| {
             hash.add(kind::DOCUMENT, &(app, &name), &*document);
@@ -190,7 +193,8 @@ impl Catalog {
     /// Counts the present size of an app's ring for the app's token.
     pub(super) fn charge_ring(&mut self, name: &AppName) {
         let Some(app) = self.apps.get_mut(name).map(Arc::make_mut) else { return };
-        let (token, now) = (app.record.token.clone(), Usage::of_ring(app));
+        let token = app.record.token.clone();
+        let now = Usage::of_ring(app);
         let before = std::mem::replace(&mut app.ring_usage, now);
         self.charge(token.as_ref(), before, now);
     }
@@ -275,7 +279,8 @@ impl Catalog {
         let record = &mut Arc::make_mut(known).record;
         let old = record.clone();
         change(record);
-        let (due_before, due_after) = (scaling_timer(&old), scaling_timer(record));
+        let due_before = scaling_timer(&old);
+        let due_after = scaling_timer(record);
         self.hash.change_shard_set(set, Some(&old), Some(record));
         self.move_timer(due_before, due_after, || Timer::Scaling(set.clone()));
     }
@@ -300,7 +305,8 @@ impl Catalog {
 
     pub(super) fn insert_session(&mut self, id: SessionId, session: Session) {
         self.hash.add_session(id, &session);
-        let (suspect, size) = (session.suspect, Usage::of_session(&session));
+        let suspect = session.suspect;
+        let size = Usage::of_session(&session);
         let host = session.host().map(|host| host.name.clone());
         let old = self.sessions.insert(id, session);
         match &old {
@@ -416,7 +422,8 @@ impl Catalog {
             self.insert_lock(key.clone(), Revision(0));
         }
         let Some(lock) = self.locks.get_mut(key) else { return };
-        let (session, size) = (lock_request.by.session, Usage::of_lock_request(key, &lock_request));
+        let session = lock_request.by.session;
+        let size = Usage::of_lock_request(key, &lock_request);
         let mut old_size = Usage::default();
         if let Some(old) = lock.lock_request(lock_request.since) {
             self.hash.subtract(kind::LOCK_REQUEST, key, old);

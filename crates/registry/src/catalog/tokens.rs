@@ -43,7 +43,8 @@ impl Catalog {
             Token { grants, quotas, note, secrets, revision: at.revision, restricted_at, expired };
         match secret {
             Some(digest) if token.secrets.iter().all(|secret| secret.digest != digest) => {
-                let (cluster_ms, wall_ms) = (self.clock.cluster_ms, self.clock.wall_ms);
+                let cluster_ms = self.clock.cluster_ms;
+                let wall_ms = self.clock.wall_ms;
                 let secret = Secret {
                     digest,
                     created_at_ms: wall_ms,

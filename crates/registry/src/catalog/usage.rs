@@ -117,7 +117,8 @@ impl Usage {
     }
 
     fn of_shard_set(set: &ShardSet) -> Self {
-        let (shards, workers) = (set.table.shard_count(), set.table.worker_count());
+        let shards = set.table.shard_count();
+        let workers = set.table.worker_count();
         let rows = (shards + workers) * SHARD_BYTES + set.table.id_bytes();
         // A worker with shards has an index of its own.
         let bytes = (rows + workers.min(shards) * CONTAINER_BYTES) as u64;

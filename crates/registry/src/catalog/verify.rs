@@ -146,7 +146,8 @@ impl Catalog {
     /// exactly one shard for each instance that matches its apps and its metadata filter. Shards of
     /// deleted instances that a worker still holds are not counted.
     fn verify_shard_set(&self, name: &ShardSetName, set: &ShardSet) -> Result<(), Inconsistent> {
-        let (record, table) = (&set.record, &set.table);
+        let record = &set.record;
+        let table = &set.table;
         table.verify().map_err(|why| Inconsistent(format!("shard set {name}: {why}")))?;
         check(table.epoch() == record.epoch, || {
             format!("shard set {name} has epoch {}, not {}", table.epoch(), record.epoch)

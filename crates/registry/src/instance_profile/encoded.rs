@@ -113,14 +113,19 @@ impl Visitor<'_> for ShapeSeed {
 /// Validates the two strings of a decoded [`PackedProfile`]. Returns `Some` if no field is cut off,
 /// the metadata keys are sorted and unique, each key has a value, and no bytes are left over.
 fn check(shape: &str, own: &str) -> Option<()> {
-    let (mut shape, mut own) = (Reader(shape), Reader(own));
-    let (_version, _zone) = (shape.next_text()?, shape.next_text()?);
-    let (_port, weight) = (own.next_number()?, own.next_number()?);
+    let mut shape = Reader(shape);
+    let mut own = Reader(own);
+    let _version = shape.next_text()?;
+    let _zone = shape.next_text()?;
+    let _port = own.next_number()?;
+    let weight = own.next_number()?;
     u16::try_from(weight).ok()?;
-    let (_ip, _hostname) = (own.next_text()?, own.next_text()?);
+    let _ip = own.next_text()?;
+    let _hostname = own.next_text()?;
     let mut last = None;
     while !shape.is_at_end() {
-        let (key, _value) = (shape.next_text()?, own.next_text()?);
+        let key = shape.next_text()?;
+        let _value = own.next_text()?;
         if last.is_some_and(|last| last >= key) {
             return None;
         }
@@ -150,7 +155,8 @@ mod tests {
         for round in 0..SHAPES_PER_THREAD + 4 {
             let shape = format!("\x01{}\0\x01a\x01b", char::from(b'A' + round as u8));
             let [one, other] = [0; 2].map(|_| read((&shape, OWN, Bytes::new(b""))));
-            let (one, other) = (one.expect("decodes"), other.expect("decodes"));
+            let one = one.expect("decodes");
+            let other = other.expect("decodes");
             assert!(Arc::ptr_eq(&one.shape, &other.shape));
             assert_eq!(*one.shape.0, *shape);
         }
@@ -159,7 +165,8 @@ mod tests {
 
     #[test]
     fn elements_that_a_later_version_appends_are_refused() {
-        let (payload, health) = (Bytes::new(b"p"), ("starting", ""));
+        let payload = Bytes::new(b"p");
+        let health = ("starting", "");
         read((SHAPE, OWN, payload, health, ["A"], ["t"], "more")).expect_err("it has a part more");
         let read = read((SHAPE, OWN, payload, health, ["A"], ["t"])).expect("decodes");
         assert_eq!((read.port(), read.weight(), read.ip(), read.version()), (80, 1, "i", "2"));

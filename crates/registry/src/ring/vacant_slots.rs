@@ -111,7 +111,8 @@ impl VacantSlots {
     /// Takes the slot that has been vacant the longest.
     pub fn take_oldest(&mut self) -> Option<u32> {
         let (age, run) = self.runs.get_min()?;
-        let (age, run) = (*age, run.clone());
+        let age = *age;
+        let run = run.clone();
         let taken = run.oldest();
         let after = match run.rest() {
             [_, after, ..] => Some(run.mark(*after)),

@@ -79,7 +79,8 @@ impl ShardTable {
 
 fn moved(changed: Changed) -> Option<Move> {
     let planned = |record: &Option<Shard>| record.as_ref().and_then(Shard::planned).cloned();
-    let (from, to) = (planned(&changed.before), planned(&changed.now));
+    let from = planned(&changed.before);
+    let to = planned(&changed.now);
     (from != to).then_some(Move { shard: changed.shard, from, to })
 }
 

@@ -251,7 +251,8 @@ fn put_shard_set() -> PutShardSet {
 
 fn ring_and_shard_set_commands() -> Vec<Command> {
     let condition = Condition::Unchanged(Revision(7));
-    let (all, scaling) = (CoveredApps::All, None);
+    let all = CoveredApps::All;
+    let scaling = None;
     let metadata = [("app_type".into(), None), ("tier".into(), Some("gold".into()))].into();
     let all =
         ShardSetConfig { shards: None, workers: app(), apps: all, copies: 1, scaling, metadata };
@@ -427,16 +428,20 @@ fn by(owner: &str) -> LockOwner {
 }
 
 fn lock_request(kind: LockKind, owner: &str, mode: Mode, value: &str) -> Command {
-    let (lock, by, value) = (lock(kind), by(owner), value.into());
+    let lock = lock(kind);
+    let by = by(owner);
+    let value = value.into();
     Command::AcquireLock(AcquireLock { lock, by, mode, value, waits: true, request_id: 9 })
 }
 
 #[test]
 fn the_bytes_of_lock_commands() {
     let (lock, election) = (lock(LockKind::Lock), lock(LockKind::Election));
-    let (fencing_token, last_request) = (Revision(7), Some(9));
+    let fencing_token = Revision(7);
+    let last_request = Some(9);
     let request = Request { key: "K".parse().expect("a key"), digest: (1, 2), part: 0 };
-    let (if_acquired, request) = (true, Some(request));
+    let if_acquired = true;
+    let request = Some(request);
     let commands = [
         lock_request(LockKind::Lock, "nightly", Mode::Shared, ""),
         lock_request(LockKind::Election, "", Mode::Exclusive, "10.0.0.1:80"),
@@ -509,7 +514,10 @@ fn the_bytes_of_locks_and_their_hash() {
 #[test]
 fn the_bytes_of_events_of_locks() {
     let lock_request = |fencing_token| {
-        let (mode, value, since, last_request) = (Mode::Shared, "v".into(), Revision(7), 9);
+        let mode = Mode::Shared;
+        let value = "v".into();
+        let since = Revision(7);
+        let last_request = 9;
         Arc::new(LockRequest {
             by: by("x"),
             mode,

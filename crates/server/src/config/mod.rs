@@ -212,7 +212,8 @@ impl Settings {
             .ok_or_else(|| wrong("--data-dir", "is missing; name a folder for this node's data"))?;
         let admin_socket =
             self.admin_socket.get_or_insert_with(|| data_dir.join(ADMIN_SOCKET)).clone();
-        let (listen, peer_listen) = (self.listen()?, self.peer_listen()?);
+        let listen = self.listen()?;
+        let peer_listen = self.peer_listen()?;
         let allowed = *self.allow_unauthenticated.get_or_insert(false);
         let security = match self.certs.clone() {
             None => Security::Open,
@@ -513,7 +514,8 @@ mod tests {
 
     #[test]
     fn the_example_names_every_setting_with_its_default() {
-        let (example, defaults) = (uncommented().given(), given().completed().expect("complete"));
+        let example = uncommented().given();
+        let defaults = given().completed().expect("complete");
         let mut keys = Settings::keys();
         keys.sort();
         assert_eq!(example.keys().cloned().collect::<Vec<_>>(), keys);

@@ -121,7 +121,8 @@ impl Identity {
     /// Reads the identity of a folder that another process may be using. `None` if the file cannot
     /// be opened, or is a link.
     pub fn read_unlocked(folder: &Path) -> Option<Result<Self, IdentityError>> {
-        let (path, flags) = (folder.join(FILE), (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits());
+        let path = folder.join(FILE);
+        let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits();
         let mut file = File::options().read(true).custom_flags(flags as i32).open(&path).ok()?;
         let mut bytes = Vec::new();
         file.read_to_end(&mut bytes).ok()?;

@@ -45,7 +45,8 @@ mod tests {
     #[test]
     fn a_folder_is_only_for_the_user_of_its_node() {
         let data = tempfile::tempdir().expect("a folder");
-        let (data, own) = (data.path(), geteuid().as_raw());
+        let data = data.path();
+        let own = geteuid().as_raw();
         require(&data.join("new"), own + 1).expect("it has no owner yet");
         fs::create_dir(data.join(LOG_DIR)).expect("made");
         require_owner(data).expect("the same user");

@@ -86,8 +86,8 @@ mod tests {
 
     #[test]
     fn a_disk_that_needs_half_an_election_timeout_per_write_is_reported_once() {
-        let (mut write_speed, mut all) =
-            (WriteSpeed::default(), Distribution { sum: 0, counts: vec![(None, 0)] });
+        let mut write_speed = WriteSpeed::default();
+        let mut all = Distribution { sum: 0, counts: vec![(None, 0)] };
         let mut after = |writes: u64, each_ms: u64| {
             all.sum += writes * each_ms * 1_000_000;
             all.counts[0].1 += writes;

@@ -106,7 +106,8 @@ impl<Q: Send + 'static, A: Send + 'static> Batcher<Q, A> {
         let permits = Arc::new(Semaphore::new(limits.max_in_flight));
         let run = Arc::new(run);
         tokio::spawn(async move {
-            let (mut busy, mut gathering) = (false, pin!(sleep(Duration::ZERO)));
+            let mut busy = false;
+            let mut gathering = pin!(sleep(Duration::ZERO));
             loop {
                 let Ok(permit) = permits.clone().acquire_owned().await else { return };
                 let Some(first) = waiting.recv().await else { return };
@@ -194,7 +195,8 @@ async fn answer<Q, A, R>(
 {
     let now = Instant::now();
     let mut deadline = None::<Instant>;
-    let (mut requests, mut callers) = (Vec::new(), Vec::new());
+    let mut requests = Vec::new();
+    let mut callers = Vec::new();
     for one in batch {
         if one.deadline <= now {
             sometimes!("a request was too late for its batch");
@@ -254,7 +256,8 @@ mod tests {
             let (begun, begins) = mpsc::unbounded_channel();
             let go = Arc::new(Semaphore::new(0));
             let count = Arc::new(AtomicUsize::new(0));
-            let (gate, counted) = (go.clone(), count.clone());
+            let gate = go.clone();
+            let counted = count.clone();
             let batcher = Batcher::start(limits, move |requests: Vec<u32>, _| {
                 counted.fetch_add(1, Ordering::Relaxed);
                 begun.send(requests.len()).expect("the test listens");

@@ -74,7 +74,8 @@ mod tests {
 
     #[test]
     fn a_new_leader_counts_a_lease_for_all_members_and_for_one_that_was_just_removed() {
-        let (start, mut check_ins) = (Instant::now(), CheckIns::default());
+        let start = Instant::now();
+        let mut check_ins = CheckIns::default();
         let mut serving = |seconds, term, members: &[NodeId]| {
             let now = start + Duration::from_secs(seconds);
             check_ins.update(term, members.iter().copied().collect(), now);

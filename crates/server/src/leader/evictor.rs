@@ -567,7 +567,8 @@ fn mark_for_eviction(
     attachments_of: impl Fn(SessionId) -> usize,
 ) -> MarkResults {
     let mut results = MarkResults::default();
-    let (mut entry, mut attachments) = (Vec::new(), 0);
+    let mut entry = Vec::new();
+    let mut attachments = 0;
     for session in sessions {
         match table.mark_for_eviction(session, now) {
             MarkOutcome::Marked(marked) => {

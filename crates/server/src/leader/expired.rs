@@ -217,7 +217,8 @@ mod tests {
 
         fn turn(&mut self) {
             self.now += SLOT_MS;
-            let (now, live) = (self.now, &self.live);
+            let now = self.now;
+            let live = &self.live;
             let app = AppName::new("pay").expect("a name");
             self.collector.take_expired(
                 &self.table,
@@ -449,7 +450,8 @@ mod tests {
         let all: Vec<_> = sessions.iter().map(|suspicion| suspicion.session).collect();
         let at = At { revision: Revision(100), term: 1, stamp: Stamp::default() };
         catalog.apply(at, Command::Suspect(Suspect { term: 1, sessions }));
-        let (mut walked, mut after) = (Vec::new(), None);
+        let mut walked = Vec::new();
+        let mut after = None;
         loop {
             let batch: Vec<_> = catalog.suspects_after(after).take(7).collect();
             let Some(last) = batch.last() else { break };

@@ -108,7 +108,8 @@ impl Forward {
             timeout,
             forwarded: Forwarded::default(),
         });
-        let (for_writes, for_reads) = (router.clone(), router.clone());
+        let for_writes = router.clone();
+        let for_reads = router.clone();
         Self {
             router,
             writes: Batcher::start(WRITES, move |writes, deadline| {
@@ -124,10 +125,12 @@ impl Forward {
 
     /// Proposes a command. Dropping the future gives it up, unless it was sent already.
     pub async fn propose(&self, command: EncodedCommand) -> Result<Outcome, Unavailable> {
-        let (deadline, waiting) = (self.router.deadline(), Arc::new(()));
+        let deadline = self.router.deadline();
+        let waiting = Arc::new(());
         let mut patience = self.router.leader.timing.late_after();
         loop {
-            let (caller, stale_at) = (Arc::downgrade(&waiting), Instant::now() + patience);
+            let caller = Arc::downgrade(&waiting);
+            let stale_at = Instant::now() + patience;
             let write = Write { command: command.clone(), caller, stale_at };
             if let Some(result) = self.writes.ask(write, command.len(), deadline).await? {
                 return result;
@@ -422,7 +425,8 @@ impl LeaderRouter {
             if leader == self.id {
                 return Ok(self.leader.heartbeats(heartbeats, self.id).await);
             }
-            let (link, question) = (self.frames(leader, Series::Heartbeats)?, encode(heartbeats));
+            let link = self.frames(leader, Series::Heartbeats)?;
+            let question = encode(heartbeats);
             let call = link.call_encoded(path::HEARTBEATS, &question, limit);
             self.forwarded.heartbeats.count(self.while_leading(&link, Duration::ZERO, call).await)
         };

@@ -42,7 +42,8 @@ impl HeartbeatAlarm {
             }
             return;
         }
-        let (since, since_ms) = (Instant::now(), wall_ms());
+        let since = Instant::now();
+        let since_ms = wall_ms();
         let excess = excess.get_or_insert(Excess { since, since_ms, per_second, is_logged: false });
         excess.per_second = per_second;
         if let Some(alarm) = self.describe(*excess).filter(|_| !excess.is_logged) {

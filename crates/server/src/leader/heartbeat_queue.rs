@@ -61,7 +61,8 @@ impl HeartbeatQueue {
         let router = forward.router.clone();
         let _on_client_runtime = clients.enter();
         let batcher = Batcher::start(HEARTBEATS, move |heartbeats: Vec<_>, deadline| {
-            let (router, timing) = (router.clone(), timing.clone());
+            let router = router.clone();
+            let timing = timing.clone();
             async move {
                 let answer = router.renew(&heartbeats, deadline).await;
                 match answer {
@@ -78,7 +79,8 @@ impl HeartbeatQueue {
     /// Takes a heartbeat to the leader, and returns its answer. One that finds no room in the queue pauses
     /// no TTL, or any client could keep the dead registered.
     pub async fn renew(&self, heartbeat: Heartbeat) -> Answer {
-        let (call, bytes) = (self.calls.begin(), weight(&heartbeat));
+        let call = self.calls.begin();
+        let bytes = weight(&heartbeat);
         let answer = self.batcher.ask(heartbeat, bytes, call.since() + self.timeout).await;
         let answer = answer.map_err(Unavailable::from).flatten();
         if answer.is_err() {
@@ -130,7 +132,8 @@ mod tests {
             let target = HeartbeatTarget::Instance { key, incarnation: None };
             let registered = Some(name.clone().into());
             let sender = Sender { process: name.clone().into(), address: name.into(), registered };
-            let (heartbeat_version, sender) = (Some(i64::MAX), Some(Box::new(sender)));
+            let heartbeat_version = Some(i64::MAX);
+            let sender = Some(Box::new(sender));
             Heartbeat { heartbeat_version, sender, ..Heartbeat::of(target) }
         };
         let session = Heartbeat::of(HeartbeatTarget::Session("7".parse().expect("an id")));

@@ -446,7 +446,8 @@ impl Leader {
         sessions: &[SessionId],
     ) -> Result<Vec<Option<LastHeartbeat>>, NotLeader> {
         let table = self.leases.table().ok_or(NotLeader::NotReady)?;
-        let (now, wall_ms) = (self.leases.clock.now(), wall_ms());
+        let now = self.leases.clock.now();
+        let wall_ms = wall_ms();
         let heard = |session: &SessionId| {
             let heard = table.last_heard(*session, now)?;
             Some(LastHeartbeat {
@@ -745,11 +746,13 @@ mod tests {
         let disk =
             Disk::open(&FileSystem, folder, LogOptions::default(), Arc::new(held.clone()), None);
         let disk = disk.expect("an empty folder");
-        let (published, commit) = (disk.state_machine.published(), ReportedCommit::default());
+        let published = disk.state_machine.published();
+        let commit = ReportedCommit::default();
         let network = Network::new(Peers::of_new_disk(), commit.clone());
         // A leader answers heartbeats without asking Raft only in the first half of its leader
         // lease. A single node has no followers to renew that lease, so it must outlast the test.
-        let (lease, heartbeat_interval) = (Duration::from_secs(3_600), 50);
+        let lease = Duration::from_secs(3_600);
+        let heartbeat_interval = 50;
         let config = Arc::new(openraft::Config { heartbeat_interval, ..Default::default() });
         let raft = openraft::Raft::new(1, config, network, disk.log, disk.state_machine);
         let raft = Raft::new(raft.await.expect("it starts"));
@@ -781,7 +784,8 @@ mod tests {
 
         let holding = held.hold();
         let write = || {
-            let (leader, open) = (leader.clone(), vec![open.clone()]);
+            let leader = leader.clone();
+            let open = vec![open.clone()];
             tokio::spawn(async move { leader.propose(open).await })
         };
         // The first write is published, but apply is blocked after it. So the second write is

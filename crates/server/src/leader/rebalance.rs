@@ -62,7 +62,8 @@ async fn lead(leader: &Leader, term: u64) {
             continue;
         }
         let pending = version.catalog.shard_sets().filter_map(|(name, set)| {
-            let (token, shards) = (set.record.token.clone(), set.table.shard_count());
+            let token = set.record.token.clone();
+            let shards = set.table.shard_count();
             Some(Pending { name: name.clone(), token, shards, reason: set.table.rebalance_due()? })
         });
         let due = waiting.due(Instant::now(), pending);
@@ -118,7 +119,9 @@ impl Waiting {
                 };
             before.get(&set.name).map_or(at, |known| at.min(*known))
         };
-        let (mut pending, mut due, mut shards) = (Vec::from_iter(pending), Vec::new(), 0);
+        let mut pending = Vec::from_iter(pending);
+        let mut due = Vec::new();
+        let mut shards = 0;
         pending.sort_by_key(due_at);
         for set in pending {
             let rests = self.resting_until.get(&set.token).is_some_and(|until| now < *until);
@@ -144,7 +147,8 @@ mod tests {
     }
 
     fn plan_times(at_ms: &[(u64, Option<RebalanceReason>)]) -> Vec<u64> {
-        let (begin, mut waiting) = (Instant::now(), Waiting::default());
+        let begin = Instant::now();
+        let mut waiting = Waiting::default();
         let mut planned = Vec::new();
         for (ms, rebalance_due) in at_ms {
             let now = begin + Duration::from_millis(*ms);
@@ -181,7 +185,9 @@ mod tests {
         let sets = [("a1", "a"), ("a2", "a"), ("b", "b")];
         let mut pending =
             Vec::from(sets.map(|(name, token)| set(name, token, RebalanceReason::WorkerLost)));
-        let (begin, mut waiting, mut order) = (Instant::now(), Waiting::default(), Vec::new());
+        let begin = Instant::now();
+        let mut waiting = Waiting::default();
+        let mut order = Vec::new();
         for ms in (0..2_000).step_by(100) {
             let now = begin + Duration::from_millis(ms);
             let due = waiting.due(now, pending.iter().cloned());

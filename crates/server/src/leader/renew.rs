@@ -148,7 +148,8 @@ mod tests {
         catalog.apply(at, open_named());
         let table = Arc::new(LeaseTable::new(1));
         let heartbeat = |session| Heartbeat::of(HeartbeatTarget::Session(session));
-        let (published, none) = (SessionId(1), SessionId(2));
+        let published = SessionId(1);
+        let none = SessionId(2);
         let version = Arc::new(Version::new(catalog, Revision(0)));
         let leases = Leases::new();
         let renewer = Renewer { leases: &leases, table: table.clone(), version, via: 1, now: 0 };
@@ -198,7 +199,8 @@ mod tests {
         }
 
         fn renewer(&self, now: u64) -> Renewer<'_> {
-            let (table, version) = (self.table.clone(), self.version());
+            let table = self.table.clone();
+            let version = self.version();
             Renewer { leases: &self.leases, table, version, via: 1, now }
         }
 
@@ -412,7 +414,8 @@ mod tests {
             actions in prop::collection::vec(action(), 1..60),
         ) {
             let mut leader = Leader::new();
-            let (mut named, mut to_fill) = (None, Vec::new());
+            let mut named = None;
+            let mut to_fill = Vec::new();
             // The heartbeat times are this large so that they are later than all registrations,
             // which take their times from the real clock.
             for (now, action) in (1..).map(|turn| turn * 1_000_000).zip(actions) {

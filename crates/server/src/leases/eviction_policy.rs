@@ -653,7 +653,8 @@ impl EvictionPolicy {
         if self.is_eviction_allowed(scope) {
             return Some(SelfPreservationEnd::Released);
         }
-        let (lost, weight) = (self.lost(scope, Unit::Instances), self.weight(scope));
+        let lost = self.lost(scope, Unit::Instances);
+        let weight = self.weight(scope);
         let is_many = self.lost(scope, Unit::Sessions) > self.min_sessions(scope) / 2;
         let total = self.total(scope, sizes);
         let percent = self.threshold_percent(scope).unwrap_or(0);
@@ -768,7 +769,8 @@ impl EvictionPolicy {
         self.fill(now);
         let may_evict = |group: &Group| self.may_evict(group);
         let mut groups = self.waiting.random_groups(rng, limit!(GROUPS_PER_TURN), may_evict);
-        let (mut chosen, mut turn) = (Vec::new(), 0);
+        let mut chosen = Vec::new();
+        let mut turn = 0;
         while !groups.is_empty()
             && chosen.len() < limit!(SESSIONS_PER_TURN)
             && self.ordinary.holds(1)

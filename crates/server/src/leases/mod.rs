@@ -287,7 +287,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_lease_table_is_filled_only_while_its_leadership_lasts() {
-        let (leases, published) = (Leases::new(), Published::default());
+        let leases = Leases::new();
+        let published = Published::default();
         assert!(leases.open(1, &published, 0, || false).await.is_none());
         assert!(leases.open(2, &published, 0, || true).await.is_some());
     }

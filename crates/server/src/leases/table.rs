@@ -389,7 +389,8 @@ impl LeaseTable {
     /// before each call so that `now` does not go stale.
     pub fn take_due(&self, now: u64, limit: usize) -> Option<Vec<ExpiredLease>> {
         let (slot, sessions) = self.wheel.lock().take(now, limit)?;
-        let (mut overdue, mut renewed) = (Vec::new(), Vec::new());
+        let mut overdue = Vec::new();
+        let mut renewed = Vec::new();
         for session in sessions {
             let part = self.part(session).read();
             let Some(lease) = part.leases.get(&session) else { continue };
@@ -799,7 +800,8 @@ mod tests {
 
     #[test]
     fn a_table_takes_heartbeats_and_changes_while_it_is_being_filled() {
-        let (begun, lease) = (10_000, 500);
+        let begun = 10_000;
+        let lease = 500;
         let table = LeaseTable::start_filling(1, begun + lease);
         let [quiet, touched, ended, fresh] = [1, 2, 3, 4].map(SessionId);
         assert_eq!(table.renew(quiet, None, VIA, begun), Err(NotRenewed::Unknown));
@@ -894,7 +896,8 @@ mod tests {
         /// registration that renews the session. Returns the revision and the time of the last
         /// registration.
         fn apply(&self, rounds: u64, proposals: &mpsc::Receiver<MarkedSession>) -> (Revision, u64) {
-            let (mut touched, mut registered) = (Revision(0), 0);
+            let mut touched = Revision(0);
+            let mut registered = 0;
             for round in 1..=rounds {
                 let stale = self.now.load(Ordering::Acquire);
                 let due_now = Self::TTL + SLOT_MS + round % SLOT_MS;

@@ -63,7 +63,8 @@ impl AdminSocket {
             };
             match accepted {
                 Ok((stream, _)) if is_allowed(&stream) => {
-                    let (handler, stop) = (handler.clone(), stop.clone());
+                    let handler = handler.clone();
+                    let stop = stop.clone();
                     connections.spawn(async move {
                         let address = Ipv4Addr::LOCALHOST.into();
                         let connection =

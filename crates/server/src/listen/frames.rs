@@ -41,7 +41,8 @@ impl Frame {
         // This never fails: numbers and text can always be encoded into memory.
         let head = rmp_serde::to_vec(head).unwrap_or_default();
         let length = |bytes| u32::try_from(bytes).unwrap_or(u32::MAX).to_be_bytes();
-        let (of_all, of_head) = (length(4 + head.len() + body.len()), length(head.len()));
+        let of_all = length(4 + head.len() + body.len());
+        let of_head = length(head.len());
         Self([&of_all[..], &of_head, &head, body].concat())
     }
 

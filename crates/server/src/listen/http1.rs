@@ -296,7 +296,8 @@ mod tests {
     /// Sends the pieces with pauses, reads only then, and returns the bodies of the responses and the
     /// time at which the server closed the connection.
     async fn exchange(pieces: &[&str]) -> (Vec<String>, Duration) {
-        let ((mut client, server), began) = (duplex(4_096), Instant::now());
+        let (mut client, server) = duplex(4_096);
+        let began = Instant::now();
         tokio::spawn(Http1::new(server, Some(IDLE_MAX), answer));
         // So the connection is not busy, and rests as early as it can.
         sleep(BUSY).await;
@@ -518,7 +519,8 @@ mod like_hyper {
     /// Returns the requests that arrived, the lines of the responses, and whether the server closed.
     #[tokio::main(flavor = "current_thread", start_paused = true)]
     async fn play(script: &Script, is_plain: bool) -> (Vec<String>, Vec<String>, bool) {
-        let ((stream, server), log) = (duplex(script.capacity), Log::default());
+        let (stream, server) = duplex(script.capacity);
+        let log = Log::default();
         let written = log.clone();
         let call = move |request| handle(request, written.clone());
         if is_plain {
@@ -533,7 +535,8 @@ mod like_hyper {
         if let Some((at, byte)) = script.damage {
             *at.get_mut(&mut bytes) = byte;
         }
-        let (unsent, shuts_down) = (bytes.into(), script.shuts_down);
+        let unsent = bytes.into();
+        let shuts_down = script.shuts_down;
         let mut client = Client { stream, unsent, shuts_down, received: vec![], is_closed: false };
         for Step { pause_ms, sends, reads } in &script.steps {
             sleep(Duration::from_millis(*pause_ms)).await;

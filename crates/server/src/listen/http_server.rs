@@ -191,7 +191,8 @@ pub async fn serve(
             ConnectionLimit::new(PEER_CONNECTIONS_MAX, TaskTracker::new(), Vec::new)
         }
     };
-    let (connections, opening) = (limit.open.clone(), limit.opening.clone());
+    let connections = limit.open.clone();
+    let opening = limit.opening.clone();
     let turns = Default::default();
     let port = Arc::new(Port { handler, callers, encryption, opening, turns, stop: stop.clone() });
     let refused = TaskTracker::new();
@@ -299,7 +300,8 @@ impl Opening {
     /// Tracks a new connection. The returned token is cancelled if others need its place. That
     /// closes the connection, unless it is [`InUse`] by then.
     fn begin(&self, stop: &CancellationToken) -> (CancellationToken, Arrival<'_>) {
-        let (token, number) = (stop.child_token(), self.arrivals.fetch_add(1, Ordering::Relaxed));
+        let token = stop.child_token();
+        let number = self.arrivals.fetch_add(1, Ordering::Relaxed);
         self.newest.lock().insert(number, (Instant::now(), token.clone()));
         (token, Arrival { opening: self, number })
     }
@@ -486,7 +488,8 @@ pub async fn serve_http(
     stream.set_write_timeout(Some(STALLED));
     let stream = Box::pin(stream);
     let Caller { connection, is_peer } = caller;
-    let (handler, mark) = (RefCell::new(handler.clone()), in_use.clone());
+    let handler = RefCell::new(handler.clone());
+    let mark = in_use.clone();
     let call = move |mut request: Request| {
         if is_peer && request.headers().contains_key(FROM) {
             mark.set();
@@ -625,13 +628,16 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn other_tasks_do_not_wait_for_all_requests_of_a_flood() {
-        let (begun, turns) = (Arc::new(AtomicU64::new(0)), Arc::<Turns>::default());
+        let begun = Arc::new(AtomicU64::new(0));
+        let turns = Arc::<Turns>::default();
         let count = begun.clone();
         let routes =
             Router::new().fallback(async move || _ = count.fetch_add(1, Ordering::Relaxed));
-        let (address, kind) = ([127, 0, 0, 1].into(), ConnectionKind::Plaintext);
+        let address = [127, 0, 0, 1].into();
+        let kind = ConnectionKind::Plaintext;
         let caller = Caller { connection: ClientConnection { address, kind }, is_peer: false };
-        let (mut clients, mut servers) = (Vec::new(), Vec::new());
+        let mut clients = Vec::new();
+        let mut servers = Vec::new();
         for _ in 0..1_000 {
             let (mut client, server) = tokio::io::duplex(1_024);
             client.write_all(ASK).await.expect("it is sent");
@@ -639,7 +645,8 @@ mod tests {
             servers.push(server);
         }
         for server in servers {
-            let (routes, in_use) = (routes.clone(), InUse::new(turns.clone()));
+            let routes = routes.clone();
+            let in_use = InUse::new(turns.clone());
             tokio::spawn(async move {
                 let stop = CancellationToken::new();
                 serve_http(server, false, caller, in_use, &routes, &stop, stop.clone()).await;
@@ -680,7 +687,8 @@ mod tests {
         let (mut client, server) = tokio::io::duplex(1 << 16);
         let connection =
             ClientConnection { address: [127, 0, 0, 1].into(), kind: ConnectionKind::Tls };
-        let (caller, stop) = (Caller { connection, is_peer: true }, CancellationToken::new());
+        let caller = Caller { connection, is_peer: true };
+        let stop = CancellationToken::new();
         let routes = Router::new();
         let served =
             serve_http(server, false, caller, InUse::default(), &routes, &stop, stop.clone());
@@ -694,14 +702,16 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_connection_is_closed_soon_after_its_token_ends_however_late_that_is() {
-        let (revoked_at, never) = (Instant::now() + 10 * HEAD_TIMEOUT, CancellationToken::new());
+        let revoked_at = Instant::now() + 10 * HEAD_TIMEOUT;
+        let never = CancellationToken::new();
         until_unused(|| Instant::now() < revoked_at, &never, &never).await;
         assert!((revoked_at..=revoked_at + TOKEN_CHECK_EVERY).contains(&Instant::now()));
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_new_connection_is_closed_only_for_room_and_not_for_those_that_have_ended() {
-        let (opening, stop) = (Opening::new(2), CancellationToken::new());
+        let opening = Opening::new(2);
+        let stop = CancellationToken::new();
         let (closed, _slow) = opening.begin(&stop);
         let burst: Vec<_> = (0..10).map(|_| opening.begin(&stop)).collect();
         drop(burst);

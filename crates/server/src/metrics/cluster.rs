@@ -290,7 +290,8 @@ fn state(catalog: Option<&Catalog>, to: &mut Families<'_>) -> Result<(), Error> 
         sets.map(|sets| sets.suspect as f64),
     )?;
     let workers = sets.map(|sets| {
-        let (available, suspect) = (sets.available_workers, sets.suspect_workers);
+        let available = sets.available_workers;
+        let suspect = sets.suspect_workers;
         [
             ("available", available),
             ("suspect", suspect),

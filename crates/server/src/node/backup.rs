@@ -106,7 +106,8 @@ pub fn restore_catalog(backup: &Backup, restore: Restore) -> Result<Catalog, Sta
     let catalog = backup
         .restore(restore)
         .map_err(|e| unusable(&e, format!("{e}, after emptying the data folders of all nodes")))?;
-    let (apps, instances) = (catalog.app_count(), catalog.instance_count());
+    let apps = catalog.app_count();
+    let instances = catalog.instance_count();
     tracing::info!(apps, instances, "restored the backup");
     if let Some(grace_ms) = catalog.grace_left_ms() {
         tracing::info!(

@@ -83,7 +83,8 @@ pub async fn heal(node: &LocalNode, loaded: Members, problem: String) -> Result<
                 return Err(StartError::Removed { why, joins });
             }
             let id = node.identity().cluster_id().to_owned();
-            let (members, left_at_ms) = (addresses(&leader.members), wall_ms());
+            let members = addresses(&leader.members);
+            let left_at_ms = wall_ms();
             let former = FormerCluster { id, members, left_at_ms, problem: problem.clone() };
             sometimes!("a node set its damaged disk aside");
             node.record_unfit(&problem)?;
@@ -117,7 +118,8 @@ fn addresses(members: &Members) -> ClusterList {
 
 /// Probes the other members, and returns the answers of those that belong to this node's cluster.
 async fn probe_all(node: &LocalNode, members: &Members) -> Answers {
-    let (identity, asked) = (node.identity(), Instant::now());
+    let identity = node.identity();
+    let asked = Instant::now();
     let others = members.iter().filter(|(id, _)| **id != identity.node_id);
     let answers = join_all(others.map(|(id, member)| probe_member(node, *id, member))).await;
     let is_member =
@@ -191,7 +193,8 @@ pub async fn watch_disk(
     candidacy: Arc<Candidacy>,
     log: LogStore,
 ) {
-    let (mut is_in_doubt, warnings) = (log.is_in_doubt(), LogLimiter::default());
+    let mut is_in_doubt = log.is_in_doubt();
+    let warnings = LogLimiter::default();
     loop {
         if is_in_doubt && candidacy.has_required_log() {
             let log = log.clone();
@@ -201,7 +204,8 @@ pub async fn watch_disk(
             }
             is_in_doubt = !matches!(ended, Ok(Ok(())));
         }
-        let (members, listed) = (replica.members(), listed_members(&node));
+        let members = replica.members();
+        let listed = listed_members(&node);
         if members.keys().any(|id| !listed.contains_key(id))
             && let Err(error) = node.record_members(addresses(&members))
         {

@@ -230,7 +230,8 @@ pub async fn start_raft(
     {
         return Err(BootstrapError::LogLost(cluster.id).into());
     }
-    let (folder, reserve) = (config.data_dir.clone(), config.disk_reserve_bytes);
+    let folder = config.data_dir.clone();
+    let reserve = config.disk_reserve_bytes;
     let guard = Arc::new(DiskGuard::new(config.node_id, volume, folder, reserve));
     let leader = Arc::new(Leader::new(
         raft.clone(),

@@ -68,7 +68,8 @@ struct Node {
 impl Node {
     /// Creates a node on which Raft does not run yet.
     fn new(local: Arc<LocalNode>, RuntimeHandles { clients, background }: RuntimeHandles) -> Self {
-        let (count, timeout) = (local.config.threads.background, local.config.request_timeout);
+        let count = local.config.threads.background;
+        let timeout = local.config.request_timeout;
         Self {
             clients,
             background: BackgroundPool::new(background, count, timeout),
@@ -115,7 +116,8 @@ impl Node {
             Phase::Joining | Phase::Loading(_) => answer,
             Phase::InDoubt(raft) => ProbeAnswer { log_end: Some(LogEnd::of(raft)), ..answer },
             Phase::Running(running) => {
-                let (replica, membership) = (&running.replica, running.replica.membership());
+                let replica = &running.replica;
+                let membership = running.replica.membership();
                 let leader = Some(&replica.leader).filter(|leader| leader.has_newest_state());
                 ProbeAnswer {
                     running: true,

@@ -355,7 +355,8 @@ async fn lost_entries(
 }
 
 async fn vote(State(peer): State<Peer>, body: Bytes) -> Answer {
-    let (running, request) = (peer.running()?, parse(&body)?);
+    let running = peer.running()?;
+    let request = parse(&body)?;
     running.candidacy.may_vote(&request).map_err(not_serving)?;
     running.candidacy.notice_candidate(&request);
     let answer = running.replica.raft.vote(request).await.map_err(fatal)?;
@@ -366,7 +367,8 @@ async fn vote(State(peer): State<Peer>, body: Bytes) -> Answer {
 }
 
 async fn pre_vote(State(peer): State<Peer>, body: Bytes) -> Answer {
-    let (running, request) = (peer.running()?, parse(&body)?);
+    let running = peer.running()?;
+    let request = parse(&body)?;
     running.candidacy.may_vote(&request).map_err(not_serving)?;
     render(&running.replica.raft.pre_vote(request).await.map_err(fatal)?)
 }
@@ -405,7 +407,8 @@ async fn snapshot(State(peer): State<Peer>, request: Request) -> Answer {
     }
     let snapshot = snapshot.map_err(|e| Refused(StatusCode::BAD_REQUEST, e.to_string()))?;
     let index = head.meta.last_log_id.map_or(0, |id| id.index);
-    let (term, applied) = (running.replica.term(), running.replica.applied());
+    let term = running.replica.term();
+    let applied = running.replica.applied();
     tracing::info!(
         bytes = head.bytes,
         revision = index,
@@ -500,7 +503,8 @@ async fn status(State(peer): State<Peer>) -> Answer {
 
 /// Clients decide how much work this is, so it is none for Raft's threads.
 async fn subscribers(State(peer): State<Peer>, body: Bytes) -> Answer {
-    let (running, subscribers) = (peer.running()?, peer.node.subscribers.clone());
+    let running = peer.running()?;
+    let subscribers = peer.node.subscribers.clone();
     let answer = async move {
         render(&answer_about_subscribers(&running.replica, &subscribers, &parse(&body)?).await)
     };

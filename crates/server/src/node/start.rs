@@ -203,7 +203,8 @@ fn with_writer(node: &LocalNode, error: StartError) -> StartError {
 
 /// Returns the maximum number of client connections, and the response to further ones.
 fn connection_limit(node: &Arc<Node>) -> ConnectionLimit {
-    let (connections, open) = (node.local.config.connections_max, node.connections.clone());
+    let connections = node.local.config.connections_max;
+    let open = node.connections.clone();
     let refusal = roster_api::too_many_connections(node.clone(), connections);
     ConnectionLimit::new(connections, open, refusal)
 }
@@ -289,7 +290,8 @@ async fn join_cluster(
     warn_of_changed_list(&local.config, &running.identity, replica);
     // Dropping the set at shutdown ends its tasks.
     let mut tasks = spawn_tasks(local, &running, peers, runtimes);
-    let (forward, subscribers) = (running.forward.clone(), node.subscribers.clone());
+    let forward = running.forward.clone();
+    let subscribers = node.subscribers.clone();
     tasks.spawn(keep_in_touch(replica.clone(), forward, subscribers).boxed());
     if is_creator {
         running.candidacy.stand_as_creator().await.map_err(|e| StartError::Raft(e.to_string()))?;
@@ -314,8 +316,11 @@ fn spawn_tasks(
     runtimes: &RuntimeHandles,
 ) -> JoinSet<()> {
     let RaftNode { replica, storage, candidacy, status, member_changes, watches, .. } = running;
-    let (config, raft, leader) = (&node.config, &replica.raft, &replica.leader);
-    let (log, election_timeout) = (&storage.log, config.election_timeout);
+    let config = &node.config;
+    let raft = &replica.raft;
+    let leader = &replica.leader;
+    let log = &storage.log;
+    let election_timeout = config.election_timeout;
     let election_min = Duration::from_millis(raft.config().election_timeout_min);
     let maintenance = Maintenance {
         replica: replica.clone(),
@@ -327,7 +332,8 @@ fn spawn_tasks(
         snapshot_every: config.snapshot_every,
         snapshot_every_bytes: config.snapshot_every_bytes,
     };
-    let (forward, samples) = (running.forward.clone(), running.samples.clone());
+    let forward = running.forward.clone();
+    let samples = running.samples.clone();
     let mut tasks = JoinSet::new();
     tasks.spawn_on(dispatch(watches.clone()).boxed(), &runtimes.clients);
     for task in [

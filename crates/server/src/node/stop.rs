@@ -50,7 +50,8 @@ pub async fn stop(
 }
 
 async fn stop_running(running: &RaftNode, ports: Ports, error: Option<&StartError>) {
-    let (term, applied) = (running.replica.term(), running.replica.applied());
+    let term = running.replica.term();
+    let applied = running.replica.applied();
     match error {
         None => tracing::info!(term, revision = applied, "stopping"),
         Some(StartError::Unfit(problem)) => {

@@ -330,7 +330,8 @@ pub struct NewCluster {
 /// nodes, and returns once all have written it to disk. `backup` describes the backup with which
 /// the cluster begins, and is empty if there is none.
 pub async fn form_cluster(node: &LocalNode, backup: Summary) -> Result<NewCluster, BootstrapError> {
-    let (backup_level, backup_end) = (backup.level, backup.revision);
+    let backup_level = backup.level;
+    let backup_end = backup.revision;
     loop {
         let answers = ask_all(node).await?;
         if let Some(cluster) = node.identity().cluster

@@ -102,7 +102,8 @@ mod tests {
     #[tokio::test]
     async fn a_lookup_that_outlives_its_caller_is_not_repeated() {
         let lookups = Lookups::default();
-        let (now, (name_server, answer)) = (Instant::now(), oneshot::channel());
+        let now = Instant::now();
+        let (name_server, answer) = oneshot::channel();
         let slow =
             lookups.addresses_by(PEER, now, async |_| found(answer.await.expect("it answers")));
         timeout(Duration::ZERO, slow).await.expect_err("the name server has not answered");

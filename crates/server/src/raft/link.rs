@@ -215,7 +215,8 @@ impl<C: Connection> Link<C> {
 
     fn open(&self) -> AbortOnDropHandle<Result<C, ConnectError>> {
         let LinkContext { encryption, lookups, .. } = &*self.link_context;
-        let (peer, disconnects) = (self.node.peer.clone(), self.disconnects.clone());
+        let peer = self.node.peer.clone();
+        let disconnects = self.disconnects.clone();
         let opening = connection::open(peer, lookups.clone(), encryption.clone(), disconnects);
         AbortOnDropHandle::new(self.runtime.spawn(async {
             timeout(CONNECT_TIMEOUT, opening).await.unwrap_or(Err(ConnectError::TimedOut))
@@ -267,7 +268,8 @@ impl Link<Http2> {
         request: http::Request<Body>,
     ) -> Result<(StatusCode, Option<Times>, Bytes), CallError> {
         let response = sender.try_send_request(request).await.map_err(|e| self.call_error(&e))?;
-        let (status, times) = (response.status(), Times::of(response.headers()));
+        let status = response.status();
+        let times = Times::of(response.headers());
         let body = http_body_util::Limited::new(response.into_body(), CALL_BYTES_MAX);
         let body = body.collect().await.map_err(|e| self.connection_lost(&*e))?;
         Ok((status, times, body.to_bytes()))
@@ -417,7 +419,8 @@ mod tests {
 
     /// Returns the error of a call that the peer answers with `status`.
     async fn failure(status: StatusCode, refusals: Arc<Refusals>, protocol: Protocol) -> CallError {
-        let (any_port, here) = (([127, 0, 0, 1], 0).into(), Handle::current());
+        let any_port = ([127, 0, 0, 1], 0).into();
+        let here = Handle::current();
         let listener = bind("--peer-listen", any_port, &here).expect("a port");
         let peer = listener.local_addr().expect("its address").to_string();
         let router = Router::new().route("/call", post(async move || (status, "because")));
@@ -567,8 +570,8 @@ mod tests {
     #[tokio::test]
     async fn a_call_that_meets_the_stop_of_its_peer_may_be_repeated() {
         let two = OneByOne::start().await;
-        let (stop, handler): (_, frames::Handler) =
-            (CancellationToken::new(), Arc::new(|_| panic!("it began the call")));
+        let stop = CancellationToken::new();
+        let handler: frames::Handler = Arc::new(|_| panic!("it began the call"));
         stop.cancel();
         let stopping = async {
             let mut stream = two.accept().await;

@@ -185,7 +185,8 @@ impl LocalNode {
 
     /// Builds the record for `identity.json` of the cluster that this node is creating or joining.
     pub fn new_cluster(&self, id: String, made_here: bool) -> ClusterIdentity {
-        let (made_from, restore) = (self.cluster_list(), self.config.restore.clone());
+        let made_from = self.cluster_list();
+        let restore = self.config.restore.clone();
         ClusterIdentity { id, member: self.member(), made_from, restore, made_here, joined_at: 0 }
     }
 

@@ -47,7 +47,8 @@ impl Raft {
             last_leader_contact: None,
             ..metrics.clone()
         };
-        let (mut metrics, (changed, role_changes)) = (raft.server_metrics(), watch::channel(()));
+        let mut metrics = raft.server_metrics();
+        let (changed, role_changes) = watch::channel(());
         let mut known = role(&metrics.borrow_and_update());
         tokio::spawn(async move {
             while metrics.changed().await.is_ok() {

@@ -110,7 +110,8 @@ pub struct Network {
 
 impl Network {
     pub fn new(peers: Arc<Peers>, reported: ReportedCommit) -> Self {
-        let (acknowledged, sending) = (Acknowledged::default(), Arc::new(Semaphore::new(1)));
+        let acknowledged = Acknowledged::default();
+        let sending = Arc::new(Semaphore::new(1));
         Self { peers, reported, acknowledged, sending }
     }
 
@@ -215,7 +216,8 @@ impl RaftNetworkV2<TypeConfig> for Client {
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
-        let (link, reported) = (self.link.clone(), self.reported.clone());
+        let link = self.link.clone();
+        let reported = self.reported.clone();
         let to_answer = input.enumerate().filter_map(move |(number, request)| {
             reported.record(Revision(request.leader_commit.map_or(0, |id| id.index)));
             let link = link.clone();
@@ -296,7 +298,8 @@ impl Client {
         if snapshot.is_damaged() {
             return Err(unreachable(&CallError::NotSent("the snapshot is damaged".into())));
         }
-        let (bytes, index) = (snapshot.bytes, snapshot.index());
+        let bytes = snapshot.bytes;
+        let index = snapshot.index();
         if !self.is_retry {
             tracing::info!(
                 peer = self.link.to_string(),
@@ -433,8 +436,8 @@ mod tests {
         let listener = bind("--peer-listen", any_port, &Handle::current()).expect("a port");
         let peer = listener.local_addr().expect("its address").to_string();
         let reported = ReportedCommit::default();
-        let ((hears, mut heard), known) =
-            (tokio::sync::mpsc::unbounded_channel(), reported.clone());
+        let (hears, mut heard) = tokio::sync::mpsc::unbounded_channel();
+        let known = reported.clone();
         let handler = move |call: Vec<u8>| {
             let ((path, _), body) = frames::split::<CallHead<'_>>(&call).expect("a call");
             let Append { request, .. } = rmp_serde::from_slice(body).expect("one");

@@ -211,7 +211,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_follower_whose_heartbeats_do_not_get_through_counts_as_stalled_until_they_do() {
-        let (leader, follower) = (Arc::new(node(250)), Arc::new(node(250)));
+        let leader = Arc::new(node(250));
+        let follower = Arc::new(node(250));
         tokio::spawn(leader.clone().pulse());
         tokio::spawn(follower.clone().pulse());
         let is_stalled_after = async |time| {

@@ -455,7 +455,8 @@ mod tests {
     /// `crates/xtask/formats` pins our own messages. These would change with a new version of openraft.
     #[test]
     fn the_messages_of_openraft_change_only_with_a_level() {
-        let (vote, id) = (Vote::new_committed(2, 3), LogId::new_term_index(2, 7));
+        let vote = Vote::new_committed(2, 3);
+        let id = LogId::new_term_index(2, 7);
         let entries = vec![Entry { log_id: id, payload: EntryPayload::Blank }];
         let append = AppendEntriesRequest::<TypeConfig> {
             vote,

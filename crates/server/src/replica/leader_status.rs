@@ -78,7 +78,8 @@ impl LeaderStatus {
     pub fn new(raft: Raft, own: Arc<Leader>) -> Self {
         let answered = Err(Leaderless::NotYet);
         let service = RwLock::new(Service { answered, since_ms: wall_ms(), is_logged: false });
-        let (changes, elections) = (AtomicU64::new(0), RecentElections::default());
+        let changes = AtomicU64::new(0);
+        let elections = RecentElections::default();
         Self { raft, own, changes, elections, service, catch_up: RwLock::default() }
     }
 
@@ -178,7 +179,8 @@ impl LeaderStatus {
         if all == 0 || self.leader().is_some() {
             return None;
         }
-        let (id, majority) = (self.raft.node_id(), all / 2 + 1);
+        let id = self.raft.node_id();
+        let majority = all / 2 + 1;
         let (code, detail) = if heard >= majority {
             let detail = format!(
                 "node {id} reaches {heard} of {all} nodes that vote, itself included, but none of them \
@@ -210,7 +212,8 @@ impl LeaderStatus {
 
     /// Logs and counts leader changes until the node stops.
     pub async fn follow(self: Arc<Self>) {
-        let (metrics, mut changes) = (self.raft.server_metrics(), self.raft.role_changes());
+        let metrics = self.raft.server_metrics();
+        let mut changes = self.raft.role_changes();
         let mut known: Option<(NodeId, u64)> = None;
         let mut is_start = true;
         let mut last_term = 0;

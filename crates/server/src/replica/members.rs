@@ -244,7 +244,8 @@ impl MemberChanges {
                 let PeerNode { peer, disk_id, .. } = old.clone();
                 return Err(NotAdded::Running { node: id, peer, disk_id });
             }
-            let (term, applied) = (self.replica.term(), self.replica.applied());
+            let term = self.replica.term();
+            let applied = self.replica.applied();
             tracing::warn!(
                 old_disk_id = %old,
                 new_disk_id = %new,
@@ -390,7 +391,8 @@ impl MemberChanges {
                     }
                 }
                 Ok(removal) => {
-                    let (term, applied) = (self.replica.term(), self.replica.applied());
+                    let term = self.replica.term();
+                    let applied = self.replica.applied();
                     tracing::warn!(node = id, change = %removal, term, revision = applied, "removing a node");
                     // Fails if the members have changed meanwhile; then the caller tries again.
                     self.change_members(seen.entry, removal, false).await.map(Ok)
@@ -421,7 +423,8 @@ impl MemberChanges {
         id: NodeId,
         shrink: bool,
     ) -> Result<ChangeMembers<NodeId, PeerNode>, NodeRefusal> {
-        let (voters, limits) = (seen.members.voters(), self.voter_limits);
+        let voters = seen.members.voters();
+        let limits = self.voter_limits;
         if !voters.contains(&id) {
             return Ok(ChangeMembers::RemoveNodes([id].into()));
         }
@@ -471,7 +474,8 @@ impl MemberChanges {
     /// Lasts until the node restarts.
     pub async fn set_drained(&self, is_drained: bool) -> Result<(), NodeRefusal> {
         self.candidacy.set_drained(is_drained);
-        let (term, applied) = (self.replica.term(), self.replica.applied());
+        let term = self.replica.term();
+        let applied = self.replica.applied();
         if is_drained {
             tracing::warn!(
                 term,
@@ -512,7 +516,8 @@ impl MemberChanges {
                 why = NoSuccessor::Behind(target);
                 continue;
             }
-            let (term, applied) = (self.replica.term(), self.replica.applied());
+            let term = self.replica.term();
+            let applied = self.replica.applied();
             tracing::info!(to = target, term, revision = applied, "transferring leadership");
             let Replica { raft, leader, .. } = &*self.replica;
             let limit = TAKES_OVER_WITHIN + self.voter_limits.lease;

@@ -61,7 +61,8 @@ fn push<T>(queue: &mut VecDeque<T>, item: T, count_max: usize) {
 
 impl Default for Samples {
     fn default() -> Self {
-        let (recent, day) = (Series::new(5_000, 120), Series::new(120_000, 720));
+        let recent = Series::new(5_000, 120);
+        let day = Series::new(120_000, 720);
         Self(Mutex::new(State { recent, day, desired: VecDeque::new() }))
     }
 }
@@ -75,8 +76,8 @@ impl Samples {
     /// Records the instance counts of `catalog`, and any change in a shard set's desired number of
     /// workers. `heartbeats_per_second` is `None` without a leader.
     pub fn add(&self, at_ms: u64, catalog: &Catalog, heartbeats_per_second: Option<u64>) {
-        let (up, instances) =
-            (catalog.total_counts()[catalog::State::Up], catalog.instance_count());
+        let up = catalog.total_counts()[catalog::State::Up];
+        let instances = catalog.instance_count();
         let sample = Sample { at_ms, up, instances, heartbeats_per_second };
         let State { recent, day, desired } = &mut *self.0.lock();
         recent.add_if_due(sample);
@@ -112,7 +113,8 @@ mod tests {
 
     #[test]
     fn samples_reach_back_a_day_and_are_dense_in_the_last_minutes() {
-        let (samples, catalog) = (Samples::default(), Catalog::default());
+        let samples = Samples::default();
+        let catalog = Catalog::default();
         const DAY_MS: u64 = 24 * 3_600_000;
         for at_ms in (0..2 * DAY_MS).step_by(500).filter(|at_ms| samples.is_due(*at_ms)) {
             samples.add(at_ms, &catalog, Some(at_ms));

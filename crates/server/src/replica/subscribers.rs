@@ -80,7 +80,8 @@ pub async fn ask_about_subscribers(
     };
     let members = BTreeSet::from_iter(replica.members().into_keys().chain([replica.id()]));
     let mut calls = FuturesUnordered::from_iter(members.iter().copied().map(ask));
-    let (mut reports, mut serving) = (BTreeMap::new(), None);
+    let mut reports = BTreeMap::new();
+    let mut serving = None;
     while let Some((node, answer)) = calls.next().await {
         let Some(answer) = answer else { continue };
         reports.insert(node, answer.report);

@@ -149,7 +149,8 @@ mod tests {
     async fn occupy(pool: &Arc<BackgroundPool>) -> Arc<Notify> {
         let end = Arc::new(Notify::new());
         for _ in 0..TASKS_PER_THREAD {
-            let (pool, end) = (pool.clone(), end.clone());
+            let pool = pool.clone();
+            let end = end.clone();
             let work = Box::pin(async move { end.notified().await });
             tokio::spawn(async move { pool.run(work, IfBusy::Refuse).await });
         }
@@ -210,7 +211,8 @@ mod tests {
         let pool = pool(LONG);
         let end = Arc::new(Notify::new());
         for _ in 0..RESPONSE_PARTS_PER_THREAD * 2 {
-            let (pool, end) = (pool.clone(), end.clone());
+            let pool = pool.clone();
+            let end = end.clone();
             let piece = Box::pin(async move { end.notified().await });
             tokio::spawn(async move { pool.run(piece, IfBusy::Wait).await });
         }

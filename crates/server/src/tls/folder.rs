@@ -244,7 +244,8 @@ impl CertificateSet {
         // One session ticket per connection is enough: clients rarely reconnect, and each new
         // connection gives them another ticket.
         api.send_tls13_tickets = 1;
-        let (roots, node) = (Arc::new(roots), Arc::new(SingleCertAndKey::from(node)));
+        let roots = Arc::new(roots);
+        let node = Arc::new(SingleCertAndKey::from(node));
         let verifier =
             WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone()).build();
         let mut peers = ServerConfig::builder_with_provider(provider.clone())
@@ -296,7 +297,8 @@ fn check_node_certificate(
              create` adds it"
         )
     })?;
-    let (algorithms, now) = (provider.signature_verification_algorithms.all, UnixTime::now());
+    let algorithms = provider.signature_verification_algorithms.all;
+    let now = UnixTime::now();
     let mut issuer = 0;
     for usage in [KeyUsage::server_auth(), KeyUsage::client_auth()] {
         let path = certificate
@@ -426,8 +428,8 @@ mod tests {
     #[test]
     fn a_certificate_for_clients_is_not_used_before_it_is_valid() {
         let ca = Ca::new();
-        let (folder, early) =
-            (ca.folder(|_| {}), ca.folder(|of| of.not_before = date_time_ymd(2099, 1, 1)));
+        let folder = ca.folder(|_| {});
+        let early = ca.folder(|of| of.not_before = date_time_ymd(2099, 1, 1));
         for (from, to) in [("tls.crt", "api.crt"), ("tls.key", "api.key")] {
             fs::copy(early.path().join(from), folder.path().join(to)).expect("it is copied");
         }
@@ -437,7 +439,8 @@ mod tests {
 
     #[test]
     fn the_alarm_begins_in_the_last_tenth_of_a_lifetime_and_at_most_30_days_before_its_end() {
-        let (hour, day) = (3_600, 86_400);
+        let hour = 3_600;
+        let day = 86_400;
         for (lasts, before) in [(hour, 360), (90 * day, 9 * day), (3_650 * day, 30 * day)] {
             let lifetime = Lifetime { from: 1_800_000_000, until: 1_800_000_000 + lasts };
             assert_eq!(lifetime.until - lifetime.alarm_at(), before, "of {lasts} s");

@@ -515,7 +515,8 @@ mod tests {
         while history.appended() < Some(Revision(60)) {
             yield_now().await;
         }
-        let (after, upto) = (Revision(30), Revision(60));
+        let after = Revision(30);
+        let upto = Revision(60);
         let gap = Gap { after, upto, reason: GapReason::Failed };
         assert_eq!(history.after(after, &EventFilter::all(), 1_000), Err(gap));
         assert_eq!(history.before(Revision(61), &EventFilter::all(), 1_000), Err(gap));

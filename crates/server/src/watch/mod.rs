@@ -182,7 +182,8 @@ impl Pauses {
 
     /// Returns the watchers of the pauses that are over.
     fn take_due(&mut self) -> Vec<Arc<Watcher>> {
-        let (now, mut woken) = (Instant::now(), Vec::new());
+        let now = Instant::now();
+        let mut woken = Vec::new();
         let due = Vec::from_iter(self.0.extract_if(.., |_, (until, _)| *until <= now));
         for (topic, (_, watchers)) in due {
             self.add(topic, watchers, &mut woken);
@@ -592,7 +593,8 @@ fn topics_wanted(interest: &EventFilter) -> Vec<Topic> {
     if let Some(session) = interest.session {
         return vec![Topic::Session(session)];
     }
-    let (mut topics, everything) = (Vec::new(), vec![Topic::Everything]);
+    let mut topics = Vec::new();
+    let everything = vec![Topic::Everything];
     if interest.kinds.has_app_scoped() {
         let Some(apps) = &interest.apps else { return everything };
         topics.extend(apps.iter().cloned().map(Topic::App));
@@ -901,10 +903,12 @@ mod tests {
     #[tokio::test]
     async fn waking_thousands_of_watchers_lets_other_tasks_run_in_between() {
         const WATCHERS: usize = 2_000;
-        let (waiting, written) = (Arc::<AtomicUsize>::default(), Arc::<AtomicUsize>::default());
+        let waiting = Arc::<AtomicUsize>::default();
+        let written = Arc::<AtomicUsize>::default();
         let watchers: Vec<_> = (0..WATCHERS).map(|_| Arc::<Watcher>::default()).collect();
         for watcher in watchers.clone() {
-            let (waiting, written) = (waiting.clone(), written.clone());
+            let waiting = waiting.clone();
+            let written = written.clone();
             tokio::spawn(async move {
                 waiting.fetch_add(1, Ordering::Relaxed);
                 watcher.wake.notified().await;
@@ -917,7 +921,8 @@ mod tests {
         let heartbeat = tokio::spawn({
             let written = written.clone();
             async move {
-                let (mut before, mut longest_wait) = (0, 0);
+                let mut before = 0;
+                let mut longest_wait = 0;
                 while before < WATCHERS {
                     yield_now().await;
                     let now = written.load(Ordering::Relaxed);

@@ -72,7 +72,8 @@ impl<'a> Service<'a> {
         indexes: Indexes,
         datacenter: &'a str,
     ) -> Option<Self> {
-        let (host, hostname) = (instance.profile.ip(), instance.profile.hostname());
+        let host = instance.profile.ip();
+        let hostname = instance.profile.hostname();
         let on_host = service_id(id.as_str(), hostname);
         let portless = on_host.filter(|_| !host.is_empty()).map(|_| Endpoint { host, port: 0 });
         let endpoint = Endpoint::of(instance).or(portless)?;

@@ -15,13 +15,15 @@ impl SessionView {
         instances: impl Iterator<Item = Held>,
         lock_requests: impl Iterator<Item = (&'a LockKey, &'a Arc<LockRequest>)>,
     ) -> Self {
-        let (mut locks, mut elections) = (Vec::new(), Vec::new());
+        let mut locks = Vec::new();
+        let mut elections = Vec::new();
         for (LockKey { kind, name }, lock_request) in lock_requests {
-            let (name, fencing_token) = (name.to_string(), lock_request.fencing_token);
+            let name = name.to_string();
+            let fencing_token = lock_request.fencing_token;
             match kind {
                 LockKind::Lock => {
-                    let (owner, mode) =
-                        (lock_request.by.owner.to_string(), lock_request.mode.into());
+                    let owner = lock_request.by.owner.to_string();
+                    let mode = lock_request.mode.into();
                     locks.push(HeldLockView { name, owner, mode, fencing_token });
                 }
                 LockKind::Election => {

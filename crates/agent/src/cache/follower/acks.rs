@@ -98,7 +98,8 @@ impl Follower {
         let revision = first_beyond.map_or(revision, |it| it.known(revision));
         callers.extend(further);
         callers.truncate(VALUES_MAX);
-        let (client, id) = (self.client.clone(), self.subscriber.clone());
+        let client = self.client.clone();
+        let id = self.subscriber.clone();
         let mut acks = self.acks.lock();
         while acks.try_join_next().is_some() {}
         acks.spawn(
@@ -147,7 +148,8 @@ impl State {
     /// Returns the apps that have callers, or for whose changes clients of Consul wait; of too many, those
     /// that changed last.
     fn settling(&self, callers: &[CallerBody]) -> BTreeMap<String, Millis> {
-        let (called, mut all) = (apps_of(callers), Vec::new());
+        let called = apps_of(callers);
+        let mut all = Vec::new();
         for entry in self.entries.values() {
             let polled =
                 entry.awaited_at.filter(|at| at.elapsed() < LEASE).map(|_| SETTLES_IN.into());

@@ -108,7 +108,8 @@ fn unmasked(text: &str) -> String {
 
 /// Between `${` and its `}`, HCL 1 knows no escapes, and a quote does not end the text.
 fn string(source: &str, value: &str) -> Result<String, &'static str> {
-    let (mut depth, mut before) = (0_usize, ' ');
+    let mut depth = 0_usize;
+    let mut before = ' ';
     for character in source.chars() {
         match character {
             '{' if depth > 0 || before == '$' => depth += 1,
@@ -136,7 +137,8 @@ fn heredoc(source: &str, marker: &str) -> Option<String> {
 
 /// Tells the forms that only HCL 1 has by the text at which the parser has stopped.
 fn explain(text: &str, error: &Error) -> At<String> {
-    let (at, message) = (error.location().offset(), error.message());
+    let at = error.location().offset();
+    let message = error.message();
     let (before, rest) = text.split_at_checked(at).unwrap_or_default();
     let line = before.rsplit('\n').next().unwrap_or_default();
     let is_word = |it: char| it.is_alphanumeric() || it == '_';

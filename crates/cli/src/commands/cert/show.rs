@@ -95,8 +95,10 @@ fn add(table: &mut Table, from: &str, chain: &[CertificateDer<'_>]) -> Result<()
         } else {
             hosts.iter().map(host).collect::<Vec<_>>().join(",")
         };
-        let (validity, now) = (certificate.validity(), OffsetDateTime::now_utc());
-        let (begin, end) = (validity.not_before.to_datetime(), validity.not_after.to_datetime());
+        let validity = certificate.validity();
+        let now = OffsetDateTime::now_utc();
+        let begin = validity.not_before.to_datetime();
+        let end = validity.not_after.to_datetime();
         let until = if end < now {
             format!("{} (expired)", minute(end))
         } else if now < begin {

@@ -472,7 +472,8 @@ impl<'a> Batches<'a> {
     /// Reports how far the file was processed, so that the user can continue from there.
     fn report_stop(&self, line: u64, outcome: Outcome) {
         self.progress.finish_and_clear();
-        let (done, what) = (self.succeeded, self.done);
+        let done = self.succeeded;
+        let what = self.done;
         let rest = match outcome {
             Outcome::Nothing => format!("No instances from line {line} onward were {what}"),
             Outcome::Unknown => {

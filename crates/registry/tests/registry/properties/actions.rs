@@ -685,7 +685,8 @@ fn beginning() -> Vec<Action> {
     let mut kinds = vec![Kind::Batch { items: items.collect(), request: None }];
     for (n, set) in SETS.iter().enumerate() {
         let set: ShardSetName = set.parse().expect("a name");
-        let (app, apps) = (app_name(APPS[n]), CoveredApps::All);
+        let app = app_name(APPS[n]);
+        let apps = CoveredApps::All;
         let config = ShardSetConfig {
             shards: None,
             workers: app.clone(),

@@ -162,7 +162,8 @@ fn an_instance_joins_a_full_ring_when_there_is_room() {
     assert_eq!(catalog.verify(), Ok(()));
 
     let key = |n: u64| InstanceKey::new(app.clone(), format!("{n:04}").parse().expect("an id"));
-    let (incarnation, condition) = (None, Condition::Any);
+    let incarnation = None;
+    let condition = Condition::Any;
     let leave = Deregister {
         key: key(1),
         incarnation,
@@ -186,7 +187,9 @@ fn an_instance_joins_a_full_ring_when_there_is_room() {
 }
 
 fn patch(key: InstanceKey) -> Patch {
-    let (incarnation, weight, payload) = (None, None, None);
+    let incarnation = None;
+    let weight = None;
+    let payload = None;
     let (metadata, condition) = Default::default();
     Patch { key, incarnation, metadata, weight, payload, tags: None, health: None, condition }
 }
@@ -253,7 +256,8 @@ fn inconsistent_records_of_rings_and_shard_sets_are_refused() {
     let mut catalog = Catalog::default();
     catalog.apply(at(1), Command::Register(actions::register("work", "w")));
     catalog.apply(at(2), Command::Register(actions::register("pay", "a")));
-    let (app, condition) = ("work".parse().expect("a name"), Condition::Any);
+    let app = "work".parse().expect("a name");
+    let condition = Condition::Any;
     catalog.apply(at(3), Command::PutRing(PutRing { app, seed: 0, replicas: 1, condition }));
     catalog.apply(at(4), Command::PutShardSet(shard_set("S")));
     let records: Vec<_> = catalog.records().collect();
@@ -286,7 +290,8 @@ fn lock(name: &str) -> LockKey {
 
 fn lock_request(name: &str, session: u64, owner: u64, mode: Mode) -> Command {
     let by = LockOwner { session: SessionId(session), owner: owner.to_string().into() };
-    let (lock, value) = (lock(name), "".into());
+    let lock = lock(name);
+    let value = "".into();
     Command::AcquireLock(AcquireLock { lock, by, mode, value, waits: true, request_id: 1 })
 }
 
@@ -327,7 +332,8 @@ fn the_number_of_requests_for_a_lock_is_limited() {
     assert!(outcome.result.is_ok(), "another lock has room: {outcome}");
     assert_eq!(catalog.verify(), Ok(()));
 
-    let (request, fencing_token) = (None, Revision(4));
+    let request = None;
+    let fencing_token = Revision(4);
     let release = ReleaseLock { lock: lock("data"), fencing_token, by: None, request };
     let (_, events) = catalog.apply(at(limit + 7), Command::ReleaseLock(release));
     assert_eq!(events.iter().filter(|event| is_won(event)).count() as u64, limit - 1);

@@ -263,8 +263,9 @@ impl Work {
                 let key = InstanceKey::new(app.clone(), worker.clone());
                 assert!(catalog.instance(&key).is_some(), "{key} holds {shard} of {name}");
                 let revoking = value.next.is_some() || value.deleted;
-                let (app, worker, fencing_token) =
-                    (app.clone(), worker.clone(), value.fencing_token);
+                let app = app.clone();
+                let worker = worker.clone();
+                let fencing_token = value.fencing_token;
                 let live = shard.key().filter(|_| !value.deleted);
                 let live = live.and_then(|key| catalog.instance(&key));
                 let address = live.map(|live| Address::of(&live.profile));

@@ -135,7 +135,8 @@ proptest! {
     /// the counts and the indexes match the records.
     #[test]
     fn the_same_commands_give_the_same_state_on_every_node(actions in actions(80)) {
-        let (mut world, mut follower) = (World::default(), Catalog::default());
+        let mut world = World::default();
+        let mut follower = Catalog::default();
         // Clone the follower's state after every entry, as a node does for its readers, but never
         // clone the state in `world`. The two must stay equal anyway.
         let mut published = Vec::new();
@@ -155,7 +156,8 @@ proptest! {
     /// Invariant S8: loading a snapshot at any point makes no difference later.
     #[test]
     fn a_snapshot_at_any_point_makes_no_difference(actions in actions(80), split in 0..80_usize) {
-        let (mut world, mut other) = (World::default(), Catalog::default());
+        let mut world = World::default();
+        let mut other = Catalog::default();
         for (n, action) in actions.iter().enumerate() {
             if n == split {
                 other = reopened(&other);
@@ -233,7 +235,8 @@ proptest! {
     #[test]
     fn the_history_returns_each_event_as_it_was(actions in actions(80)) {
         follow_events(&actions, |at, events, _| {
-            let (change, mut bytes) = (Change::new(at, events.to_vec()), Vec::new());
+            let change = Change::new(at, events.to_vec());
+            let mut bytes = Vec::new();
             change.write_at_most(usize::MAX, &mut bytes).expect("it is written");
             let read = Change::read_all(&bytes).expect("it is read");
             assert_eq!(Vec::from_iter(read[0].events.iter()), Vec::from_iter(change.visible()));
@@ -262,7 +265,8 @@ proptest! {
             apply(&mut world.catalog, &step);
             for (name, app) in world.catalog.apps_after(None) {
                 let old = before.app(name);
-                let (was, is) = (old.map(|old| old.documents_changed()), app.documents_changed());
+                let was = old.map(|old| old.documents_changed());
+                let is = app.documents_changed();
                 if old.is_none_or(|old| old.documents != app.documents) {
                     prop_assert_eq!(is, step.at.revision, "{} after {:?}", name, step.command);
                 } else if app.record.documents_changed > Revision(0) {
@@ -400,7 +404,8 @@ proptest! {
                 continue;
             };
             let table = |catalog: &Catalog| catalog.shard_set(&release.set).expect("it is there").table.clone();
-            let (before, now) = (table(&before), table(&world.catalog));
+            let before = table(&before);
+            let now = table(&world.catalog);
             let mut freed = Vec::new();
             for ((shard, fencing_token), answer) in release.shards.iter().zip(each) {
                 let known = before.shard(shard);

@@ -52,7 +52,8 @@ proptest! {
                 prop_assert!(world.catalog.usage_of(&name).objects <= OBJECTS + 1, "{}", name);
             }
         }
-        let (catalog, [name, other]) = (&mut world.catalog, teams());
+        let catalog = &mut world.catalog;
+        let [name, other] = teams();
         prop_assert_eq!(reopened(catalog).usage_of(&name), catalog.usage_of(&name));
 
         let sessions_of = |catalog: &Catalog, name: &TokenName| {

@@ -60,7 +60,8 @@ fn owner() -> LockOwner {
 }
 
 fn acquire(by: LockOwner, request_id: u64, waits: bool) -> Command {
-    let (mode, value) = (Mode::Exclusive, "".into());
+    let mode = Mode::Exclusive;
+    let value = "".into();
     Command::AcquireLock(AcquireLock { lock: lock(), by, mode, value, waits, request_id })
 }
 

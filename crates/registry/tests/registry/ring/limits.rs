@@ -23,7 +23,8 @@ fn a_full_ring_refuses_more_weight_and_still_works() {
         assert_eq!(ring.join(&id(&format!("w{number}")), WEIGHT_MAX), Joined::Changed);
     }
     assert_eq!(ring.join(&id("last"), WEIGHT_MAX - 1), Joined::Changed);
-    let (before, epoch) = (ring.fingerprint(), ring.epoch());
+    let before = ring.fingerprint();
+    let epoch = ring.epoch();
     assert_eq!(ring.join(&id("new"), 2), Joined::Full);
     assert_eq!((ring.fingerprint(), ring.epoch()), (before, epoch));
     assert_eq!(ring.weight_of(&id("new")), None);

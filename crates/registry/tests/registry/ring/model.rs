@@ -98,7 +98,8 @@ impl Model {
 
 /// Jump consistent hash, independent of the crate that the real ring uses.
 pub fn jump(mut h: u64, n: usize) -> usize {
-    let (mut b, mut j) = (-1_i64, 0_i64);
+    let mut b = -1_i64;
+    let mut j = 0_i64;
     while j < n as i64 {
         b = j;
         h = h.wrapping_mul(2_862_933_555_777_941_757).wrapping_add(1);

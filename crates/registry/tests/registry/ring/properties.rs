@@ -112,11 +112,13 @@ proptest! {
     #[test]
     fn a_change_of_one_worker_moves_only_its_own_keys(ring in any_ring(), action in action_on_one_worker()) {
         let name = name_of(&action);
-        let (before, mut after) = (ring.clone(), ring);
+        let before = ring.clone();
+        let mut after = ring;
         perform(&mut after, &action);
         let weight = |ring: &Ring| ring.weight_of(&id(name)).unwrap_or(0);
         for key in keys(300) {
-            let (old, new) = (before.owner(&key), after.owner(&key));
+            let old = before.owner(&key);
+            let new = after.owner(&key);
             if old == new {
                 continue;
             }
@@ -158,7 +160,8 @@ proptest! {
         replicas in 1_usize..6,
     ) {
         let name = name_of(&action).to_owned();
-        let (before, mut after) = (ring.clone(), ring);
+        let before = ring.clone();
+        let mut after = ring;
         perform(&mut after, &action);
         let weight = |ring: &Ring| ring.weight_of(&id(&name)).unwrap_or(0);
         for (old, new) in owners(&before, replicas).into_iter().zip(owners(&after, replicas)) {
@@ -278,7 +281,8 @@ fn rings_with_another_order_of_vacant_slots_are_different() {
         ring.leave(&id(second));
         ring
     };
-    let (one, other) = (ring("a", "b"), ring("b", "a"));
+    let one = ring("a", "b");
+    let other = ring("b", "a");
     assert_eq!(one.description("g"), other.description("g"));
     assert_ne!(one, other);
     assert_ne!(one.fingerprint(), other.fingerprint());

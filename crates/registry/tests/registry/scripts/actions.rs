@@ -133,7 +133,8 @@ impl<'a> Words<'a> {
     fn new(line: &'a str) -> Self {
         let mut words = line.split_whitespace();
         let verb = words.next().unwrap_or_default();
-        let (mut plain, mut pairs) = (Vec::new(), Vec::new());
+        let mut plain = Vec::new();
+        let mut pairs = Vec::new();
         for word in words {
             match word.split_once('=') {
                 Some(pair) => pairs.push(pair),

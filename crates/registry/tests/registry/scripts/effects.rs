@@ -235,7 +235,9 @@ fn format_holder(held: &ShardHolder) -> String {
 /// Formats a ring: the holder of each slot, then the last holder of each vacant slot, oldest
 /// vacancy first.
 fn format_ring(ring: &Ring) -> String {
-    let (epoch, seed, replicas) = (ring.epoch(), ring.seed(), ring.replicas());
+    let epoch = ring.epoch();
+    let seed = ring.seed();
+    let replicas = ring.replicas();
     let mut text = format!("epoch={epoch} seed={seed} replicas={replicas} slots");
     for holder in ring.holders() {
         let _ = write!(text, " {}", holder.map_or("-", |id| id.as_str()));
@@ -290,7 +292,8 @@ pub fn format_catalog(catalog: &Catalog) -> String {
     let mut text = String::new();
     for (id, session) in catalog.sessions() {
         let kind = if session.is_private() { "private" } else { "shared" };
-        let (ttl, touched) = (session.ttl_ms(), session.touched);
+        let ttl = session.ttl_ms();
+        let touched = session.touched;
         let attachments = session.attachments;
         let suspect = if session.suspect { " suspect" } else { "" };
         let _ = writeln!(
@@ -299,7 +302,8 @@ pub fn format_catalog(catalog: &Catalog) -> String {
         );
     }
     for (name, app) in catalog.apps_after(None) {
-        let (revision, members) = (app.record.revision, app.record.members_changed);
+        let revision = app.record.revision;
+        let members = app.record.members_changed;
         let _ = writeln!(text, "= app {name} revision={revision} members_changed={members}");
         for (id, instance) in &app.instances {
             let key = InstanceKey::new(name.clone(), id.clone());
@@ -310,7 +314,8 @@ pub fn format_catalog(catalog: &Catalog) -> String {
             let _ = writeln!(text, "= document {name}/{document} {}", format_document(value));
         }
         if app.record.documents_changed > Revision(0) {
-            let (changed, bytes) = (app.documents_changed(), app.document_bytes);
+            let changed = app.documents_changed();
+            let bytes = app.document_bytes;
             let _ = writeln!(text, "= documents of {name} changed={changed} counted={bytes}");
         }
         for (key, record) in catalog.overrides_of(name) {
@@ -334,7 +339,8 @@ pub fn format_shard_sets(catalog: &Catalog) -> String {
 }
 
 fn format_shard_set(name: &ShardSetName, set: &ShardSet) -> String {
-    let (config, counts) = (&set.record.config, set.table.counts());
+    let config = &set.record.config;
+    let counts = set.table.counts();
     let apps = match &config.apps {
         CoveredApps::All => "*".into(),
         CoveredApps::Apps(apps) => {
@@ -422,7 +428,9 @@ fn format_tokens(catalog: &Catalog) -> String {
 }
 
 fn format_lock(key: &LockKey, lock: &LockQueue) -> String {
-    let (holding, waiting, revision) = (lock.holding(), lock.waiting(), lock.revision);
+    let holding = lock.holding();
+    let waiting = lock.waiting();
+    let revision = lock.revision;
     let mut text = format!("= {key} revision={revision} holding={holding} waiting={waiting}\n");
     for lock_request in lock.lock_requests() {
         let _ = writeln!(
@@ -445,13 +453,15 @@ pub fn format_dates(catalog: &Catalog) -> String {
             let _ = writeln!(text, "= {name}/{id} registered={}", date(live.registered_at_ms));
         }
         for (key, value) in catalog.overrides_of(name) {
-            let (since, expires) = (date(value.since_ms), end(value.expires_wall_ms));
+            let since = date(value.since_ms);
+            let expires = end(value.expires_wall_ms);
             let _ = writeln!(text, "= override {name}/{} since={since} expires={expires}", key.id);
         }
     }
     for (name, token) in &catalog.access().tokens {
         for secret in &token.secrets {
-            let (created, expires) = (date(secret.created_at_ms), end(secret.expires_wall_ms));
+            let created = date(secret.created_at_ms);
+            let expires = end(secret.expires_wall_ms);
             let _ = writeln!(text, "= token {name} created={created} expires={expires}");
         }
     }

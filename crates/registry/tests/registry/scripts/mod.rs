@@ -152,11 +152,12 @@ fn loaded(catalog: &Catalog) -> Result<Catalog, Inconsistent> {
 
 /// The lines that differ, with their numbers.
 fn difference(expected: &str, actual: &str) -> String {
-    let (expected, actual): (Vec<_>, Vec<_>) =
-        (expected.lines().collect(), actual.lines().collect());
+    let expected: Vec<_> = expected.lines().collect();
+    let actual: Vec<_> = actual.lines().collect();
     let mut text = String::new();
     for line in 0..expected.len().max(actual.len()) {
-        let (e, a) = (expected.get(line).unwrap_or(&""), actual.get(line).unwrap_or(&""));
+        let e = expected.get(line).unwrap_or(&"");
+        let a = actual.get(line).unwrap_or(&"");
         if e != a {
             let _ = writeln!(text, "  line {}\n    expected: {e}\n    actual:   {a}", line + 1);
         }

@@ -77,7 +77,8 @@ fn kept(input: &Input, target: &Target) -> u64 {
 /// Returns whether each worker's number of shards is its share by weight, rounded down or up.
 fn is_balanced(input: &Input, target: &Target) -> bool {
     input.workers.keys().all(|worker| {
-        let (share, all) = (scaled_share(input, worker), weights(input));
+        let share = scaled_share(input, worker);
+        let all = weights(input);
         let load = load(target.values(), worker);
         (share / all..=share.div_ceil(all)).contains(&load)
     })
@@ -105,9 +106,12 @@ fn all_targets(input: &Input) -> Vec<Target> {
 /// the workers' loads and shares alone.
 fn kept_at_most(input: &Input) -> u64 {
     let all = weights(input);
-    let (mut kept, mut quotas, mut saving) = (0, 0, 0);
+    let mut kept = 0;
+    let mut quotas = 0;
+    let mut saving = 0;
     for worker in input.workers.keys() {
-        let (quota, rest) = (scaled_share(input, worker) / all, scaled_share(input, worker) % all);
+        let quota = scaled_share(input, worker) / all;
+        let rest = scaled_share(input, worker) % all;
         let now = load(planned(input).map(|(_, worker)| worker), worker);
         kept += now.min(quota);
         quotas += quota;

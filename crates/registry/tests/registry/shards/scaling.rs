@@ -28,7 +28,9 @@ fn follow(
     changes: &[(u64, u64)],
     mut seen: impl FnMut(u64, u64, Option<&ScalingState>, &ScalingState) -> Result<(), TestCaseError>,
 ) -> Result<(), TestCaseError> {
-    let (mut now_ms, mut shards, mut state) = (0, 0, None);
+    let mut now_ms = 0;
+    let mut shards = 0;
+    let mut state = None;
     for (later_ms, changed) in changes {
         let change_ms = now_ms + later_ms;
         while let Some(due) =

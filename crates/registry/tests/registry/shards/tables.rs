@@ -95,7 +95,8 @@ fn reopened(table: &ShardTable) -> ShardTable {
 /// Applies these log entries to a new table and to the reference implementation, each entry at its
 /// own revision. Returns both, and the next unused revision.
 fn after(entries: Vec<Vec<(Op, bool)>>, seed: u64) -> (ShardTable, Reference, Revision) {
-    let (mut table, mut reference) = (ShardTable::new(seed, 2), Reference::new(seed, 2));
+    let mut table = ShardTable::new(seed, 2);
+    let mut reference = Reference::new(seed, 2);
     let mut at = Revision(0);
     for entry in entries {
         at.0 += 1;
@@ -121,7 +122,8 @@ proptest! {
 
     #[test]
     fn a_shard_table_matches_the_reference_implementation(entries in entries(), seed in 0..3_u64) {
-        let (mut table, mut reference) = (ShardTable::new(seed, 1), Reference::new(seed, 1));
+        let mut table = ShardTable::new(seed, 1);
+        let mut reference = Reference::new(seed, 1);
         for (n, entry) in entries.into_iter().enumerate() {
             let before = reference.shards.clone();
             let changes = apply(&mut table, &mut reference, Revision(n as u64 + 1), entry);
@@ -180,7 +182,8 @@ proptest! {
 
     #[test]
     fn fencing_tokens_of_a_shard_rise_and_name_one_holder(entries in entries()) {
-        let (mut table, mut reference) = (ShardTable::new(0, 1), Reference::new(0, 1));
+        let mut table = ShardTable::new(0, 1);
+        let mut reference = Reference::new(0, 1);
         let mut newest: BTreeMap<ShardId, (Revision, InstanceId)> = BTreeMap::new();
         for (n, entry) in entries.into_iter().enumerate() {
             let at = Revision(n as u64 + 1);
@@ -251,7 +254,8 @@ proptest! {
     /// `rebalance_due` misses nothing: if it returns `None`, a rebalance changes nothing.
     #[test]
     fn a_needed_rebalance_is_always_reported(entries in entries()) {
-        let (mut table, mut reference) = (ShardTable::new(0, 1), Reference::new(0, 1));
+        let mut table = ShardTable::new(0, 1);
+        let mut reference = Reference::new(0, 1);
         for (n, entry) in entries.into_iter().enumerate() {
             let at = Revision(n as u64 + 1);
             apply(&mut table, &mut reference, at, entry);
@@ -292,7 +296,8 @@ proptest! {
             records.get(id).and_then(Shard::planned).cloned()
         };
         for id in before.keys() {
-            let (from, to) = (planned(&before, id), planned(&now, id));
+            let from = planned(&before, id);
+            let to = planned(&now, id);
             let predicted = simulation.moves.iter().find(|m| m.shard == *id);
             prop_assert_eq!(predicted.is_some(), from != to);
             prop_assert!(predicted.is_none_or(|m| m.from == from && m.to == to));

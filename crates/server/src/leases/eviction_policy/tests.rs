@@ -653,7 +653,8 @@ fn a_session_that_expires_again_while_its_mark_is_removed_is_marked_again() {
     assert_eq!(world.marks(), [], "no self-preservation yet");
     world.pass(1_000);
     let (session, expired) = world.expired.first_key_value().expect("one is expired");
-    let (session, again) = (*session, expired.clone());
+    let session = *session;
+    let again = expired.clone();
     world.self_preservation.on_renewed(session);
     let taken_off = world.marks();
     assert!(taken_off.iter().all(|mark| mark.session == session && !mark.suspect));

@@ -70,8 +70,10 @@ fn check_bounded(scenario: impl Fn() + Sync + Send + 'static) {
 fn a_session_with_an_acknowledged_heartbeat_is_not_proposed_for_eviction() {
     loom::model(|| {
         let lease = lease();
-        let (heartbeats, evict) = (heartbeats(&lease), evict(&lease));
-        let (acknowledged, proposed) = (result(heartbeats), result(evict).is_some());
+        let heartbeats = heartbeats(&lease);
+        let evict = evict(&lease);
+        let acknowledged = result(heartbeats);
+        let proposed = result(evict).is_some();
         assert_ne!(acknowledged, proposed, "one of them, and not both");
         assert_eq!(acknowledged, is_alive(&lease));
     });
@@ -81,7 +83,9 @@ fn a_session_with_an_acknowledged_heartbeat_is_not_proposed_for_eviction() {
 fn only_one_of_two_evictions_is_proposed() {
     check_bounded(|| {
         let lease = lease();
-        let (one, other, heartbeats) = (evict(&lease), evict(&lease), heartbeats(&lease));
+        let one = evict(&lease);
+        let other = evict(&lease);
+        let heartbeats = heartbeats(&lease);
         let proposed = [result(one), result(other)].iter().flatten().count();
         assert_eq!(proposed + usize::from(result(heartbeats)), 1);
     });
@@ -91,8 +95,10 @@ fn only_one_of_two_evictions_is_proposed() {
 fn a_concurrent_touch_leaves_the_session_alive_and_unmarked() {
     loom::model(|| {
         let lease = lease();
-        let (touches, evict) = (touches(&lease), evict(&lease));
-        let (deadline, proposed) = (result(touches), result(evict));
+        let touches = touches(&lease);
+        let evict = evict(&lease);
+        let deadline = result(touches);
+        let proposed = result(evict);
         assert_eq!(deadline, NOW + TTL);
         if let Some(marked) = proposed {
             assert_eq!(marked.touched, FIRST, "it would remove what was just registered");
@@ -106,7 +112,8 @@ fn a_concurrent_touch_leaves_the_session_alive_and_unmarked() {
 fn an_old_touch_is_named_by_the_eviction_or_removes_its_mark() {
     loom::model(|| {
         let lease = lease();
-        let (touched, evict) = (lease.clone(), evict(&lease));
+        let touched = lease.clone();
+        let evict = evict(&lease);
         // Record an update of the session's instance (a "touch"). Its timestamp 0 is too old to
         // extend the lease, so the lease stays expired.
         touched.touch(TTL, SECOND, 0);
@@ -122,8 +129,10 @@ fn concurrent_touches_and_heartbeats_are_both_kept() {
         let lease = lease();
         let later = lease.clone();
         let heartbeats = spawn(move || later.renew(None, Via::NONE, NOW + 50).is_some());
-        let (touches, evict) = (touches(&lease), evict(&lease));
-        let (acknowledged, proposed) = (result(heartbeats), result(evict));
+        let touches = touches(&lease);
+        let evict = evict(&lease);
+        let acknowledged = result(heartbeats);
+        let proposed = result(evict);
         result(touches);
         let heard = if acknowledged { NOW + 50 } else { NOW };
         assert_eq!(lease.last_heard().0, heard);

@@ -224,7 +224,8 @@ impl Candidacy {
     /// Logs each membership change and checks again whether this node may stand for election. Runs
     /// until Raft stops.
     pub async fn follow_membership(self: Arc<Self>) {
-        let (metrics, mut changes) = (self.raft.server_metrics(), self.raft.role_changes());
+        let metrics = self.raft.server_metrics();
+        let mut changes = self.raft.role_changes();
         let mut logged = None;
         loop {
             {
@@ -246,7 +247,8 @@ impl Candidacy {
 
 /// Prints the newest membership of the Raft log. That membership may not be committed yet.
 fn log_members(members: &StoredMembership) {
-    let (index, members) = (members.log_id().map(|id| id.index), members.membership());
+    let index = members.log_id().map(|id| id.index);
+    let members = members.membership();
     let voters: Vec<_> = members.get_joint_config().iter().map(list).collect();
     let standbys = list(&members.non_write_voter_ids().collect());
     // During joint consensus there are two sets of voters, which are logged as "old -> new".

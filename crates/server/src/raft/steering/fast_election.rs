@@ -112,7 +112,8 @@ async fn elect_if_down(raft: &Raft, link: &Link, candidacy: &Candidacy, round_tr
     let step = STEP + (STAGGER + round_trip) * position;
     let mut retry_after = (ELECTION + round_trip * ROUND_TRIPS) * (position + 1);
     let begun = Instant::now();
-    let (mut voted, mut since) = (None, begun);
+    let mut voted = None;
+    let mut since = begun;
     while begun.elapsed() < GIVE_UP_AFTER && may_elect(candidacy) {
         if known_leader(raft).is_some_and(|known| known != link.target) {
             return;
