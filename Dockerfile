@@ -14,7 +14,7 @@ COPY . .
 # Without `touch`, cargo would reuse the crates of another checkout that was built after these files were changed.
 #
 # The debug information, most of the binary, goes into a separate file, roster.debug. `docker build --target
-# symbols --output . .` writes this file to the current folder. If it is beside the binary, backtraces have file names
+# symbols --output . .` writes this file to the current directory. If it is beside the binary, backtraces have file names
 # and line numbers. Without it, they have only the names of functions.
 RUN --mount=type=cache,id=roster-registry,target=/usr/local/cargo/registry \
     --mount=type=cache,id=roster-target,target=/build/target,sharing=locked \
@@ -30,7 +30,7 @@ COPY --from=build /symbols/roster.debug /
 
 FROM ${BASE_IMAGE}
 COPY --from=build /image/roster /usr/local/bin/roster
-# A new volume gets the owner of the folder that it is mounted over, so the node can write to it.
+# A new volume gets the owner of the directory that it is mounted over, so the node can write to it.
 COPY --from=build --chown=65532:65532 /image/data /var/lib/roster
 
 # Numeric, because Kubernetes' runAsNonRoot does not accept names.
@@ -42,7 +42,7 @@ VOLUME /var/lib/roster
 # start the container. compose.yaml and deploy/helm show all settings that a node needs.
 #
 # Client commands such as `docker exec … roster cluster show` and `kubectl exec … roster token create …` call this node over the admin
-# socket in this folder, with all rights.
+# socket in this directory, with all rights.
 ENV ROSTER_DATA_DIR=/var/lib/roster
 
 # HTTP API and peer port

@@ -5,7 +5,7 @@
 x-node: &node
   image: roster
   build: .
-  # Roster writes only to its data folder and needs no capabilities.
+  # Roster writes only to its data directory and needs no capabilities.
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
@@ -23,7 +23,7 @@ x-environment: &environment
   # this machine can, because the ports below are published on 127.0.0.1. Before you publish them on other addresses, secure
   # the nodes: docs/operating/security.md describes ROSTER_CERTS, which takes the place of this setting.
   ROSTER_ALLOW_UNAUTHENTICATED: "true"
-  # Refuse all other names but localhost, so that a web page cannot reach the published ports under a name of its own.
+  # Reject all other names but localhost, so that a web page cannot reach the published ports under a name of its own.
   ROSTER_HOST_NAMES: roster,roster-1,roster-2,roster-3
 
 services:

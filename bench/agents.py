@@ -86,18 +86,18 @@ def until_ports_are_free() -> None:
                 time.sleep(0.1)
 
 
-def measure(roster: str, count: int, folder: Path, stack: ExitStack) -> dict[str, str]:
+def measure(roster: str, count: int, directory: Path, stack: ExitStack) -> dict[str, str]:
     def start(*arguments: str, log: Path = Path(os.devnull)) -> int:
         with log.open("w") as output:
             process = stack.enter_context(subprocess.Popen([roster, *arguments], stdout=output, stderr=output))
         stack.callback(process.kill)
         return process.pid
 
-    log = folder / "log"
+    log = directory / "log"
     stack.callback(until_ports_are_free)
     # Older builds lack the option.
     no_agent = ["--no-agent"] * (b"--no-agent" in subprocess.check_output([roster, "dev", "--help"]))
-    dev = start("dev", *no_agent, f"--api-port={API_PORT}", f"--peer-port={PEER_PORT}", f"--data-dir={folder}/data", log=log)
+    dev = start("dev", *no_agent, f"--api-port={API_PORT}", f"--peer-port={PEER_PORT}", f"--data-dir={directory}/data", log=log)
     while "Stop with Ctrl-C" not in log.read_text():
         if os.waitid(os.P_PID, dev, os.WEXITED | os.WNOHANG | os.WNOWAIT):
             raise SystemExit(log.read_text())
@@ -107,7 +107,7 @@ def measure(roster: str, count: int, folder: Path, stack: ExitStack) -> dict[str
         record = {"op": "register", "app": f"app-{app}", "port": 8080, "ttl": "1h", "version": "1.2.3"}
         items = [{**record, "id": str(it), "ip": f"10.{app // 256}.{app % 256}.{it}"} for it in range(INSTANCES)]
         call("POST", "/v1/instances:batch", {"items": items})
-    (folder / "agent.toml").write_text('[[service]]\nname = "own"\nport = 80\n')
+    (directory / "agent.toml").write_text('[[service]]\nname = "own"\nport = 80\n')
     time.sleep(10)
     at_rest = idle(nodes, 10)
 
@@ -117,7 +117,7 @@ def measure(roster: str, count: int, folder: Path, stack: ExitStack) -> dict[str
     def start_agents() -> None:
         for number in range(count):
             port, endpoints = FIRST_DNS_PORT + number, ",".join(NODES[number % 3 :] + NODES[: number % 3])
-            options = [f"--endpoint={endpoints}", f"--hostname=host-{number}", f"--file={folder}/agent.toml"]
+            options = [f"--endpoint={endpoints}", f"--hostname=host-{number}", f"--file={directory}/agent.toml"]
             agents.append(start("agent", *options, "--no-listen", f"--dns=127.0.0.1:{port}", "--dns-app=*"))
             # The last app is one that no agent is asked about.
             firsts.extend(ask(port, f"app-{(number * ASKED + it) % (APPS - 1)}") for it in range(ASKED))
@@ -159,8 +159,8 @@ def main() -> None:
     options = parser.parse_args()
     for roster in options.programs:
         with ExitStack() as stack:
-            folder = Path(stack.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True)))
-            figures = measure(roster, options.agents, folder, stack)
+            directory = Path(stack.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True)))
+            figures = measure(roster, options.agents, directory, stack)
         print(roster, *(f"  {name}: {figure}" for name, figure in figures.items()), sep="\n", flush=True)
 
 

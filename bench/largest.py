@@ -30,7 +30,7 @@ LEADER, FOLLOWER = 0, 1
 OBJECTS, ATTACHMENTS, BATCH, STATIC_SHARDS, WATCHES = 25_000, 10_000, 5_000, 100_000, 5_000
 METADATA = {f"{key:x}": "v" * 60 for key in range(256)}
 LARGEST_INSTANCE = {"ttl": "1h", "metadata": METADATA, "payload": base64.b64encode(bytes(64 << 10)).decode()}
-# A frame without a head, which a node refuses.
+# A frame without a head, which a node rejects.
 PROBE = bytes([0, 0, 0, 4, 0, 0, 0, 0])
 
 
@@ -82,7 +82,7 @@ async def until(path: str, key: str, wanted: object) -> None:
 
 @asynccontextmanager
 async def waiting(requests: list[tuple[str, object]], node: int = FOLLOWER) -> AsyncIterator[None]:
-    """Keeps requests open whose answers nobody reads."""
+    """Keeps requests open whose responses nobody reads."""
     connections = [await send(line, body, node) for line, body in requests]
     await asyncio.sleep(5)
     yield
@@ -187,9 +187,9 @@ async def sessions(table: Table) -> None:
     await table.row("Suspect, Evict, self-preservation: 25,000 sessions", asyncio.wait_for(expire(), 60))
 
 
-async def quietly(refused: Awaitable[Any]) -> None:
+async def quietly(rejected: Awaitable[Any]) -> None:
     with suppress(OSError):
-        await refused
+        await rejected
 
 
 async def subscribers(table: Table) -> None:
@@ -207,20 +207,20 @@ async def subscribers(table: Table) -> None:
 
 
 async def nodes(table: Table) -> None:
-    await table.row("RaiseLevel", call("POST /v1/cluster/upgrade"))
+    await table.row("RaiseClusterVersion", call("POST /v1/cluster/upgrade"))
     await table.row("SetVoters", call("PUT /v1/cluster/voters", {"count": 3}))
     await register("many", OBJECTS, ttl="1h")
     await table.row("`/leader/change-node`, `/raft/transfer`, `/raft/vote`", call("POST /v1/cluster/nodes/3/lead"))
     await table.row("`/peer/drain`", call("POST /v1/cluster/nodes/3/drain"))
 
 
-async def measure(roster: str, folder: str, stack: ExitStack) -> None:
+async def measure(roster: str, directory: str, stack: ExitStack) -> None:
     peers = [f"127.0.0.1:{PEER_PORT + node}" for node in range(4)]
     members = ",".join(f"{node + 1}={peer}" for node, peer in enumerate(peers[:3]))
     longest_ns = multiprocessing.Value("q")
 
     def start(node: int, *options: str) -> int:
-        own = [f"--node-id={node + 1}", f"--data-dir={folder}/{node}", f"--listen=127.0.0.1:{API_PORT + node}"]
+        own = [f"--node-id={node + 1}", f"--data-dir={directory}/{node}", f"--listen=127.0.0.1:{API_PORT + node}"]
         command = [roster, "serve", *own, f"--peer-listen={peers[node]}", "--snapshot-every=1000", *options]
         process = stack.enter_context(subprocess.Popen(command, stderr=subprocess.DEVNULL))
         stack.callback(process.kill)

@@ -132,7 +132,7 @@ tests:
             exp_annotations:
               summary: Writes to the Raft log of Roster node a take 254.1ms (99th percentile)
               description: >-
-                Every write to the cluster waits for the disks of a majority of the nodes. Move the data folder to a
+                Every write to the cluster waits for the disks of a majority of the nodes. Move the data directory to a
                 faster disk, or to one that no other process uses.
       - eval_time: 15m
         alertname: RosterFollowerLags
@@ -159,7 +159,7 @@ tests:
             exp_annotations:
               summary: Roster node a accepts no writes because its disk is nearly full
               description: >-
-                Free space on the file system of its data folder, but delete nothing in the folder itself. The node
+                Free space on the file system of its data directory, but delete nothing in the directory itself. The node
                 accepts writes again by itself once the free space exceeds --disk-reserve-mib by a tenth.
 
   # Two of three disks are full, and a shard set has no worker.
@@ -267,21 +267,21 @@ tests:
               summary: Nodes of Roster cluster c have different states
               description: >-
                 At least one node has wrong data, because of a bug in Roster or faulty memory. Compare `state_hashes` in
-                GET /v1/node on all nodes to find the one that differs. Stop it, keep its data folder for the bug report,
-                and start it with an empty data folder and --replace-disk.
+                GET /v1/node on all nodes to find the one that differs. Stop it, keep its data directory for the bug report,
+                and start it with an empty data directory and --replace-disk.
 
-  # Closed watchers, refused heartbeats, too many of them, and limits that are nearly reached.
+  # Closed watchers, rejected heartbeats, too many of them, and limits that are nearly reached.
   - interval: 15s
     input_series:
       - { series: 'roster_watchers_closed_total{job="roster", cluster="c", instance="a", reason="lagging"}', values: "0+15x120" }
       - { series: 'roster_watchers_closed_total{job="roster", cluster="c", instance="a", reason="compacted"}', values: "0x120" }
-      - { series: 'roster_heartbeat_requests_refused_total{job="roster", cluster="c", instance="a"}', values: "0+30x120" }
+      - { series: 'roster_heartbeat_requests_rejected_total{job="roster", cluster="c", instance="a"}', values: "0+30x120" }
       - { series: 'roster_too_many_heartbeats{job="roster", cluster="c", instance="a"}', values: "1x120" }
       - { series: 'process_open_fds{job="roster", cluster="c", instance="a"}', values: "900x120" }
       - { series: 'process_max_fds{job="roster", cluster="c", instance="a"}', values: "1000x120" }
       - { series: 'process_resident_memory_bytes{job="roster", cluster="c", instance="a"}', values: "800000000x120" }
-      - { series: 'roster_sentinel_heartbeats_refused_total{job="roster", cluster="c", instance="a", reason="invalid-ip"}', values: "0+1x120" }
-      - { series: 'roster_sentinel_heartbeats_refused_total{job="roster", cluster="c", instance="a", reason="too-long"}', values: "5x120" }
+      - { series: 'roster_sentinel_heartbeats_rejected_total{job="roster", cluster="c", instance="a", reason="invalid-ip"}', values: "0+1x120" }
+      - { series: 'roster_sentinel_heartbeats_rejected_total{job="roster", cluster="c", instance="a", reason="too-long"}', values: "5x120" }
       - { series: 'roster_shared_ids{job="roster", cluster="c", instance="a"}', values: "2x120" }
       - { series: 'roster_certificate_expires_timestamp_seconds{job="roster", cluster="c", instance="a"}', values: "865500x120" }
       - { series: 'roster_certificate_alarm_timestamp_seconds{job="roster", cluster="c", instance="a"}', values: "600x120" }
@@ -301,13 +301,13 @@ tests:
                 everything again. Check the clients. To keep more changes, raise --watch-cache-mib and
                 --history-mib.
       - eval_time: 25m
-        alertname: RosterHeartbeatsRefused
+        alertname: RosterHeartbeatsRejected
         exp_alerts:
           - exp_labels: { severity: warning, job: roster, cluster: c }
             exp_annotations:
-              summary: Roster cluster c refuses 2 heartbeat requests per second
+              summary: Roster cluster c rejects 2 heartbeat requests per second
               description: >-
-                Instances whose heartbeats are refused for a whole TTL are evicted. The nodes log the reasons as "request
+                Instances whose heartbeats are rejected for a whole TTL are evicted. The nodes log the reasons as "request
                 failed". Check whether the leader is overloaded.
       - eval_time: 25m
         alertname: RosterIdsShared
@@ -320,11 +320,11 @@ tests:
                 registered. `roster cluster show` names them. Give each its own address with
                 csp.sentinel.heartbeat.client.ip.
       - eval_time: 25m
-        alertname: RosterSentinelHeartbeatsRefused
+        alertname: RosterSentinelHeartbeatsRejected
         exp_alerts:
           - exp_labels: { severity: warning, job: roster, cluster: c, reason: invalid-ip }
             exp_annotations:
-              summary: "Roster cluster c refuses heartbeats of Sentinel transports: invalid-ip"
+              summary: "Roster cluster c rejects heartbeats of Sentinel transports: invalid-ip"
               description: >-
                 These machines are missing on the dashboards, and their own logs show no error. The nodes log each one
                 with the remedy, once per hour.
@@ -344,7 +344,7 @@ tests:
             exp_annotations:
               summary: Roster node a has 900 connections, open files or watchers, over 80 % of the limit
               description: >-
-                Clients are refused once the limit is reached. Raise --max-connections, --max-watchers or the limit of
+                Clients are rejected once the limit is reached. Raise --max-connections, --max-watchers or the limit of
                 open files (ulimit -n), or distribute the clients over all nodes.
       - eval_time: 25m
         alertname: RosterMemoryHigh
@@ -372,7 +372,7 @@ tests:
               summary: A certificate of Roster node a expires in 10d 0h 0m 0s
               description: >-
                 Once it has expired, clients and other nodes refuse connections to this node. Replace the files in its
-                --certs folder, which it uses without a restart. `roster cert show` says who signed them and when each one
+                --certs directory, which it uses without a restart. `roster cert show` says who signed them and when each one
                 expires.
 
   # A node restarts in two minutes. Later, two are scaled away.
@@ -404,7 +404,7 @@ tests:
               summary: Roster node a has healed itself from a damaged or outdated disk
               description: >-
                 Nothing is lost, but the disk may be failing. `roster cluster show` says what was wrong. Check the disk, then
-                delete set-aside in the data folder.
+                delete set-aside in the data directory.
       - { eval_time: 8m, alertname: RosterDiskHealed, exp_alerts: [] }
 
   # Two tokens come near their end after ten minutes, and are rotated ten minutes later.
@@ -494,26 +494,26 @@ tests:
             exp_annotations:
               summary: Roster agent h is out of touch with cluster c
               description: >-
-                The services of its host may be missing in the cluster, and its answers may be old. GET /readyz on the agent
+                The services of its host may be missing in the cluster, and its responses may be old. GET /readyz on the agent
                 gives the reason. Check its --endpoint, its token and the network.
       - { eval_time: 4m, alertname: RosterNotReady, exp_alerts: [] }
       - { eval_time: 9m, alertname: RosterAgentNotReady, exp_alerts: [] }
       - { eval_time: 19m, alertname: RosterAgentNotReady, exp_alerts: [] }
       - { eval_time: 19m, alertname: RosterAgentDown, exp_alerts: [] }
 
-  # The cluster refuses two services of an agent. Another is replaced during a deployment, and later by a twin.
+  # The cluster rejects two services of an agent. Another is replaced during a deployment, and later by a duplicate.
   - interval: 15s
     input_series:
-      - { series: 'roster_agent_services_refused{job="roster-agents", cluster="c", instance="h"}', values: "0x20 2x80" }
+      - { series: 'roster_agent_services_rejected{job="roster-agents", cluster="c", instance="h"}', values: "0x20 2x80" }
       - { series: 'roster_agent_services_replaced{job="roster-agents", cluster="c", instance="h"}', values: "0x4 1x8 0x8 1x80" }
     alert_rule_test:
-      - { eval_time: 6m, alertname: RosterAgentServicesRefused, exp_alerts: [] }
+      - { eval_time: 6m, alertname: RosterAgentServicesRejected, exp_alerts: [] }
       - eval_time: 12m
-        alertname: RosterAgentServicesRefused
+        alertname: RosterAgentServicesRejected
         exp_alerts:
           - exp_labels: { severity: warning, job: roster-agents, cluster: c, instance: h }
             exp_annotations:
-              summary: Cluster c refuses 2 services of Roster agent h
+              summary: Cluster c rejects 2 services of Roster agent h
               description: >-
                 They are not registered, or their records are old. The agent's log names each one with the reason, such as a
                 missing grant or a quota. The agent keeps trying.
@@ -531,10 +531,10 @@ tests:
   # One agent fails a tenth of its DNS queries, another a few of very many.
   - interval: 15s
     input_series:
-      - { series: 'roster_agent_dns_answers_total{job="roster-agents", cluster="c", instance="h", code="NOERROR"}', values: "0+90x80" }
-      - { series: 'roster_agent_dns_answers_total{job="roster-agents", cluster="c", instance="h", code="SERVFAIL"}', values: "0+10x80" }
-      - { series: 'roster_agent_dns_answers_total{job="roster-agents", cluster="c", instance="i", code="NOERROR"}', values: "0+9000x80" }
-      - { series: 'roster_agent_dns_answers_total{job="roster-agents", cluster="c", instance="i", code="SERVFAIL"}', values: "0+10x80" }
+      - { series: 'roster_agent_dns_responses_total{job="roster-agents", cluster="c", instance="h", code="NOERROR"}', values: "0+90x80" }
+      - { series: 'roster_agent_dns_responses_total{job="roster-agents", cluster="c", instance="h", code="SERVFAIL"}', values: "0+10x80" }
+      - { series: 'roster_agent_dns_responses_total{job="roster-agents", cluster="c", instance="i", code="NOERROR"}', values: "0+9000x80" }
+      - { series: 'roster_agent_dns_responses_total{job="roster-agents", cluster="c", instance="i", code="SERVFAIL"}', values: "0+10x80" }
     alert_rule_test:
       - { eval_time: 5m, alertname: RosterAgentDnsFails, exp_alerts: [] }
       - eval_time: 15m
@@ -547,11 +547,11 @@ tests:
                 It is asked about apps that it does not have and cannot fetch: no node answers, its token may not read them, or
                 a client asks about too many names. See GET /readyz on the agent, and its log.
 
-  # One remote cluster is down, another refuses the token, and a third works.
+  # One remote cluster is down, another rejects the token, and a third works.
   - interval: 15s
     input_series:
       - { series: 'roster_agent_remote_up{job="roster-agents", cluster="c", instance="h", datacenter="dc2"}', values: "0x80" }
-      - { series: 'roster_agent_remote_refused{job="roster-agents", cluster="c", instance="h", datacenter="dc3"}', values: "1x80" }
+      - { series: 'roster_agent_remote_rejected{job="roster-agents", cluster="c", instance="h", datacenter="dc3"}', values: "1x80" }
       - { series: 'roster_agent_remote_up{job="roster-agents", cluster="c", instance="h", datacenter="dc4"}', values: "1x80" }
     alert_rule_test:
       - { eval_time: 5m, alertname: RosterAgentRemoteUnusable, exp_alerts: [] }
@@ -562,11 +562,11 @@ tests:
             exp_annotations:
               summary: Roster agent h cannot use the datacentre dc2
               description: >-
-                Its callers could not fail over to it. The agent's log says whether the cluster there does not answer or refuses
+                Its callers could not fail over to it. The agent's log says whether the cluster there does not answer or rejects
                 the token. Check --remote, --remote-ca-file and --remote-token-file.
           - exp_labels: { severity: warning, job: roster-agents, cluster: c, instance: h, datacenter: dc3 }
             exp_annotations:
               summary: Roster agent h cannot use the datacentre dc3
               description: >-
-                Its callers could not fail over to it. The agent's log says whether the cluster there does not answer or refuses
+                Its callers could not fail over to it. The agent's log says whether the cluster there does not answer or rejects
                 the token. Check --remote, --remote-ca-file and --remote-token-file.

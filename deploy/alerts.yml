@@ -47,7 +47,7 @@ groups:
           summary: "Roster node {{ $labels.instance }} has healed itself from a damaged or outdated disk"
           description: >-
             Nothing is lost, but the disk may be failing. `roster cluster show` says what was wrong. Check the disk, then delete
-            set-aside in the data folder.
+            set-aside in the data directory.
 
       - alert: RosterNotReady
         expr: roster_ready == 0
@@ -88,7 +88,7 @@ groups:
         annotations:
           summary: "Writes to the Raft log of Roster node {{ $labels.instance }} take {{ $value | humanizeDuration }} (99th percentile)"
           description: >-
-            Every write to the cluster waits for the disks of a majority of the nodes. Move the data folder to a faster disk, or
+            Every write to the cluster waits for the disks of a majority of the nodes. Move the data directory to a faster disk, or
             to one that no other process uses.
 
       - alert: RosterSelfPreservation
@@ -139,14 +139,14 @@ groups:
             Clients still see dead instances during this time. Either more instances expire than the 10,000 that are evicted per
             second, or the leader is overloaded: check its CPU and disk.
 
-      - alert: RosterHeartbeatsRefused
-        expr: sum by (cluster, job) (rate(roster_heartbeat_requests_refused_total[5m])) > 1
+      - alert: RosterHeartbeatsRejected
+        expr: sum by (cluster, job) (rate(roster_heartbeat_requests_rejected_total[5m])) > 1
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "Roster cluster {{ $labels.cluster }} refuses {{ $value | humanize }} heartbeat requests per second"
+          summary: "Roster cluster {{ $labels.cluster }} rejects {{ $value | humanize }} heartbeat requests per second"
           description: >-
-            Instances whose heartbeats are refused for a whole TTL are evicted. The nodes log the reasons as "request failed".
+            Instances whose heartbeats are rejected for a whole TTL are evicted. The nodes log the reasons as "request failed".
             Check whether the leader is overloaded.
 
       - alert: RosterIdsShared
@@ -159,12 +159,12 @@ groups:
             Transports on several machines send the same address, as behind Docker's NAT, so only one of them is registered.
             `roster cluster show` names them. Give each its own address with csp.sentinel.heartbeat.client.ip.
 
-      - alert: RosterSentinelHeartbeatsRefused
-        expr: sum by (cluster, job, reason) (rate(roster_sentinel_heartbeats_refused_total[5m])) > 0
+      - alert: RosterSentinelHeartbeatsRejected
+        expr: sum by (cluster, job, reason) (rate(roster_sentinel_heartbeats_rejected_total[5m])) > 0
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: "Roster cluster {{ $labels.cluster }} refuses heartbeats of Sentinel transports: {{ $labels.reason }}"
+          summary: "Roster cluster {{ $labels.cluster }} rejects heartbeats of Sentinel transports: {{ $labels.reason }}"
           description: >-
             These machines are missing on the dashboards, and their own logs show no error. The nodes log each one with the
             remedy, once per hour.
@@ -199,7 +199,7 @@ groups:
         annotations:
           summary: "Roster node {{ $labels.instance }} accepts no writes because its disk is nearly full"
           description: >-
-            Free space on the file system of its data folder, but delete nothing in the folder itself. The node accepts writes
+            Free space on the file system of its data directory, but delete nothing in the directory itself. The node accepts writes
             again by itself once the free space exceeds --disk-reserve-mib by a tenth.
 
       - alert: RosterDiskFillsUp
@@ -222,8 +222,8 @@ groups:
           summary: "Nodes of Roster cluster {{ $labels.cluster }} have different states"
           description: >-
             At least one node has wrong data, because of a bug in Roster or faulty memory. Compare `state_hashes` in
-            GET /v1/node on all nodes to find the one that differs. Stop it, keep its data folder for the bug report, and start
-            it with an empty data folder and --replace-disk.
+            GET /v1/node on all nodes to find the one that differs. Stop it, keep its data directory for the bug report, and start
+            it with an empty data directory and --replace-disk.
 
       - alert: RosterWatchersClosed
         expr: sum by (cluster, job, instance) (rate(roster_watchers_closed_total[10m])) > 0.1
@@ -267,7 +267,7 @@ groups:
         annotations:
           summary: "Roster node {{ $labels.instance }} has {{ $value }} connections, open files or watchers, over 80 % of the limit"
           description: >-
-            Clients are refused once the limit is reached. Raise --max-connections, --max-watchers or the limit of open files
+            Clients are rejected once the limit is reached. Raise --max-connections, --max-watchers or the limit of open files
             (ulimit -n), or distribute the clients over all nodes.
 
       - alert: RosterCertificateExpires
@@ -278,7 +278,7 @@ groups:
           summary: "A certificate of Roster node {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
           description: >-
             Once it has expired, clients and other nodes refuse connections to this node. Replace the files in its --certs
-            folder, which it uses without a restart. `roster cert show` says who signed them and when each one expires.
+            directory, which it uses without a restart. `roster cert show` says who signed them and when each one expires.
 
       - alert: RosterTokenExpires
         expr: max by (cluster, job) (roster_tokens_expiring) > 0
@@ -334,15 +334,15 @@ groups:
         annotations:
           summary: "Roster agent {{ $labels.instance }} is out of touch with cluster {{ $labels.cluster }}"
           description: >-
-            The services of its host may be missing in the cluster, and its answers may be old. GET /readyz on the agent gives
+            The services of its host may be missing in the cluster, and its responses may be old. GET /readyz on the agent gives
             the reason. Check its --endpoint, its token and the network.
 
-      - alert: RosterAgentServicesRefused
-        expr: roster_agent_services_refused > 0
+      - alert: RosterAgentServicesRejected
+        expr: roster_agent_services_rejected > 0
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "Cluster {{ $labels.cluster }} refuses {{ $value }} services of Roster agent {{ $labels.instance }}"
+          summary: "Cluster {{ $labels.cluster }} rejects {{ $value }} services of Roster agent {{ $labels.instance }}"
           description: >-
             They are not registered, or their records are old. The agent's log names each one with the reason, such as a missing
             grant or a quota. The agent keeps trying.
@@ -360,8 +360,8 @@ groups:
 
       - alert: RosterAgentDnsFails
         expr: >-
-          sum without (code) (rate(roster_agent_dns_answers_total{code="SERVFAIL"}[5m]))
-          / sum without (code) (rate(roster_agent_dns_answers_total[5m])) > 0.01
+          sum without (code) (rate(roster_agent_dns_responses_total{code="SERVFAIL"}[5m]))
+          / sum without (code) (rate(roster_agent_dns_responses_total[5m])) > 0.01
         for: 10m
         labels: { severity: warning }
         annotations:
@@ -371,12 +371,12 @@ groups:
             client asks about too many names. See GET /readyz on the agent, and its log.
 
       - alert: RosterAgentRemoteUnusable
-        expr: roster_agent_remote_up == 0 or roster_agent_remote_refused == 1
+        expr: roster_agent_remote_up == 0 or roster_agent_remote_rejected == 1
         for: 10m
         labels:
           severity: warning
         annotations:
           summary: "Roster agent {{ $labels.instance }} cannot use the datacentre {{ $labels.datacenter }}"
           description: >-
-            Its callers could not fail over to it. The agent's log says whether the cluster there does not answer or refuses the
+            Its callers could not fail over to it. The agent's log says whether the cluster there does not answer or rejects the
             token. Check --remote, --remote-ca-file and --remote-token-file.

@@ -1,4 +1,4 @@
-# What the Helm chart uses of cert-manager and of the Prometheus Operator, for deploy/check-kubernetes. The API server refuses
+# What the Helm chart uses of cert-manager and of the Prometheus Operator, for deploy/check-kubernetes. The API server rejects
 # a field that is not named here: look it up in that project's reference before you add it.
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition

@@ -1,4 +1,4 @@
-//! `roster backup`: writes a backup into a folder and deletes older ones; checks a backup.
+//! `roster backup`: writes a backup into a directory and deletes older ones; checks a backup.
 
 use std::fs::{self, File};
 use std::io::{Seek, Write};
@@ -50,16 +50,16 @@ enum BackupCommand {
 
 #[derive(Debug, clap::Args)]
 struct Create {
-    /// Folder in which roster-TIME-REVISION.backup is written; use one folder per cluster. The
-    /// folder is created if its parent exists
+    /// Directory in which roster-TIME-REVISION.backup is written; use one directory per cluster. The
+    /// directory is created if its parent exists
     #[arg(value_name = "DIR", required = true)]
-    folder: Option<PathBuf>,
-    /// Backups of this cluster to keep in the folder, including the new one; older ones are
+    dir: Option<PathBuf>,
+    /// Backups of this cluster to keep in the directory, including the new one; older ones are
     /// deleted. A cluster that began anew or was restored is another cluster [default: all]
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     keep: Option<u32>,
-    /// Make the backup from this data folder of a stopped node, not from a running cluster. Run the
-    /// command as the folder's owner
+    /// Make the backup from this data directory of a stopped node, not from a running cluster. Run the
+    /// command as the directory's owner
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
     /// With --data-dir: leave out the log entry of this revision and all later ones, if nodes stop
@@ -84,16 +84,16 @@ impl Backup {
 
 impl Create {
     async fn run(self) -> Result<(), CommandError> {
-        // The fallback is never used: clap requires the folder unless there is a subcommand.
-        let folder = self.folder.as_deref().unwrap_or(Path::new("."));
-        if !folder.exists() {
-            create_folder(folder)?;
+        // The fallback is never used: clap requires the directory unless there is a subcommand.
+        let dir = self.dir.as_deref().unwrap_or(Path::new("."));
+        if !dir.exists() {
+            create_dir(dir)?;
         }
         let mut file = tempfile::Builder::new()
             .prefix(PREFIX)
             .suffix(UNFINISHED)
-            .tempfile_in(folder)
-            .map_err(|e| format!("cannot write to {}: {e}", folder.display()))?;
+            .tempfile_in(dir)
+            .map_err(|e| format!("cannot write to {}: {e}", dir.display()))?;
         match &self.data_dir {
             Some(data_dir) => {
                 let version = read_stopped_node(data_dir, self.before.map(Revision))
@@ -105,11 +105,11 @@ impl Create {
         file.as_file().sync_all().map_err(|e| problem(file.path(), &e))?;
         let summary = disk::Backup::verify(file.path()).map_err(unusable)?;
         let name = file_name(summary);
-        let path = folder.join(&name);
+        let path = dir.join(&name);
         persist(file, &path)?;
         print(&format!("{}\n{}", escaped(&path.display().to_string()), described(summary)))?;
         match self.keep {
-            Some(keep) => delete_older(folder, &name, summary.began_after, keep as usize),
+            Some(keep) => delete_older(dir, &name, summary.began_after, keep as usize),
             None => Ok(()),
         }
     }
@@ -143,19 +143,19 @@ async fn fetch_from(node: &Connection, file: &mut File) -> Result<(), CommandErr
     Ok(())
 }
 
-/// Creates a private folder, durably. A missing parent is an error: it may be a volume that is not
+/// Creates a private directory, durably. A missing parent is an error: it may be a volume that is not
 /// mounted.
-fn create_folder(folder: &Path) -> Result<(), CommandError> {
-    let created = fs::DirBuilder::new().mode(0o700).create(folder);
-    created.map_err(|e| format!("cannot create {}: {e}", folder.display()))?;
-    Ok(fsync_dir(&folder.join("..")).map_err(|e| e.to_string())?)
+fn create_dir(dir: &Path) -> Result<(), CommandError> {
+    let created = fs::DirBuilder::new().mode(0o700).create(dir);
+    created.map_err(|e| format!("cannot create {}: {e}", dir.display()))?;
+    Ok(fsync_dir(&dir.join("..")).map_err(|e| e.to_string())?)
 }
 
 /// Renames a complete file to its final name, durably.
 fn persist(file: NamedTempFile, path: &Path) -> Result<(), CommandError> {
     file.persist(path).map_err(|e| problem(path, &e.error))?;
-    let folder = path.parent().unwrap_or(Path::new("."));
-    Ok(fsync_dir(folder).map_err(|e| e.to_string())?)
+    let dir = path.parent().unwrap_or(Path::new("."));
+    Ok(fsync_dir(dir).map_err(|e| e.to_string())?)
 }
 
 fn problem(path: &Path, e: &std::io::Error) -> String {
@@ -192,17 +192,17 @@ fn is_backup(name: &str) -> bool {
 /// if a cluster has lost its data and begun anew, the backups of the earlier one are all that is
 /// left of it.
 fn delete_older(
-    folder: &Path,
+    dir: &Path,
     new: &str,
     began_after: Revision,
     keep: usize,
 ) -> Result<(), CommandError> {
     let is_own = |name: &String| {
-        disk::Backup::summary_of(&folder.join(name)).is_ok_and(|of| of.began_after == began_after)
+        disk::Backup::summary_of(&dir.join(name)).is_ok_and(|of| of.began_after == began_after)
     };
     let delete = || {
         let mut backups = Vec::new();
-        for entry in fs::read_dir(folder)? {
+        for entry in fs::read_dir(dir)? {
             let entry = entry?;
             let name = entry.file_name().to_string_lossy().into_owned();
             if is_backup(&name) && name.as_str() <= new {
@@ -225,10 +225,10 @@ fn delete_older(
         }
         backups.sort_unstable();
         let older = backups.len().saturating_sub(keep);
-        backups[..older].iter().try_for_each(|name| fs::remove_file(folder.join(name)))
+        backups[..older].iter().try_for_each(|name| fs::remove_file(dir.join(name)))
     };
     let deleted: std::io::Result<()> = delete();
-    let problem = |e| format!("cannot delete older backups in {}: {e}", folder.display());
+    let problem = |e| format!("cannot delete older backups in {}: {e}", dir.display());
     Ok(deleted.map_err(problem)?)
 }
 
@@ -258,14 +258,14 @@ mod tests {
 
     #[test]
     fn only_own_backups_are_deleted_the_oldest_first() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         let kept = ["roster-notes.backup", "roster-20261224T020000Z-9.backup", "roster.toml"];
         let old = ["roster-20261222T020000Z-7.backup", "roster-20261223T020000Z-8.backup"];
         for name in kept.iter().chain(&old) {
-            write(&folder.path().join(name));
+            write(&dir.path().join(name));
         }
-        delete_older(folder.path(), kept[1], Revision(0), 1).expect("deleted");
-        let left = fs::read_dir(folder.path()).expect("readable");
+        delete_older(dir.path(), kept[1], Revision(0), 1).expect("deleted");
+        let left = fs::read_dir(dir.path()).expect("readable");
         let mut left: Vec<_> = left.map(|entry| entry.expect("an entry").file_name()).collect();
         left.sort();
         assert_eq!(
@@ -276,23 +276,23 @@ mod tests {
 
     #[test]
     fn a_backup_whose_cluster_cannot_be_read_is_not_deleted() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         let [old, new] = [21, 22].map(|day| format!("roster-202612{day}T020000Z-7.backup"));
-        fs::write(folder.path().join(&old), "of a newer version").expect("written");
-        write(&folder.path().join(&new));
-        delete_older(folder.path(), &new, Revision(0), 1).expect("deleted");
-        assert!(folder.path().join(old).exists());
+        fs::write(dir.path().join(&old), "of a newer version").expect("written");
+        write(&dir.path().join(&new));
+        delete_older(dir.path(), &new, Revision(0), 1).expect("deleted");
+        assert!(dir.path().join(old).exists());
     }
 
     #[test]
     fn backups_with_later_names_are_neither_counted_nor_deleted() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         let names = [21, 22, 23, 24, 25].map(|day| format!("roster-202612{day}T020000Z-7.backup"));
         for name in &names {
-            write(&folder.path().join(name));
+            write(&dir.path().join(name));
         }
-        delete_older(folder.path(), &names[2], Revision(0), 2).expect("deleted");
-        let exists = names.map(|name| folder.path().join(name).exists());
+        delete_older(dir.path(), &names[2], Revision(0), 2).expect("deleted");
+        let exists = names.map(|name| dir.path().join(name).exists());
         assert_eq!(exists, [false, true, true, true, true]);
     }
 }

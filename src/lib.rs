@@ -86,7 +86,7 @@ impl Serve {
 }
 
 /// Runs the command line. Exit codes: 0 success, 1 failure, 2 wrong setting or argument, 3 not
-/// found, 4 conflict, 5 no leader or no answer in time. Commands that run a program pass its exit
+/// found, 4 conflict, 5 no leader or no response in time. Commands that run a program pass its exit
 /// code on.
 pub fn main() -> ExitCode {
     let matches = Cli::command().get_matches();

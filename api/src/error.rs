@@ -11,7 +11,7 @@ use std::sync::Arc;
 use axum::response::{IntoResponse, Response};
 use http::StatusCode;
 use roster_registry::catalog::{Catalog, Instance};
-use roster_registry::command::{Outcome, Refusal, Reply};
+use roster_registry::command::{Outcome, Rejection, Reply};
 use roster_registry::names::{
     Incarnation, InstanceKey, InvalidName, LockKey, LockKind, NodeId, Revision, SessionId,
     ShardSetName,
@@ -20,7 +20,7 @@ use roster_wire::error::{self, FieldError};
 pub use roster_wire::error::{CheckName, Code, ProblemDocument};
 use roster_wire::token::PREFIX;
 
-use crate::registry::{Check, HeartbeatError, NodeRefusal, SubscribeError, Unavailable};
+use crate::registry::{Check, HeartbeatError, NodeRejection, SubscribeError, Unavailable};
 
 /// An error answer.
 #[derive(Clone, Debug)]
@@ -33,11 +33,11 @@ struct Problem {
     detail: String,
     /// True if a write may still take effect.
     unknown: bool,
-    /// The client's address, for the log of refused requests.
+    /// The client's address, for the log of rejected requests.
     client: Option<IpAddr>,
-    /// The refusal of the request's token, if the client gets this error in its place.
+    /// The rejection of the request's token, if the client gets this error in its place.
     denial: Option<ApiError>,
-    /// The revision at which the request was refused. If `None`, the response reports the revision
+    /// The revision at which the request was rejected. If `None`, the response reports the revision
     /// that the request read or, if it read nothing, this node's last applied revision.
     revision: Option<Revision>,
     /// The instance's current incarnation, for the errors `stale-incarnation` and
@@ -175,12 +175,12 @@ impl ApiError {
         self.0.client
     }
 
-    /// Marks this error as the answer to a request whose token was refused with `denial`.
+    /// Marks this error as the response to a request whose token was rejected with `denial`.
     pub fn in_place_of(self, denial: Self) -> Self {
         self.with(|p| p.denial = Some(denial))
     }
 
-    /// Returns the refusal for a missing token or grant that this error is, or stands for.
+    /// Returns the rejection for a missing token or grant that this error is, or stands for.
     pub fn denial(&self) -> Option<&Self> {
         let is_denial = [StatusCode::UNAUTHORIZED, StatusCode::FORBIDDEN].contains(&self.0.status);
         self.0.denial.as_ref().or(is_denial.then_some(self))
@@ -327,7 +327,7 @@ impl ApiError {
         Self::new(Code::RateLimited, detail)
     }
 
-    /// The answer of `/readyz` if some of its checks have failed.
+    /// The response of `/readyz` if some of its checks have failed.
     pub fn failed(checks: &[Check]) -> Self {
         let failed = checks.iter().filter_map(|check| {
             let why = check.result.as_ref().err()?;
@@ -341,13 +341,13 @@ impl ApiError {
         Self::new(Code::NotReady, detail)
     }
 
-    /// Converts the state machine's refusal of a command into an error.
+    /// Converts the state machine's rejection of a command into an error.
     ///
     /// An instance that registers without a session gets a private one. A command that names such a
-    /// session is refused with `unknown-session`, although the session exists. To avoid confusion,
+    /// session is rejected with `unknown-session`, although the session exists. To avoid confusion,
     /// the error's detail then names the instance, looked up in `catalog`.
-    pub fn refused(why: Refusal, catalog: &Catalog) -> Self {
-        let Refusal::UnknownSession(id) = why else { return Self::from(why) };
+    pub fn rejected(why: Rejection, catalog: &Catalog) -> Self {
+        let Rejection::UnknownSession(id) = why else { return Self::from(why) };
         let private = catalog.session(id).filter(|session| session.is_private());
         let error = Self::from(why);
         match private.and_then(|_| catalog.instances_of_session(id).next()) {
@@ -414,7 +414,7 @@ impl ApiError {
         if self.0.unknown { error::Outcome::Unknown } else { error::Outcome::Nothing }
     }
 
-    /// Sets the revision at which the refusal was decided.
+    /// Sets the revision at which the rejection was decided.
     pub fn at(self, revision: Revision) -> Self {
         self.with(|p| p.revision = Some(revision))
     }
@@ -423,12 +423,12 @@ impl ApiError {
         self.0.revision
     }
 
-    /// Returns true for temporary conditions such as overload, whose answers carry `Retry-After`.
+    /// Returns true for temporary conditions such as overload, whose responses carry `Retry-After`.
     pub fn is_temporary(&self) -> bool {
         [StatusCode::TOO_MANY_REQUESTS, StatusCode::SERVICE_UNAVAILABLE].contains(&self.0.status)
     }
 
-    /// Renders the problem document. `revision` is the revision of the answer.
+    /// Renders the problem document. `revision` is the revision of the response.
     pub fn body(&self, request_id: &str, leader: Option<NodeId>, revision: Revision) -> Vec<u8> {
         let p = &*self.0;
         let document = ProblemDocument {
@@ -482,13 +482,13 @@ impl From<Unavailable> for ApiError {
     }
 }
 
-impl From<NodeRefusal> for ApiError {
-    fn from(why: NodeRefusal) -> Self {
+impl From<NodeRejection> for ApiError {
+    fn from(why: NodeRejection) -> Self {
         let code = match &why {
-            NodeRefusal::UnknownNode(_) => Code::UnknownNode,
-            NodeRefusal::QuorumAtRisk(_) => Code::QuorumAtRisk,
-            NodeRefusal::CannotLead(_) => Code::CannotLead,
-            NodeRefusal::NotReady(_) => Code::NotReady,
+            NodeRejection::UnknownNode(_) => Code::UnknownNode,
+            NodeRejection::QuorumAtRisk(_) => Code::QuorumAtRisk,
+            NodeRejection::CannotLead(_) => Code::CannotLead,
+            NodeRejection::NotReady(_) => Code::NotReady,
         };
         Self::new(code, why.to_string())
     }
@@ -511,59 +511,61 @@ impl From<HeartbeatError> for ApiError {
     }
 }
 
-impl From<Refusal> for ApiError {
-    fn from(why: Refusal) -> Self {
+impl From<Rejection> for ApiError {
+    fn from(why: Rejection) -> Self {
         let invalid = |field: &'static str| {
             Self::new(Code::invalid(field), why.to_string()).field(field.into(), why.to_string())
         };
         let code = match &why {
-            Refusal::UnknownApp(_) => Code::UnknownApp,
-            Refusal::UnknownInstance { .. } => Code::UnknownInstance,
-            Refusal::UnknownSession(_) => Code::UnknownSession,
-            Refusal::UnknownHost(_) => Code::UnknownHost,
-            Refusal::AppExists(_) => Code::AppExists,
-            Refusal::InstanceExists { .. } => Code::InstanceExists,
-            Refusal::UnknownDocument { .. } => Code::UnknownDocument,
-            Refusal::DocumentExists { .. } => Code::DocumentExists,
-            Refusal::DocumentsTooLarge { .. } => Code::TooLarge,
-            Refusal::PreconditionFailed { .. } => Code::PreconditionFailed,
-            Refusal::AppNotEmpty { .. } => Code::AppNotEmpty,
-            Refusal::StaleIncarnation { .. } => Code::StaleIncarnation,
-            Refusal::TtlOutOfBounds { .. } => return invalid("ttl"),
-            Refusal::MetadataTooLarge { .. } | Refusal::TooMuchMetadata { .. } => {
+            Rejection::UnknownApp(_) => Code::UnknownApp,
+            Rejection::UnknownInstance { .. } => Code::UnknownInstance,
+            Rejection::UnknownSession(_) => Code::UnknownSession,
+            Rejection::UnknownHost(_) => Code::UnknownHost,
+            Rejection::AppExists(_) => Code::AppExists,
+            Rejection::InstanceExists { .. } => Code::InstanceExists,
+            Rejection::UnknownDocument { .. } => Code::UnknownDocument,
+            Rejection::DocumentExists { .. } => Code::DocumentExists,
+            Rejection::DocumentsTooLarge { .. } => Code::TooLarge,
+            Rejection::PreconditionFailed { .. } => Code::PreconditionFailed,
+            Rejection::AppNotEmpty { .. } => Code::AppNotEmpty,
+            Rejection::StaleIncarnation { .. } => Code::StaleIncarnation,
+            Rejection::TtlOutOfBounds { .. } => return invalid("ttl"),
+            Rejection::MetadataTooLarge { .. } | Rejection::TooMuchMetadata { .. } => {
                 return invalid("metadata");
             }
-            Refusal::SessionFull { .. } | Refusal::TooManyKeys => Code::RateLimited,
-            Refusal::QuotaReached { .. } => Code::RateLimited,
-            Refusal::SessionOfOtherToken { .. } => Code::Forbidden,
-            Refusal::KeyReused => Code::KeyReused,
-            Refusal::NoRing(_) => Code::NoRing,
-            Refusal::UnknownShardSet(_) => Code::UnknownShardSet,
-            Refusal::RingExists(_) => Code::RingExists,
-            Refusal::ShardSetExists(_) => Code::ShardSetExists,
-            Refusal::RingSeedFixed { .. } => return invalid("seed"),
-            Refusal::TooManyShardSets { .. } | Refusal::TooManyAppsWithMetrics { .. } => {
+            Rejection::SessionFull { .. } | Rejection::TooManyKeys => Code::RateLimited,
+            Rejection::QuotaReached { .. } => Code::RateLimited,
+            Rejection::SessionOfOtherToken { .. } => Code::Forbidden,
+            Rejection::KeyReused => Code::KeyReused,
+            Rejection::NoRing(_) => Code::NoRing,
+            Rejection::UnknownShardSet(_) => Code::UnknownShardSet,
+            Rejection::RingExists(_) => Code::RingExists,
+            Rejection::ShardSetExists(_) => Code::ShardSetExists,
+            Rejection::RingSeedFixed { .. } => return invalid("seed"),
+            Rejection::TooManyShardSets { .. } | Rejection::TooManyAppsWithMetrics { .. } => {
                 Code::RateLimited
             }
-            Refusal::AppInUse { .. } => Code::AppInUse,
-            Refusal::StaleToken { .. } | Refusal::StaleLockToken { .. } => Code::StaleToken,
-            Refusal::LockHeld { .. } | Refusal::GracePeriod { .. } => Code::LockHeld,
-            Refusal::UnknownLock { lock } => match lock.kind {
+            Rejection::AppInUse { .. } => Code::AppInUse,
+            Rejection::StaleToken { .. } | Rejection::StaleLockToken { .. } => Code::StaleToken,
+            Rejection::LockHeld { .. } | Rejection::GracePeriod { .. } => Code::LockHeld,
+            Rejection::UnknownLock { lock } => match lock.kind {
                 LockKind::Lock => Code::UnknownLock,
                 LockKind::Election => Code::UnknownElection,
             },
-            Refusal::TokenShared { .. } => return invalid("owner"),
-            Refusal::LockQueueFull { .. } | Refusal::TooManyTokens { .. } => Code::RateLimited,
-            Refusal::UnknownToken(_) => Code::UnknownToken,
-            Refusal::TokenRestricted(_) => Code::Unauthenticated,
-            Refusal::TokenExists(_) => Code::TokenExists,
-            Refusal::TokenWithoutSecret(_) => return invalid("sha256"),
+            Rejection::TokenShared { .. } => return invalid("owner"),
+            Rejection::LockQueueFull { .. } | Rejection::TooManyTokens { .. } => Code::RateLimited,
+            Rejection::UnknownToken(_) => Code::UnknownToken,
+            Rejection::TokenRestricted(_) => Code::Unauthenticated,
+            Rejection::TokenExists(_) => Code::TokenExists,
+            Rejection::TokenWithoutSecret(_) => return invalid("sha256"),
         };
         let error = Self::new(code, why.to_string());
         match why {
-            Refusal::StaleIncarnation { current } => error.with(|p| p.incarnation = Some(current)),
-            Refusal::StaleLockToken { current, .. }
-            | Refusal::LockHeld { fencing_token: current, .. } => {
+            Rejection::StaleIncarnation { current } => {
+                error.with(|p| p.incarnation = Some(current))
+            }
+            Rejection::StaleLockToken { current, .. }
+            | Rejection::LockHeld { fencing_token: current, .. } => {
                 let known = Some(current).filter(|current| *current > Revision(0));
                 error.with(|p| p.fencing_token = known)
             }
@@ -589,12 +591,12 @@ fn described(live: &Instance) -> String {
     format!("incarnation {incarnation}{address}{host}")
 }
 
-/// Returns a command's reply with its revision, or the refusal as an error.
+/// Returns a command's reply with its revision, or the rejection as an error.
 pub fn decided<R>(outcome: Outcome<R>) -> Result<(Revision, R), ApiError> {
     let revision = outcome.revision;
     match outcome.result {
         Ok(reply) => Ok((revision, reply)),
-        Err(refusal) => Err(ApiError::from(refusal).at(revision)),
+        Err(rejection) => Err(ApiError::from(rejection).at(revision)),
     }
 }
 
@@ -609,5 +611,5 @@ pub(crate) fn decided_with_session<R>(
     outcome
         .result
         .map(|reply| (revision, reply))
-        .map_err(|why| ApiError::refused(why, catalog).at(revision))
+        .map_err(|why| ApiError::rejected(why, catalog).at(revision))
 }

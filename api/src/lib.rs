@@ -1,7 +1,7 @@
 //! The HTTP API.
 //!
 //! A handler parses a request into domain types, calls the node once through
-//! [`registry::Registry`], and renders the result. Invalid requests are refused here, with a status
+//! [`registry::Registry`], and renders the result. Invalid requests are rejected here, with a status
 //! of 4xx. This crate has no access to Raft, disks or other nodes.
 //!
 //! [`router`] is the entry point. The modules depend one way. `routes` holds the handlers, one file

@@ -8,7 +8,7 @@
 
 mod finish;
 pub mod parameters;
-pub mod refusals;
+pub mod rejections;
 pub(crate) mod shapes;
 
 use roster_wire::schemas;
@@ -26,7 +26,7 @@ use shapes::WatchLine;
         description = "A service registry that runs on three nodes. Every node accepts every request; there \
             are no redirects. Unknown fields and query parameters are errors (400 `unknown-field`). \
             Durations are strings such as `10s`; times are RFC 3339 in UTC. A revision is the index of the \
-            Raft log entry that made a change; every answer and event carries one."
+            Raft log entry that made a change; every response and event carries one."
     ),
     tags(
         (name = "apps", description = "Named sets of instances, and their policies."),

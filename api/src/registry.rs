@@ -45,7 +45,7 @@ pub trait Administration: Send + Sync {
         &self,
         node: NodeId,
         change: NodeChange,
-    ) -> Result<Result<(), NodeRefusal>, Unavailable>;
+    ) -> Result<Result<(), NodeRejection>, Unavailable>;
 
     /// Drains a node, or ends its drain. A drained node does not lead and reports that it is not
     /// ready, but still votes and stores all data. A restart of the node also ends the drain.
@@ -53,7 +53,7 @@ pub trait Administration: Send + Sync {
         &self,
         node: NodeId,
         is_drained: bool,
-    ) -> Result<Result<(), NodeRefusal>, Unavailable>;
+    ) -> Result<Result<(), NodeRejection>, Unavailable>;
 }
 
 /// Writes and reads the replicated state.
@@ -150,7 +150,7 @@ pub trait Background: Send + Sync {
 
 /// This node's own view of itself and of the leader, for health checks and the headers of answers.
 pub trait Health: Send + Sync {
-    /// Returns the values of the headers that every answer carries. Cheap.
+    /// Returns the values of the headers that every response carries. Cheap.
     fn response_header(&self) -> ResponseHeader;
 
     /// Returns the leader, if this node knows one that has a majority.
@@ -168,7 +168,7 @@ pub trait Health: Send + Sync {
 /// What operators and dashboards observe beyond the replicated state.
 #[async_trait]
 pub trait Monitoring: Send + Sync {
-    /// Asks the leader for the last heartbeat of each session. The answers are in the order of the
+    /// Asks the leader for the last heartbeat of each session. The responses are in the order of the
     /// sessions, with `None` for those that the leader does not know.
     async fn last_heard(
         &self,
@@ -223,9 +223,9 @@ impl Exposition {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum IfBusy {
     /// Waits briefly if the queue is short, else fails with [`Unavailable::Overloaded`].
-    Refuse,
+    Reject,
     /// Waits regardless of the queue's length. Meant for short work, such as that on a response
-    /// that is already being streamed and can no longer be refused with an error status.
+    /// that is already being streamed and can no longer be rejected with an error status.
     Wait,
 }
 
@@ -331,7 +331,7 @@ pub struct Sender {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum HeartbeatTarget {
     Session(SessionId),
-    /// The session of an instance. If `incarnation` is given, the heartbeat is refused unless that
+    /// The session of an instance. If `incarnation` is given, the heartbeat is rejected unless that
     /// is still the current one.
     Instance {
         key: InstanceKey,
@@ -374,11 +374,11 @@ impl Encoding {
     }
 }
 
-/// The leader's answer to a heartbeat.
+/// The leader's response to a heartbeat.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Renewal {
     /// At least as high as the revision of any earlier response of any node (invariant S2), even if
-    /// the heartbeat was refused.
+    /// the heartbeat was rejected.
     pub revision: Revision,
     pub result: Result<Renewed, HeartbeatError>,
 }
@@ -393,7 +393,7 @@ pub struct Renewed {
     pub is_shared: bool,
 }
 
-/// Reasons why a heartbeat was refused.
+/// Reasons why a heartbeat was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum HeartbeatError {
     #[error("there is no app {0:?}; register the instance again")]
@@ -451,8 +451,8 @@ pub enum Unavailable {
     /// once.
     #[error("the outcome is unknown: {0}")]
     Unknown(String),
-    /// No answer in time; the outcome of a write is unknown.
-    #[error("no answer within {0:?}")]
+    /// No response in time; the outcome of a write is unknown.
+    #[error("no response within {0:?}")]
     Timeout(Duration),
     /// Nothing was done, because the command is too large.
     #[error(transparent)]
@@ -491,9 +491,9 @@ pub enum NodeChange {
     Remove { shrink: bool },
 }
 
-/// The reason why a [`NodeChange`] or a drain was refused.
+/// The reason why a [`NodeChange`] or a drain was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
-pub enum NodeRefusal {
+pub enum NodeRejection {
     #[error("the cluster has no node {0}")]
     UnknownNode(NodeId),
     /// With this change, the cluster would lose its majority immediately or when one more node
@@ -557,8 +557,8 @@ impl NodeStatus {
 pub struct ClusterStatus {
     pub cluster_id: Option<String>,
     /// The cluster's level: the newest version of the command format that it may write to its log.
-    /// See [`roster_registry::command::LEVEL`].
-    pub level: u32,
+    /// See [`roster_registry::command::CLUSTER_VERSION`].
+    pub cluster_version: u32,
     pub leader: Option<NodeId>,
     pub term: u64,
     pub nodes: Vec<ClusterNode>,
@@ -575,14 +575,14 @@ impl ClusterStatus {
     pub fn may_stop(&self, id: NodeId) -> bool {
         let voters = || self.nodes.iter().filter(|node| node.votes);
         let is_up = |node: &ClusterNode| {
-            node.keeps_up && node.answer.as_ref().is_some_and(|answer| !answer.is_drained)
+            node.keeps_up && node.response.as_ref().is_some_and(|response| !response.is_drained)
         };
         let up = voters().filter(|node| node.id != id && is_up(node)).count();
         up * 2 > voters().count()
     }
 }
 
-/// A member as seen from this node. `answer` is `None` if it did not respond.
+/// A member as seen from this node. `response` is `None` if it did not respond.
 #[derive(Clone, Debug)]
 pub struct ClusterNode {
     pub id: NodeId,
@@ -592,18 +592,18 @@ pub struct ClusterNode {
     pub votes: bool,
     /// True if the leader knows that the node stores its entries, and the node applies them.
     pub keeps_up: bool,
-    pub answer: Option<ClusterNodeAnswer>,
+    pub response: Option<ClusterNodeResponse>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct ClusterNodeAnswer {
+pub struct ClusterNodeResponse {
     pub role: Role,
     pub commit: u64,
     pub applied: u64,
     pub state_hash: u64,
     pub version: String,
     /// The newest version of the command format that the node's binary can read.
-    pub level: u32,
+    pub cluster_version: u32,
     pub is_drained: bool,
     /// Time at which the node last sent a complete backup, in milliseconds since 1970; `None` if it
     /// has sent none since its start.

@@ -20,7 +20,7 @@ use crate::http::class::{Class, TokenReader};
 use crate::http::conventions::{self, Conventions};
 use crate::state::{Api, ApiState};
 
-/// Makes [`Routes`] of lines like `PUT "/v1/path" => handler [is_upkeep];`. The words in brackets
+/// Makes [`Routes`] of lines like `PUT "/v1/path" => handler [is_priority];`. The words in brackets
 /// are the flags of the route's [`Class`]. The method `ANY` stands for all methods.
 #[macro_export]
 macro_rules! routes_table {
@@ -106,7 +106,7 @@ impl Routes {
         self.routes.push(Route { method, path, endpoint: Endpoint::new(class, handler) });
     }
 
-    /// Lets `handler` refuse the paths without a route for which `covers` is true.
+    /// Lets `handler` reject the paths without a route for which `covers` is true.
     #[must_use]
     pub fn or_else<T>(mut self, covers: fn(&str) -> bool, handler: impl Handler<T>) -> Self {
         let endpoint = Endpoint::new(Class::default(), handler);
@@ -138,7 +138,7 @@ impl Routes {
         };
         let service = |endpoint| {
             let served = served(endpoint);
-            service_fn(move |request| served.clone().answer(request))
+            service_fn(move |request| served.clone().respond(request))
         };
         let mut of_path = BTreeMap::new();
         for Route { method, path, endpoint } in self.routes {
@@ -147,8 +147,8 @@ impl Routes {
                 Some(method) => {
                     let methods = of_path.remove(path).unwrap_or_else(|| {
                         let class = Class { token: endpoint.class.token, ..Class::default() };
-                        let refusal = service(Endpoint::new(class, unknown_method));
-                        MethodRouter::new().fallback_service(refusal)
+                        let rejection = service(Endpoint::new(class, unknown_method));
+                        MethodRouter::new().fallback_service(rejection)
                     });
                     let method = MethodFilter::try_from(method).expect("a standard method");
                     methods.on_service(method, service(endpoint))
@@ -161,7 +161,7 @@ impl Routes {
             self.fallbacks.into_iter().map(|it| (it.covers, served(it.endpoint))).collect();
         let router = Router::new().fallback_service(service_fn(move |request: Request| {
             let found = fallbacks.iter().find(|(covers, _)| covers(request.uri().path()));
-            found.map_or(&unknown, |(_, served)| served).clone().answer(request)
+            found.map_or(&unknown, |(_, served)| served).clone().respond(request)
         }));
         of_path.into_iter().fold(router, |router, (path, methods)| router.route(path, methods))
     }
@@ -188,7 +188,7 @@ struct Served {
 }
 
 impl Served {
-    async fn answer(self: Arc<Self>, request: Request) -> Result<Response, Infallible> {
+    async fn respond(self: Arc<Self>, request: Request) -> Result<Response, Infallible> {
         let handler = |request| (self.endpoint.handler)(request, self.state.clone());
         Ok(conventions::apply(&self.conventions, self.endpoint.class, request, handler).await)
     }

@@ -96,19 +96,21 @@ impl ApiState {
         extensions: &Extensions,
     ) -> Result<Api, ApiError> {
         let access = self.registry.access();
-        let caller = Caller::of(headers, extensions, &self.options, access).map_err(|refused| {
-            // After a restart, a node does not know the newest tokens until it has caught up. The
-            // token may be valid, so answer `not-ready`, which clients retry, instead of 401.
-            let is_behind =
-                refused.status() == StatusCode::UNAUTHORIZED && !self.registry.is_ready();
-            sometimes!(is_behind, "a node that was not ready did not know a token");
-            let why = "this node is not ready, and may not know this token yet; use another one";
-            if is_behind { ApiError::not_ready(why).in_place_of(refused) } else { refused }
-        })?;
+        let caller =
+            Caller::of(headers, extensions, &self.options, access).map_err(|rejected| {
+                // After a restart, a node does not know the newest tokens until it has caught up. The
+                // token may be valid, so answer `not-ready`, which clients retry, instead of 401.
+                let is_behind =
+                    rejected.status() == StatusCode::UNAUTHORIZED && !self.registry.is_ready();
+                sometimes!(is_behind, "a node that was not ready did not know a token");
+                let why =
+                    "this node is not ready, and may not know this token yet; use another one";
+                if is_behind { ApiError::not_ready(why).in_place_of(rejected) } else { rejected }
+            })?;
         let registry = GuardedRegistry::new(self.registry.clone(), caller, &self.accounts);
         let connected = extensions.get::<InUse>().map_or(Ok(()), |it| it.set_for(&registry));
         if let Some(in_flight) = extensions.get::<InFlight>() {
-            if !in_flight.is_upkeep() {
+            if !in_flight.is_priority() {
                 connected?;
             }
             in_flight.admit(&registry.budget)?;
@@ -118,7 +120,7 @@ impl ApiState {
 }
 
 /// A handler's access to the node, limited to the caller's grants. Handlers list this extractor
-/// first, so that a request with a wrong token is refused before anything else in it is validated.
+/// first, so that a request with a wrong token is rejected before anything else in it is validated.
 #[derive(Clone)]
 pub struct Api {
     pub registry: GuardedRegistry,
@@ -174,7 +176,7 @@ impl Api {
         Ok(self.registry.cluster().await)
     }
 
-    /// Proposes a command, and returns its reply with the revision, or the refusal as an error.
+    /// Proposes a command, and returns its reply with the revision, or the rejection as an error.
     pub async fn propose<C: Operation>(
         &self,
         command: C,
@@ -184,7 +186,7 @@ impl Api {
 
     /// Waits for changes by `work`, but fails if this node is or gets out of touch with the leader: the
     /// others may be going on without it. A caller that has asked for stale data does not mind that.
-    pub(crate) async fn while_in_touch<T>(
+    pub(crate) async fn while_lease_held<T>(
         &self,
         consistency: Consistency,
         work: impl Future<Output = Result<T, ApiError>>,
@@ -193,11 +195,11 @@ impl Api {
             return work.await;
         }
         let subscribers = &self.options.subscribers;
-        if timeout(LEADER_WAIT, subscribers.until_in_touch(true)).await.is_ok() {
+        if timeout(LEADER_WAIT, subscribers.wait_for_lease(true)).await.is_ok() {
             tokio::select! {
                 biased;
                 done = work => return done,
-                () = subscribers.until_in_touch(false) => {}
+                () = subscribers.wait_for_lease(false) => {}
             }
         }
         sometimes!("a node that was out of touch refused to wait for changes");
@@ -216,7 +218,7 @@ impl Api {
         match timeout(LEADER_WAIT, self.read(subject.clone(), LINEARIZABLE_READ)).await {
             Ok(Ok(version)) => Ok(version),
             Ok(Err(_)) | Err(_) => {
-                sometimes!("a client of another registry got a stale answer");
+                sometimes!("a client of another registry got a stale response");
                 let version = self.read(subject, STALE_READ).await?;
                 if self.registry.leader().is_none() {
                     record_makeshift();

@@ -40,7 +40,7 @@ const FOLLOWED_BYTES: usize = 96;
 
 /// Maximum number of subscribers in a report for a drain. It asks many times a second, and must keep
 /// the reports of all nodes in the memory that a watch may take.
-const LACKING_MAX: usize = 32;
+const LAGGING_MAX: usize = 32;
 
 /// Maximum number of dependencies in a report.
 const DEPENDENCIES_MAX: usize = 10_000;
@@ -140,7 +140,7 @@ pub enum Question {
     /// Those that lack a revision, who are also asked to acknowledge it. Each app comes with its own
     /// settling time. `elsewhere` lacked the revision on some node the last time, and may have moved
     /// since. `moved` had acknowledged it on some node.
-    Lacking {
+    Lagging {
         apps: Vec<(AppName, Option<Duration>)>,
         revision: Revision,
         elsewhere: Vec<Name>,
@@ -163,21 +163,21 @@ pub struct Relayed {
 /// What became of a [`Question`] to one node.
 #[derive(Debug)]
 pub enum Asked {
-    Answered(Report),
-    /// It gave no answer, and may have subscribers.
+    Responded(Report),
+    /// It gave no response, and may have subscribers.
     Silent,
     /// It has not been in touch with the leader for a lease, so its subscribers have moved.
     Lapsed,
 }
 
-/// One node's answer to a [`Question`].
+/// One node's response to a [`Question`].
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Report {
     /// The node has just started, so those who followed it before may still be looking for another.
     pub(crate) is_new: bool,
     pub(crate) subscribers: Vec<Listed>,
     /// The number of further ones, and whether any of these is not stalled.
-    pub(crate) left_off: usize,
+    pub(crate) omitted: usize,
     pub(crate) has_more_to_wait_for: bool,
     /// Those of `elsewhere` that have acknowledged the revision at this node.
     pub(crate) acknowledged: Vec<Name>,
@@ -235,7 +235,7 @@ impl Listing {
     fn finish(self, report: &mut Report) {
         report.subscribers =
             self.waited_for.into_iter().chain(self.stalled).take(self.limit).collect();
-        report.left_off = self.count - report.subscribers.len();
+        report.omitted = self.count - report.subscribers.len();
         report.has_more_to_wait_for = self.has_more_to_wait_for;
     }
 }
@@ -280,7 +280,7 @@ impl FromIterator<(Option<TokenName>, Edge, usize)> for Dependencies {
 #[derive(Clone, Debug)]
 pub struct Subscribers {
     table: Arc<Mutex<Table>>,
-    is_in_touch: watch::Sender<bool>,
+    holds_lease: watch::Sender<bool>,
     /// Until then, subscribers of an earlier process of this node may be looking for another one. It
     /// is not in the table, whose lock Raft's threads must not wait for.
     new_until: Arc<Mutex<Instant>>,
@@ -289,25 +289,25 @@ pub struct Subscribers {
 impl Default for Subscribers {
     fn default() -> Self {
         let new_until = Arc::new((Instant::now() + LEASE).into());
-        Self { table: Arc::default(), is_in_touch: watch::Sender::new(true), new_until }
+        Self { table: Arc::default(), holds_lease: watch::Sender::new(true), new_until }
     }
 }
 
 impl Subscribers {
     /// Records whether this node is in touch with the leader. While it is not, it serves only the
     /// watches and long polls that have asked for stale data.
-    pub fn set_in_touch(&self, is_in_touch: bool) {
-        self.is_in_touch.send_if_modified(|was| replace(was, is_in_touch) != is_in_touch);
+    pub fn set_lease_expiry(&self, holds_lease: bool) {
+        self.holds_lease.send_if_modified(|was| replace(was, holds_lease) != holds_lease);
     }
 
-    pub(crate) fn is_in_touch(&self) -> bool {
-        *self.is_in_touch.borrow()
+    pub(crate) fn holds_lease(&self) -> bool {
+        *self.holds_lease.borrow()
     }
 
     /// Waits until this node is in touch with the leader, or until it is not.
-    pub(crate) fn until_in_touch(&self, is_in_touch: bool) -> impl Future<Output = ()> + use<> {
-        let sender = self.is_in_touch.clone();
-        async move { drop(sender.subscribe().wait_for(|is| *is == is_in_touch).await) }
+    pub(crate) fn wait_for_lease(&self, holds_lease: bool) -> impl Future<Output = ()> + use<> {
+        let sender = self.holds_lease.clone();
+        async move { drop(sender.subscribe().wait_for(|is| *is == holds_lease).await) }
     }
 
     /// Records that no earlier process of this node has been in touch with the leader for this long.
@@ -346,7 +346,7 @@ impl Subscribers {
         let replaced = Vec::from_iter(table.numbers_of(&identity).filter(is_replaced).take(count));
         replaced.into_iter().for_each(|number| table.remove(number));
         let number = table.insert(entry);
-        Subscription { subscribers: self.clone(), number, progress, answered: Revision(0) }
+        Subscription { subscribers: self.clone(), number, progress, responded: Revision(0) }
     }
 
     /// Records an acknowledgement, and returns whether its subscriber is connected to this node.
@@ -369,9 +369,9 @@ impl Subscribers {
                 scan.following(app, visit).await;
                 all.finish(&mut report);
             }
-            Question::Lacking { apps, revision, elsewhere, moved } => {
+            Question::Lagging { apps, revision, elsewhere, moved } => {
                 moved.iter().for_each(|name| _ = self.table().acknowledge(name, *revision, None));
-                let mut lacking = Listing::new(limit!(LACKING_MAX), node, *revision, now);
+                let mut lagging = Listing::new(limit!(LAGGING_MAX), node, *revision, now);
                 let mut seen = BTreeSet::new();
                 for (app, settle) in apps {
                     let or_own = |usual: Option<Duration>| usual.map(|it| settle.unwrap_or(it));
@@ -381,22 +381,22 @@ impl Subscribers {
                         report.settles_in = report.settles_in.max(or_own(usual));
                         report.relays_in =
                             report.relays_in.max(or_own(entry.settling.get(app).copied()));
-                        let lacks_it = entry.known_of(app) < *revision;
-                        if lacks_it && seen.insert(number) {
+                        let is_lagging = entry.known_of(app) < *revision;
+                        if is_lagging && seen.insert(number) {
                             entry.ask(*revision, now);
-                            lacking.add(entry, None);
+                            lagging.add(entry, None);
                         }
                         for caller in entry.callers_of(app) {
-                            if (lacks_it || caller.stalled)
-                                && caller.known(entry.answered()) < *revision
+                            if (is_lagging || caller.stalled)
+                                && caller.known(entry.responded()) < *revision
                             {
-                                lacking.add(entry, Some(caller));
+                                lagging.add(entry, Some(caller));
                             }
                         }
                     };
                     scan.following(app, visit).await;
                 }
-                lacking.finish(&mut report);
+                lagging.finish(&mut report);
                 let has_acknowledged = |name: &&Name| {
                     let table = self.table();
                     let identity = Identity::Named((*name).clone());
@@ -511,19 +511,19 @@ pub struct Subscription {
     subscribers: Subscribers,
     number: u64,
     pub(crate) progress: Arc<Progress>,
-    answered: Revision,
+    responded: Revision,
 }
 
 impl Subscription {
-    /// Ends the request of a subscriber that polls, with an answer as of `revision`.
-    pub fn answered(mut self, revision: Revision) {
-        self.answered = revision;
+    /// Ends the request of a subscriber that polls, with a response as of `revision`.
+    pub fn responded(mut self, revision: Revision) {
+        self.responded = revision;
     }
 }
 
 impl Drop for Subscription {
     fn drop(&mut self) {
-        self.subscribers.table().expect_back(self.number, self.answered);
+        self.subscribers.table().expect_back(self.number, self.responded);
     }
 }
 
@@ -573,8 +573,8 @@ struct Entry {
 struct Absence {
     since: Instant,
     until: Instant,
-    /// The revision of the answer that ended its last request; 0 for none.
-    answered: Revision,
+    /// The revision of the response that ended its last request; 0 for none.
+    responded: Revision,
 }
 
 impl Entry {
@@ -602,11 +602,11 @@ impl Entry {
         if self.subscriber.id.is_some() {
             return Revision(self.progress.acknowledged.load(Ordering::Relaxed));
         }
-        self.progress.reached().max(self.absence.map(|it| it.answered).unwrap_or_default())
+        self.progress.reached().max(self.absence.map(|it| it.responded).unwrap_or_default())
     }
 
     /// Returns the same for the subscriber alone.
-    fn answered(&self) -> Revision {
+    fn responded(&self) -> Revision {
         self.known().max(self.callers.as_ref().map(|it| it.revision).unwrap_or_default())
     }
 
@@ -627,11 +627,11 @@ impl Entry {
             .is_none_or(|it| it.since.elapsed() < within || !self.callers_of(app).is_empty())
     }
 
-    /// While only its callers lack a change, it is asked again each second, and this is its last answer.
+    /// While only its callers lack a change, it is asked again each second, and this is its last response.
     fn lacks_since(&self) -> Option<Instant> {
         let (revision, since) = self.lacked.filter(|(revision, _)| self.known() < *revision)?;
-        let answer = self.callers.as_ref().filter(|it| it.revision >= revision);
-        Some(answer.map_or(since, |it| it.told_at.max(since)))
+        let response = self.callers.as_ref().filter(|it| it.revision >= revision);
+        Some(response.map_or(since, |it| it.told_at.max(since)))
     }
 
     /// One that is away is not stalled: it is expected back, or forgotten.
@@ -655,8 +655,8 @@ impl Entry {
 
     /// Returns the revision up to which it has all changes, as far as anything shows.
     fn presumed(&self) -> Revision {
-        let sent = self.answered().max(self.progress.reached());
-        match self.lacked.filter(|(revision, _)| self.answered() < *revision) {
+        let sent = self.responded().max(self.progress.reached());
+        match self.lacked.filter(|(revision, _)| self.responded() < *revision) {
             Some((lacked, _)) => sent.min(Revision(lacked.0.saturating_sub(1))),
             None => sent,
         }
@@ -673,7 +673,7 @@ impl Entry {
             node: node.to_string(),
             connected: self.absence.is_none(),
             stalled: self.is_stalled(now),
-            revision: Some(self.answered()).filter(|known| known.0 > 0),
+            revision: Some(self.responded()).filter(|known| known.0 > 0),
             behind: Some(self.presumed().0)
                 .filter(|has| *has > 0)
                 .map(|has| changed.0.saturating_sub(has)),
@@ -685,7 +685,7 @@ impl Entry {
 
     /// Describes a caller, which is never better off than its subscriber, the entry's `own`.
     fn listed_caller(&self, own: Listed, caller: &CallerBody, changed: Revision) -> Listed {
-        let known = Some(caller.known(self.answered())).filter(|known| known.0 > 0);
+        let known = Some(caller.known(self.responded())).filter(|known| known.0 > 0);
         let view = SubscriberView {
             app: caller.app.clone(),
             id: Some(caller.id.clone()),
@@ -762,7 +762,7 @@ impl Table {
         number
     }
 
-    fn expect_back(&mut self, number: u64, answered: Revision) {
+    fn expect_back(&mut self, number: u64, responded: Revision) {
         let Some(entry) = self.entries.get_mut(&number) else { return };
         let subscriber = &entry.subscriber;
         let used = self.absent_bytes.entry(subscriber.token.clone()).or_default();
@@ -775,7 +775,7 @@ impl Table {
         let until = since + if entry.callers.is_some() { CALLERS_RETURN_WITHIN } else { usual };
         self.by_identity.insert((subscriber.identity(), number));
         self.by_deadline.insert((until, number));
-        entry.absence = Some(Absence { since, until, answered });
+        entry.absence = Some(Absence { since, until, responded });
     }
 
     fn remove(&mut self, number: u64) {

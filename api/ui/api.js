@@ -20,7 +20,7 @@ export class ApiError extends Error {
   }
 }
 
-/** Encodes one path segment. Fails for `.` and `..`, which browsers resolve as folders even if they are encoded. */
+/** Encodes one path segment. Fails for `.` and `..`, which browsers resolve as directories even if they are encoded. */
 export function segment(text) {
   if (text === '.' || text === '..') {
     const detail = `browsers cannot request the name "${text}"; use the command line`;
@@ -56,8 +56,8 @@ export const caller = {
   name: null,
   /** Grants such as `read pay-*`; null until the node was asked. */
   grants: null,
-  /** True if the node has refused a request because the token is missing or not valid. */
-  isRefused: false,
+  /** True if the node has rejected a request because the token is missing or not valid. */
+  isRejected: false,
   /** Callback that reopens the current page. Runs when the caller's grants may have changed, and from `reopenPage`. */
   onGrantsStale: () => {},
 };
@@ -85,8 +85,8 @@ export async function send(to, { parameters, headers, token = caller.token, ...r
     cache: 'no-store',
     headers: { ...headers, ...(token && { Authorization: `Bearer ${token}` }) },
   });
-  if (response.status === 401 && token === caller.token && !caller.isRefused) {
-    Object.assign(caller, { name: null, grants: null, isRefused: true });
+  if (response.status === 401 && token === caller.token && !caller.isRejected) {
+    Object.assign(caller, { name: null, grants: null, isRejected: true });
     caller.onGrantsStale();
   }
   return response;
@@ -105,7 +105,7 @@ export function reopenPage() {
 
 /** Uses another token from now on. Fails if the node does not accept it. */
 export async function signIn(token) {
-  Object.assign(caller, await call('GET', 'v1/whoami', { token }), { token, isRefused: false });
+  Object.assign(caller, await call('GET', 'v1/whoami', { token }), { token, isRejected: false });
   storeToken(token);
 }
 
@@ -145,7 +145,7 @@ function updateConnection(change) {
   if (changed) connection.listeners.forEach((listener) => listener());
 }
 
-/** Records an answer of the node, to a call or on a watch. */
+/** Records a response of the node, to a call or on a watch. */
 export function markReachable() {
   connection.lastAnswerAt = new Date();
   if (connection.unreachableSince) updateConnection({ unreachableSince: null });
@@ -164,7 +164,7 @@ export function textOf(answer) {
   return texts.get(answer);
 }
 
-/** Returns the revision of an answer, from which a watch can continue. */
+/** Returns the revision of a response, from which a watch can continue. */
 export function revisionOf(answer) {
   return revisions.get(answer);
 }
@@ -187,7 +187,7 @@ async function call(method, to, { body, signal, timeout = TIMEOUT, ...request } 
     // The node counts as unreachable only if it has answered no other call since this one began.
     if (!(connection.lastAnswerAt > startedAt)) markUnreachable();
     const detail = 'this node does not answer';
-    throw new ApiError({ code: 'no-answer', detail, outcome: method === 'GET' ? 'none' : 'unknown' });
+    throw new ApiError({ code: 'no-response', detail, outcome: method === 'GET' ? 'none' : 'unknown' });
   }
   markReachable();
   const answer = parseJson(text);
@@ -212,7 +212,7 @@ function parseJson(text) {
 }
 
 /** Reads with linearizable consistency, and falls back to a stale read if the node cannot serve that. A node without a
- *  leader takes seconds to refuse, so after one fallback all reads are stale until `probe` succeeds. */
+ *  leader takes seconds to reject, so after one fallback all reads are stale until `probe` succeeds. */
 export function get(to, parameters, signal) {
   return read('GET', to, { parameters, signal });
 }
@@ -233,7 +233,7 @@ async function read(method, to, request) {
 }
 
 /** The last linearizable read that the node could not serve. `probe` repeats it. */
-let refused;
+let rejected;
 
 /** Controller that cancels linearizable reads while the cluster has no leader, so that they do not wait for one. */
 let leaderExists = new AbortController();
@@ -252,7 +252,7 @@ async function readLinearizable(method, to, request) {
     return answer;
   } catch (error) {
     const stale = STALE_READ_CODES.includes(error.code);
-    if (stale) refused = [method, to, request];
+    if (stale) rejected = [method, to, request];
     // A 404 is a valid result of a linearizable read, so it clears the stale flag like a success.
     if (stale || error.status === 404) updateConnection({ stale, noLeader: error.code === 'no-leader' });
     throw error;
@@ -260,15 +260,15 @@ async function readLinearizable(method, to, request) {
 }
 
 function readStale(method, to, request) {
-  // Only the leader knows the last heartbeats. Without a leader, the node would refuse a stale read that asks for them.
+  // Only the leader knows the last heartbeats. Without a leader, the node would reject a stale read that asks for them.
   const parameters = { ...request.parameters, ...(connection.noLeader && { heartbeats: null }), consistency: 'stale' };
   return call(method, to, { ...request, parameters });
 }
 
-/** Checks whether the node can serve linearizable reads again, by repeating the read that it last refused. The user may
+/** Checks whether the node can serve linearizable reads again, by repeating the read that it last rejected. The user may
  *  lack the permission for any other read. */
 export function probe(signal) {
-  const [method, to, request] = refused;
+  const [method, to, request] = rejected;
   return readLinearizable(method, to, { ...request, signal }).catch(() => {});
 }
 

@@ -7,7 +7,7 @@ import { sleep } from './live.js';
 /** Milliseconds between two polls. */
 const POLL_EVERY = 2_000;
 
-/** Milliseconds between two checks for a new token, while polling is paused because the node refused the caller. */
+/** Milliseconds between two checks for a new token, while polling is paused because the node rejected the caller. */
 const RECHECK_EVERY = 200;
 
 /** Timeout of a poll in milliseconds. Only a hung node exceeds it: a node waits at most half a second for its peers. */
@@ -43,7 +43,7 @@ const hashes = new Map();
 
 export async function pollStatus(signal) {
   while (!signal.aborted) {
-    if (!document.hidden && !caller.isRefused) {
+    if (!document.hidden && !caller.isRejected) {
       cluster.polledAt = Date.now();
       try {
         const status = await getLocal('v1/cluster', signal, POLL_TIMEOUT);
@@ -59,7 +59,7 @@ export async function pollStatus(signal) {
         cluster.self = null;
       }
     }
-    await sleep(caller.isRefused ? RECHECK_EVERY : POLL_EVERY, signal);
+    await sleep(caller.isRejected ? RECHECK_EVERY : POLL_EVERY, signal);
   }
 }
 
@@ -78,7 +78,7 @@ async function readSamplesIfDue(signal) {
   samplesReadAt = now;
 }
 
-/** Returns the seconds since the node's last answer; null while it answers promptly. */
+/** Returns the seconds since the node's last response; null while it answers promptly. */
 export function secondsWithoutAnswer() {
   const { unreachableSince, lastAnswerAt } = connection;
   const { polledAt } = cluster;
@@ -120,7 +120,7 @@ function update(status) {
 /** The health at the last call of `refreshHealth`, as JSON. */
 let lastHealth = '';
 
-/** Calls the listeners if the health has changed without a new status, because of a timeout or a refused read. */
+/** Calls the listeners if the health has changed without a new status, because of a timeout or a rejected read. */
 export function refreshHealth() {
   const current = JSON.stringify(health());
   if (current === lastHealth || !cluster.status) return;
@@ -152,7 +152,7 @@ export function compareStates() {
   return best;
 }
 
-/** Returns the leader, or null if there is none: according to the status, or because the node has just refused a read
+/** Returns the leader, or null if there is none: according to the status, or because the node has just rejected a read
  *  for this reason. */
 export function leader() {
   return connection.noLeader ? null : cluster.status?.leader ?? null;
@@ -232,9 +232,9 @@ const OUTAGES = { 'read-only': 'Read-only', 'no-workers': 'No workers' };
 export function health() {
   const { status } = cluster;
   if (connection.unreachableSince) return { text: 'Unreachable', level: 'bad', reason: 'this node does not answer' };
-  if (caller.isRefused) return { text: 'Unknown', level: 'none', reason: 'this page has no valid token' };
-  if (!status) return { text: 'Unknown', level: 'none', reason: 'no answer yet' };
-  if (secondsWithoutAnswer() !== null) return { text: 'No answer', level: 'warn', reason: 'this node has not answered for over a second' };
+  if (caller.isRejected) return { text: 'Unknown', level: 'none', reason: 'this page has no valid token' };
+  if (!status) return { text: 'Unknown', level: 'none', reason: 'no response yet' };
+  if (secondsWithoutAnswer() !== null) return { text: 'No response', level: 'warn', reason: 'this node has not answered for over a second' };
   if (!leader()) return { text: 'No leader', level: 'bad', reason: noLeaderText() };
   const states = compareStates();
   if (states && !states.equal) {

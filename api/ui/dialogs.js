@@ -73,10 +73,10 @@ function input({ id, label, hint, required, options, chosen, ...attributes }) {
 
 /** Asks for a token, and resolves to whether the node has accepted one. */
 export function askForToken() {
-  const isOld = caller.isRefused && caller.token;
+  const isStale = caller.isRejected && caller.token;
   return confirm({
     title: 'Sign in',
-    text: [isOld ? 'The token of this page was revoked or has expired. ' : '', 'A token says who you are and what you may do. An administrator creates one with ', el('code', null, "roster token create NAME --grant 'read *'"), '.'],
+    text: [isStale ? 'The token of this page was revoked or has expired. ' : '', 'A token says who you are and what you may do. An administrator creates one with ', el('code', null, "roster token create NAME --grant 'read *'"), '.'],
     fields: [{
       id: 'token', label: 'Token', required: true, type: 'password', pattern: String.raw`\s*rst_[\w\-]+\s*`, title: 'A text that begins with rst_',
       hint: 'Kept until you sign out or close this tab.',
@@ -137,7 +137,7 @@ async function movesWithout(instances) {
   for (const set of sets.filter((each) => each.workers === app)) {
     const plan = await nullOn(['invalid-leave', 'unknown-instance'], dryRun(path`v1/shard-sets/${set.set}/plan`, { leave }));
     if (plan) {
-      const moves = plan.moves.length + (plan.moves_left_off ?? 0);
+      const moves = plan.moves.length + (plan.moves_omitted ?? 0);
       lines.push(['Shard set ', name(set.set), ': ', hasNoTaker(plan)
         ? el('b', null, `${plural(moves, 'shard')} would have no worker, because no other one is in service.`)
         : `${plural(moves, 'shard')} would move to other workers.`]);
@@ -151,7 +151,7 @@ export function hasNoTaker(plan) {
   return plan.moves.some((move) => move.to === null);
 }
 
-/** Returns the answer, or null for errors with these codes. */
+/** Returns the response, or null for errors with these codes. */
 async function nullOn(codes, answer) {
   try {
     return await answer;
@@ -384,7 +384,7 @@ export function changeVoters(count) {
   });
 }
 
-const REFUSED_AT_RISK = 'This is refused if the cluster could stop; only the command line can force it.';
+const REJECTED_AT_RISK = 'This is rejected if the cluster could stop; only the command line can force it.';
 
 /** Returns the actions that are possible for a node in its current state, with an explanation of each. */
 function nodeChoices(node) {
@@ -397,7 +397,7 @@ function nodeChoices(node) {
     },
     !node.drained && {
       text: 'Drain', explanation: 'For maintenance: it does not lead and is not ready', title: `Drain node ${node.id}`,
-      consequences: `The node hands its leadership over and is not ready, so that load balancers leave it. It still stores all data, and a voter still votes. A restart ends this. ${REFUSED_AT_RISK}`,
+      consequences: `The node hands its leadership over and is not ready, so that load balancers leave it. It still stores all data, and a voter still votes. A restart ends this. ${REJECTED_AT_RISK}`,
       run: () => post(`${to}/drain`),
     },
     node.role === 'follower' && !node.drained && {
@@ -407,7 +407,7 @@ function nodeChoices(node) {
     },
     {
       text: 'Remove', explanation: 'Takes it out of the cluster for good', title: `Remove node ${node.id}`, danger: true,
-      consequences: `The node stops, and can only return with an empty data folder. If it votes, a standby takes its place. ${REFUSED_AT_RISK}`,
+      consequences: `The node stops, and can only return with an empty data directory. If it votes, a standby takes its place. ${REJECTED_AT_RISK}`,
       run: () => remove(to),
     },
   ].filter(Boolean);

@@ -3,7 +3,7 @@
 // from its last complete revision; if the node no longer keeps the changes since then, the page reads its data
 // again.
 //
-// `fetch` is used instead of `EventSource`, which does not report why a watch was refused.
+// `fetch` is used instead of `EventSource`, which does not report why a watch was rejected.
 
 import { ApiError, markReachable, markUnreachable, reopenPage, send } from './api.js';
 
@@ -50,7 +50,7 @@ export async function initialState(filter, signal) {
     return { events: events.slice(1, end), revision: events[0].revision };
   } catch (error) {
     if (signal.aborted || error instanceof ApiError) throw error;
-    throw new ApiError({ code: 'no-answer', detail: 'this node does not answer' });
+    throw new ApiError({ code: 'no-response', detail: 'this node does not answer' });
   } finally {
     stop.abort();
   }
@@ -103,7 +103,7 @@ async function readStream(parameters, signal, deliver) {
   try {
     const response = await send('v1/watch', { parameters, headers: HEADERS, signal: either });
     markReachable();
-    if (!response.ok) return { 403: 'not permitted', 410: 'compacted' }[response.status] ?? 'refused';
+    if (!response.ok) return { 403: 'not permitted', 410: 'compacted' }[response.status] ?? 'rejected';
     const parser = new EventParser(deliver);
     const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
     for (;;) {

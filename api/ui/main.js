@@ -88,7 +88,7 @@ async function showPage() {
   const { parts: [section, ...parts], query } = parseAddress();
   const page = PAGES[section]?.[parts.length];
   showNav(section);
-  if (caller.isRefused) {
+  if (caller.isRejected) {
     document.title = 'Sign in · Roster';
     fill(main, el('h1', null, 'Sign in'), el('p', null, 'This cluster answers only to callers with a token.'), button('Enter a token', signIn));
     signIn();
@@ -120,7 +120,7 @@ async function openPage(page, context) {
     if (error.code === undefined) console.error(error);
     root.removeAttribute('aria-busy');
     fill(root, errorMessage(error));
-    if (error.code === 'no-answer' || error.retryable || error.status === 404) {
+    if (error.code === 'no-response' || error.retryable || error.status === 404) {
       await sleep(RETRY_AFTER, signal);
       if (!signal.aborted) openPage(page, context);
     }
@@ -201,7 +201,7 @@ function showBanner() {
   const nodes = status?.nodes.map(({ id, api }) => ({ id, api })) ?? [];
   fillIfChanged(banner, [unreachableSince, stale, hasNoLeader && noLeaderText(), nodes, location.hash], () => {
     if (unreachableSince) {
-      const data = lastAnswerAt ? `The data shown is from ${clock(lastAnswerAt)}.` : 'There was no answer yet.';
+      const data = lastAnswerAt ? `The data shown is from ${clock(lastAnswerAt)}.` : 'There was no response yet.';
       return [el('b', null, 'Connection lost'), `, retrying. ${data}`, linksToOtherNodes(nodes)];
     }
     if (hasNoLeader) return [el('b', null, 'No leader'), `: ${noLeaderText()}.`];

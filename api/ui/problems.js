@@ -116,8 +116,8 @@ export class RecentChanges {
   /** Like `recent`, but the expiry that has left the app empty counts however old it is. */
   expiries({ app, counts }) {
     const [recent, last] = [this.recent(app), this.lastEvents.get(app)];
-    const isOld = recent.length === 0 && total(counts) === 0 && last?.reason === 'expired';
-    return isOld ? [{ app, id: last.id, at: Date.parse(last.time), isBack: false, times: 1 }] : recent;
+    const isStale = recent.length === 0 && total(counts) === 0 && last?.reason === 'expired';
+    return isStale ? [{ app, id: last.id, at: Date.parse(last.time), isBack: false, times: 1 }] : recent;
   }
 
   /** Returns the app with these fields added: `all`, the number of its instances; `changedAt`, if known; `lost`, the

@@ -34,7 +34,7 @@ function revokeToken(token) {
   return confirm({
     title: 'Revoke this token',
     subject: name(token.name),
-    text: 'Its requests are refused and its watches end at once. Instances that it has registered expire unless they get another token.',
+    text: 'Its requests are rejected and its watches end at once. Instances that it has registered expire unless they get another token.',
     preview: async () => {
       const { tokens } = await get('v1/tokens');
       // Find the usable admin tokens: those with an unexpired secret, and the token `anonymous`, which applies to

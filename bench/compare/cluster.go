@@ -17,7 +17,7 @@ import (
 // maxWait is the maximum time for nodes to start or to accept writes.
 const maxWait = time.Minute
 
-// cluster is three nodes of a system with their data in a temporary folder.
+// cluster is three nodes of a system with their data in a temporary directory.
 type cluster struct {
 	system
 	// nodes begins with the leader, once all nodes are healthy.
@@ -26,13 +26,13 @@ type cluster struct {
 
 type node struct {
 	number int
-	folder string
+	directory string
 	// Addresses for clients, for other nodes, and for leader elections (only ZooKeeper uses that one).
 	client, peer, election string
 	process                *process
 }
 
-func (n *node) log() string { return n.folder + ".log" }
+func (n *node) log() string { return n.directory + ".log" }
 
 // startCluster starts three new nodes and waits until all are healthy.
 func startCluster(s system) (*cluster, error) {
@@ -42,12 +42,12 @@ func startCluster(s system) (*cluster, error) {
 		return nil, err
 	}
 	for i := range 3 {
-		folder, err := os.MkdirTemp(*work, "node-")
+		directory, err := os.MkdirTemp(*work, "node-")
 		if err != nil {
 			return nil, err
 		}
 		own := addresses[3*i:]
-		n := node{number: i + 1, folder: folder, client: own[0], peer: own[1], election: own[2]}
+		n := node{number: i + 1, directory: directory, client: own[0], peer: own[1], election: own[2]}
 		c.nodes = append(c.nodes, &n)
 	}
 	if err := c.startAll(); err != nil {
@@ -124,7 +124,7 @@ func (c *cluster) stop() {
 		if n.process != nil {
 			c.kill(n)
 		}
-		_ = os.RemoveAll(n.folder)
+		_ = os.RemoveAll(n.directory)
 		_ = os.Remove(n.log())
 	}
 }
@@ -155,7 +155,7 @@ func (c *cluster) within(limit time.Duration, n *node, run func(connection) erro
 	case err := <-done:
 		return err
 	case <-time.After(limit):
-		return errors.New("no answer in time")
+		return errors.New("no response in time")
 	}
 }
 
@@ -277,10 +277,10 @@ func (p *process) kill() {
 }
 
 // runTool runs a program that installs something.
-func runTool(folder, name string, arguments ...string) error {
+func runTool(directory, name string, arguments ...string) error {
 	log.Printf("%s %s", name, strings.Join(arguments, " "))
 	command := exec.Command(name, arguments...)
-	command.Dir = folder
+	command.Dir = directory
 	command.Stdout, command.Stderr = os.Stderr, os.Stderr
 	tool, err := startProcess(command)
 	if err != nil {

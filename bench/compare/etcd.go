@@ -27,7 +27,7 @@ func (etcd) command(n *node, all []*node) ([]string, error) {
 		members = append(members, fmt.Sprintf("n%d=http://%s", one.number, one.peer))
 	}
 	client, peer := "http://"+n.client, "http://"+n.peer
-	return []string{etcdProgram(), "--name", fmt.Sprintf("n%d", n.number), "--data-dir", n.folder,
+	return []string{etcdProgram(), "--name", fmt.Sprintf("n%d", n.number), "--data-dir", n.directory,
 		"--listen-client-urls", client, "--advertise-client-urls", client,
 		"--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer,
 		"--initial-cluster", strings.Join(members, ",")}, nil

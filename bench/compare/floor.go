@@ -16,7 +16,7 @@ func (f *floor) install(source string) error {
 
 func (f *floor) command(n *node, all []*node) ([]string, error) {
 	port := func(address string) string { return address[strings.LastIndex(address, ":")+1:] }
-	command := []string{f.program, port(n.client), filepath.Join(n.folder, "log"), fmt.Sprint(n.number)}
+	command := []string{f.program, port(n.client), filepath.Join(n.directory, "log"), fmt.Sprint(n.number)}
 	for _, one := range all {
 		command = append(command, port(one.peer))
 	}

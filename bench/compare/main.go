@@ -16,8 +16,8 @@ import (
 )
 
 var (
-	source                  = flag.String("source", "", "`FOLDER` of this module; set by the script")
-	work                    = flag.String("work", "", "temporary `FOLDER`, deleted at the end; set by the script")
+	source                  = flag.String("source", "", "`DIRECTORY` of this module; set by the script")
+	work                    = flag.String("work", "", "temporary `DIRECTORY`, deleted at the end; set by the script")
 	only                    = flag.String("only", "", "only these `SYSTEMS`: roster,secured,before,etcd,zookeeper,floor")
 	parts                   = flag.String("measure", "", "only these `MEASUREMENTS`: fleet,alone,rollout,memory,loops,outages")
 	duration                = flag.Duration("duration", 5*time.Second, "of a closed loop; a rollout takes two, the fleet and lone writes three")
@@ -33,15 +33,15 @@ func main() {
 	flag.Func("roster", "measure the Roster at `PATH` instead of building one", setPath(&program))
 	flag.Func("before", "also measure the earlier Roster at `PATH`", setPath(&earlierProgram))
 	// Handle invalid flags here: by default, the flag package would end the program and leave the
-	// temporary folder behind.
+	// temporary directory behind.
 	flag.CommandLine.Init("run", flag.ContinueOnError)
 	if err := flag.CommandLine.Parse(os.Args[1:]); errors.Is(err, flag.ErrHelp) {
 		exit(0)
 	} else if err != nil {
 		exit(2)
 	}
-	// Make child processes, such as installers, put their temporary files into the work folder.
-	// This program deletes that folder even if they are interrupted.
+	// Make child processes, such as installers, put their temporary files into the work directory.
+	// This program deletes that directory even if they are interrupted.
 	os.Setenv("TMPDIR", *work)
 	signals := make(chan os.Signal, 1)
 	signal.Notify(signals, syscall.SIGHUP, syscall.SIGINT, syscall.SIGTERM)
@@ -69,7 +69,7 @@ func isChosen(list, name string) bool {
 	return list == "" || slices.Contains(strings.Split(strings.ToLower(list), ","), strings.ToLower(name))
 }
 
-// exit ends all processes and deletes the temporary folder before this program ends.
+// exit ends all processes and deletes the temporary directory before this program ends.
 func exit(code int) {
 	// Keep this lock, so that no further process can start.
 	processes.Lock()

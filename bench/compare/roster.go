@@ -42,7 +42,7 @@ func (r *roster) command(n *node, all []*node) ([]string, error) {
 		members = append(members, fmt.Sprintf("%d=%s", one.number, one.peer))
 	}
 	return []string{r.program, "serve", "--node-id", fmt.Sprint(n.number), "--listen", n.client,
-		"--peer-listen", n.peer, "--cluster", strings.Join(members, ","), "--data-dir", n.folder}, nil
+		"--peer-listen", n.peer, "--cluster", strings.Join(members, ","), "--data-dir", n.directory}, nil
 }
 
 func (r *roster) connect(address string) (connection, error) {

@@ -37,7 +37,7 @@ func (s *securedRoster) command(n *node, all []*node) ([]string, error) {
 // createToken gets a new token, as the owner of a node's data may.
 func (s *securedRoster) createToken(n *node) error {
 	name := fmt.Sprint("bench-", time.Now().UnixMilli())
-	err := runTool(*work, "env", "ROSTER_DATA_DIR="+n.folder, s.program,
+	err := runTool(*work, "env", "ROSTER_DATA_DIR="+n.directory, s.program,
 		"token", "create", name, "--grant", "admin *", "--out", name)
 	if err != nil {
 		return err

@@ -8,7 +8,7 @@ import (
 
 // system is a registry whose nodes run on this machine.
 type system interface {
-	// install builds or downloads the server. `source` is the folder of this module.
+	// install builds or downloads the server. `source` is the directory of this module.
 	install(source string) error
 	// command returns the program and the arguments that start a node.
 	command(n *node, all []*node) ([]string, error)

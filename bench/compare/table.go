@@ -21,7 +21,7 @@ var (
 	liveMemory     = &figure{"fleet: memory per instance and its connection, KiB", 1, false}
 	liveNode       = &figure{"fleet: resident memory of a whole node, MiB", 1, false}
 	aloneCPU       = &figure{"a write that comes alone: CPU ms", 2, false}
-	aloneTime      = &figure{"a write that comes alone: time to the answer, p50, ms", 2, false}
+	aloneTime      = &figure{"a write that comes alone: time to the response, p50, ms", 2, false}
 	rolloutCPU     = &figure{"rollout to 1,000 watchers: CPU ms per change", 2, false}
 	rolloutDelay   = &figure{"rollout: delay of an event, p99, ms", 0, false}
 	idleCPU        = &figure{"three idle nodes: CPU, cores", 4, false}

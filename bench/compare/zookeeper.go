@@ -28,13 +28,13 @@ func (zookeeper) install(source string) error {
 
 func (zookeeper) command(n *node, all []*node) ([]string, error) {
 	host, port, _ := net.SplitHostPort(n.client)
-	settings := []string{"dataDir=" + n.folder, "clientPortAddress=" + host, "clientPort=" + port,
+	settings := []string{"dataDir=" + n.directory, "clientPortAddress=" + host, "clientPort=" + port,
 		"tickTime=2000", "initLimit=10", "syncLimit=5", "maxClientCnxns=0", "admin.enableServer=false"}
 	for _, one := range all {
 		_, election, _ := net.SplitHostPort(one.election)
 		settings = append(settings, fmt.Sprintf("server.%d=%s:%s", one.number, one.peer, election))
 	}
-	file, id := filepath.Join(n.folder, "zoo.cfg"), filepath.Join(n.folder, "myid")
+	file, id := filepath.Join(n.directory, "zoo.cfg"), filepath.Join(n.directory, "myid")
 	if err := os.WriteFile(file, []byte(strings.Join(settings, "\n")), 0o600); err != nil {
 		return nil, err
 	}

@@ -39,12 +39,12 @@ impl Request {
     }
 }
 
-pub struct Answer {
+pub struct ApiResponse {
     pub body: Bytes,
     pub status: StatusCode,
 }
 
-impl Answer {
+impl ApiResponse {
     /// Parses the body as JSON. Errors include the status and the body.
     pub fn json<T: DeserializeOwned>(&self) -> Result<T, String> {
         serde_json::from_slice(&self.body).map_err(|e| format!("{e} in {self}"))
@@ -56,7 +56,7 @@ impl Answer {
     }
 }
 
-impl fmt::Display for Answer {
+impl fmt::Display for ApiResponse {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {}", self.status, String::from_utf8_lossy(&self.body))
     }
@@ -80,7 +80,7 @@ impl Endpoint {
     }
 
     /// Sends a request on a new connection. Any status other than success is an error.
-    pub async fn send(&self, request: Request) -> Result<Answer, String> {
+    pub async fn send(&self, request: Request) -> Result<ApiResponse, String> {
         self.connect().await?.send(&request).await?.ok()
     }
 }
@@ -92,12 +92,12 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Sends a request and returns the answer, whatever its status.
-    pub async fn send(&mut self, request: &Request) -> Result<Answer, String> {
+    /// Sends a request and returns the response, whatever its status.
+    pub async fn send(&mut self, request: &Request) -> Result<ApiResponse, String> {
         let response = self.begin(request, "*/*").await?;
         let status = response.status();
         let body = response.into_body().collect().await;
-        Ok(Answer { status, body: body.map_err(|e| self.error_text(request, &e))?.to_bytes() })
+        Ok(ApiResponse { status, body: body.map_err(|e| self.error_text(request, &e))?.to_bytes() })
     }
 
     /// Sends a request with a streaming response. Consumes the connection, which the stream

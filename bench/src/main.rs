@@ -21,7 +21,7 @@ const MANY: usize = 64;
 
 /// Measure Roster's performance
 ///
-/// Each benchmark starts its own nodes, with their data in a temporary folder under TMPDIR.
+/// Each benchmark starts its own nodes, with their data in a temporary directory under TMPDIR.
 #[derive(Debug, Parser)]
 #[command(name = "roster-bench", version, max_term_width = 100)]
 struct Cli {

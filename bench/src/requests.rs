@@ -8,7 +8,7 @@ use roster_wire::instance::RegisteredView;
 use serde_json::{Value, json};
 
 use crate::MANY;
-use crate::connection::{Answer, Endpoint, Request};
+use crate::connection::{ApiResponse, Endpoint, Request};
 use crate::load::Load;
 
 /// Number of instances in the app that is listed and whose heartbeats are sent.
@@ -46,12 +46,12 @@ pub fn batch(items: impl Iterator<Item = Value>) -> Request {
 }
 
 /// Returns a heartbeat for each instance that a [`batch`] has registered. Fails if an item failed.
-pub fn heartbeats_after(answer: &Answer) -> Result<Vec<Request>, String> {
+pub fn heartbeats_after(response: &ApiResponse) -> Result<Vec<Request>, String> {
     let of_item = |item: &ItemView| match item {
         ItemView::Registered(registered) => Ok(heartbeat(registered)),
         other => Err(format!("an instance was not registered: {other:?}")),
     };
-    answer.json::<BatchView>()?.results.iter().map(of_item).collect()
+    response.json::<BatchView>()?.results.iter().map(of_item).collect()
 }
 
 /// An app with [`LISTED`] instances.

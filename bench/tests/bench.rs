@@ -19,12 +19,12 @@ fn roster() -> PathBuf {
     Path::new(env!("CARGO_BIN_EXE_roster-bench")).with_file_name("roster")
 }
 
-fn bench(folder: &Path, arguments: &[&str]) -> Command {
+fn bench(dir: &Path, arguments: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_roster-bench"));
     command
         .args(arguments)
         .env_clear()
-        .env("TMPDIR", folder)
+        .env("TMPDIR", dir)
         // An invalid value, so that the servers fail to start if the benchmark wrongly passes its
         // environment on to them.
         .env("ROSTER_ELECTION_TIMEOUT", "no duration")
@@ -35,8 +35,8 @@ fn bench(folder: &Path, arguments: &[&str]) -> Command {
     command
 }
 
-fn bench_scale(folder: &Path, arguments: &[&str]) -> Child {
-    bench(folder, &["scale", "--instances", "2000", "--duration", "300ms"])
+fn bench_scale(dir: &Path, arguments: &[&str]) -> Child {
+    bench(dir, &["scale", "--instances", "2000", "--duration", "300ms"])
         .args(["--kills", "1", "--transfers", "2", "--evictions", "5"])
         .args(arguments)
         .spawn()
@@ -55,31 +55,32 @@ async fn ended(process: Child) -> (Output, String) {
     (output, text)
 }
 
-/// Returns the command lines of processes that mention a folder.
-fn processes_of(folder: &Path) -> Vec<String> {
-    let folder = folder.to_str().expect("text");
+/// Returns the command lines of processes that mention a directory.
+fn processes_of(dir: &Path) -> Vec<String> {
+    let dir = dir.to_str().expect("text");
     let processes = fs::read_dir("/proc").expect("/proc").flatten();
     let lines = processes.filter_map(|process| fs::read(process.path().join("cmdline")).ok());
     lines
         .map(|line| String::from_utf8_lossy(&line).replace('\0', " "))
-        .filter(|line| line.contains(folder))
+        .filter(|line| line.contains(dir))
         .collect()
 }
 
-fn assert_nothing_is_left(folder: &Path) {
-    assert_eq!(processes_of(folder), Vec::<String>::new());
-    let left: Vec<_> = fs::read_dir(folder).expect("the folder").flatten().collect();
+fn assert_nothing_is_left(dir: &Path) {
+    assert_eq!(processes_of(dir), Vec::<String>::new());
+    let left: Vec<_> = fs::read_dir(dir).expect("the directory").flatten().collect();
     assert!(left.is_empty(), "{left:?}");
 }
 
 #[tokio::test]
 async fn a_small_fleet_yields_every_figure_and_leaves_nothing_behind() {
-    let (folder, result) = (TempDir::new().expect("a folder"), TempDir::new().expect("a folder"));
+    let (dir, result) =
+        (TempDir::new().expect("a directory"), TempDir::new().expect("a directory"));
     let file = result.path().join("figures.json");
     let json = ["--json", file.to_str().expect("text")];
-    let (output, text) = ended(bench_scale(folder.path(), &json)).await;
+    let (output, text) = ended(bench_scale(dir.path(), &json)).await;
     assert!(output.status.success(), "{text}");
-    assert_nothing_is_left(folder.path());
+    assert_nothing_is_left(dir.path());
 
     let document: Value =
         serde_json::from_slice(&fs::read(&file).expect("the figures")).expect("JSON");
@@ -99,34 +100,34 @@ async fn a_small_fleet_yields_every_figure_and_leaves_nothing_behind() {
 
 #[tokio::test]
 async fn an_interrupted_benchmark_prints_its_figures_so_far_and_leaves_nothing_behind() {
-    let folder = TempDir::new().expect("a folder");
-    let mut process = bench_scale(folder.path(), &[]);
+    let dir = TempDir::new().expect("a directory");
+    let mut process = bench_scale(dir.path(), &[]);
     let mut progress = BufReader::new(process.stderr.take().expect("its progress")).lines();
     let first_figure = async {
         while !progress.next_line().await.expect("readable").expect("a line").contains("outage") {}
     };
     tokio::time::timeout(LIMIT, first_figure).await.expect("in time");
-    assert!(!processes_of(folder.path()).is_empty(), "it has no servers");
+    assert!(!processes_of(dir.path()).is_empty(), "it has no servers");
 
     send(Signal::INT, &process);
     let (output, text) = ended(process).await;
     assert_eq!(output.status.code(), Some(1), "{text}");
     assert!(text.contains("of 1 kills"), "{text}");
-    assert_nothing_is_left(folder.path());
+    assert_nothing_is_left(dir.path());
 }
 
 #[tokio::test]
 async fn an_unknown_figure_is_an_error_that_lists_all_figures() {
-    let folder = TempDir::new().expect("a folder");
-    let (output, text) = ended(bench_scale(folder.path(), &["--only", "kubernetes"])).await;
+    let dir = TempDir::new().expect("a directory");
+    let (output, text) = ended(bench_scale(dir.path(), &["--only", "kubernetes"])).await;
     assert_eq!(output.status.code(), Some(1));
     assert!(text.contains("--only") && text.contains("memory per instance"), "{text}");
 }
 
 #[tokio::test]
 async fn two_builds_are_compared_in_each_load() {
-    let folder = TempDir::new().expect("a folder");
-    let mut versus = bench(folder.path(), &["versus", "--pairs", "1", "--duration", "200ms"]);
+    let dir = TempDir::new().expect("a directory");
+    let mut versus = bench(dir.path(), &["versus", "--pairs", "1", "--duration", "200ms"]);
     let (output, text) = ended(versus.arg(roster()).spawn().expect("it starts")).await;
     assert!(output.status.success(), "{text}");
     for load in ["heartbeat", "register", "list"] {
@@ -135,5 +136,5 @@ async fn two_builds_are_compared_in_each_load() {
             "{text}"
         );
     }
-    assert_nothing_is_left(folder.path());
+    assert_nothing_is_left(dir.path());
 }

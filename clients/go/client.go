@@ -44,7 +44,7 @@ type Config struct {
 	// CAFile has the CAs of the nodes' certificates, in PEM; by default those of the system. It is read
 	// again when a certificate is rejected.
 	CAFile string
-	// TokenFile has the token. It is read again when a node refuses the token.
+	// TokenFile has the token. It is read again when a node rejects the token.
 	TokenFile string
 	// Token is the token itself, instead of a file.
 	Token string
@@ -93,9 +93,9 @@ func New(config Config) (*Client, error) {
 	return &Client{config, credentials, nodes}, nil
 }
 
-// Error is the failure of a call: the refusal of a node, or the lack of an answer.
+// Error is the failure of a call: the rejection of a node, or the lack of a response.
 type Error struct {
-	// Code names the refusal, such as "lock-held". It is empty if no node answered.
+	// Code names the rejection, such as "lock-held". It is empty if no node answered.
 	Code string `json:"code"`
 	// Status is that of HTTP; 0 if no node answered.
 	Status int    `json:"-"`
@@ -112,7 +112,7 @@ type Error struct {
 }
 
 func (e *Error) Error() string {
-	return fmt.Sprintf("roster: %s: %s: %s", e.Node, cmp.Or(e.Code, "no answer"), e.Detail)
+	return fmt.Sprintf("roster: %s: %s: %s", e.Node, cmp.Or(e.Code, "no response"), e.Detail)
 }
 
 func (e *Error) Unwrap() error { return e.cause }
@@ -159,7 +159,7 @@ func duration(d time.Duration) string {
 	return strconv.FormatInt((max(d, 0)+time.Millisecond-1).Milliseconds(), 10) + "ms"
 }
 
-// call sends a request, decodes the answer into out unless that is nil, and returns its revision.
+// call sends a request, decodes the response into out unless that is nil, and returns its revision.
 func (c *Client) call(ctx context.Context, r request, out any) (revision uint64, err error) {
 	err = c.failOver(ctx, r, func(node string, wait, limit time.Duration) *Error {
 		ctx, cancel := context.WithTimeout(ctx, limit)
@@ -210,7 +210,7 @@ func (c *Client) failOver(ctx context.Context, r request, try func(node string, 
 			return context.Cause(ctx)
 		}
 		mayHaveApplied = mayHaveApplied || failure.MayHaveApplied
-		// A refusal says more than a connection that failed.
+		// A rejection says more than a connection that failed.
 		if reported == nil || failure.Status != 0 || reported.Status == 0 {
 			reported = failure
 		}
@@ -278,7 +278,7 @@ func (c *Client) open(ctx context.Context, node string, r request, wait time.Dur
 			return nil, unanswered(node, err)
 		}
 		if response.StatusCode/100 != 2 {
-			return nil, refusal(node, response)
+			return nil, rejection(node, response)
 		}
 		return response, nil
 	}
@@ -292,7 +292,7 @@ func unanswered(node string, err error) *Error {
 	return &Error{Detail: err.Error(), Retryable: true, MayHaveApplied: !wasNotSent(err), Node: node, cause: err}
 }
 
-func refusal(node string, response *http.Response) *Error {
+func rejection(node string, response *http.Response) *Error {
 	defer response.Body.Close()
 	body, _ := io.ReadAll(io.LimitReader(response.Body, 64<<10))
 	var problem struct {
@@ -300,7 +300,7 @@ func refusal(node string, response *http.Response) *Error {
 		Outcome string `json:"outcome"`
 	}
 	if json.Unmarshal(body, &problem) != nil || problem.Code == "" {
-		// The answer of a proxy, or of something else than Roster.
+		// The response of a proxy, or of something else than Roster.
 		return unanswered(node, fmt.Errorf("HTTP %s %.200q", response.Status, body))
 	}
 	seconds, _ := strconv.Atoi(response.Header.Get("Retry-After"))

@@ -79,8 +79,8 @@ func (c *credentials) send(request *http.Request) (response *http.Response, agai
 		transport.CloseIdleConnections()
 		return nil, isUntrusted(err) && c.caFile != "" && c.readCAs() == nil, err
 	}
-	isRefused := response.StatusCode == http.StatusUnauthorized || response.StatusCode == http.StatusForbidden
-	return response, isRefused && c.readToken() == nil && *c.token.Load() != token, nil
+	isRejected := response.StatusCode == http.StatusUnauthorized || response.StatusCode == http.StatusForbidden
+	return response, isRejected && c.readToken() == nil && *c.token.Load() != token, nil
 }
 
 func isUntrusted(err error) bool { return errors.As(err, new(*tls.CertificateVerificationError)) }

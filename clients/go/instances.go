@@ -178,9 +178,9 @@ func (i *Instances) ChooseFunc(accept func(Instance) bool) (instance Instance, d
 	}
 }
 
-// IsOld reports whether no node has confirmed the list for 5 s, so that drains may have passed this
+// IsStale reports whether no node has confirmed the list for 5 s, so that drains may have passed this
 // cache over. It keeps trying.
-func (i *Instances) IsOld() bool { return time.Since(*i.confirmed.Load()) > subscriberLease }
+func (i *Instances) IsStale() bool { return time.Since(*i.confirmed.Load()) > subscriberLease }
 
 // Err returns why the list may be outdated, such as a revoked token or an outage; nil while a node
 // sends its changes. The cache keeps trying.

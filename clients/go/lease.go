@@ -21,7 +21,7 @@ type lease struct {
 	until atomic.Pointer[time.Time]
 }
 
-// timing is the part of an answer that says when the next heartbeats are due.
+// timing is the part of a response that says when the next heartbeats are due.
 type timing struct {
 	TTL      span `json:"ttl"`
 	Interval span `json:"heartbeat_interval"`
@@ -29,7 +29,7 @@ type timing struct {
 	sent time.Time
 }
 
-// newLease begins a lease with the answer to a request.
+// newLease begins a lease with the response to a request.
 func newLease(t timing) *lease {
 	l := &lease{}
 	l.ctx, l.end = context.WithCancelCause(context.Background())

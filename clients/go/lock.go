@@ -28,7 +28,7 @@ type LockOptions struct {
 // Lock is a lock or a leadership that this process holds, on a session of its own.
 type Lock struct {
 	// FencingToken is higher than those of all earlier holders. Send it with each write, and let the
-	// receiver refuse lower ones.
+	// receiver reject lower ones.
 	FencingToken uint64
 
 	client        *Client

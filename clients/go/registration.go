@@ -272,15 +272,15 @@ func (r *Registration) Drain(ctx context.Context, wait time.Duration) error {
 
 // DrainError names those who may still call an instance when the wait of its drain is over.
 type DrainError struct {
-	// Lacking are up to 100 subscribers that lack the change, and LeftOff counts the others.
-	Lacking []struct{ ID, App, Token, Address, Protocol, Node string }
-	LeftOff int `json:"left_off"`
-	// UnansweredNodes are the nodes whose subscribers are unknown.
-	UnansweredNodes []string `json:"unanswered_nodes"`
+	// Lagging are up to 100 subscribers that lack the change, and Omitted counts the others.
+	Lagging []struct{ ID, App, Token, Address, Protocol, Node string }
+	Omitted int `json:"omitted"`
+	// UnresponsiveNodes are the nodes whose subscribers are unknown.
+	UnresponsiveNodes []string `json:"unresponsive_nodes"`
 }
 
 func (e *DrainError) Error() string {
-	return fmt.Sprintf("roster: the drain has not reached the subscribers %q, %d more, and the nodes %q", e.Lacking, e.LeftOff, e.UnansweredNodes)
+	return fmt.Sprintf("roster: the drain has not reached the subscribers %q, %d more, and the nodes %q", e.Lagging, e.Omitted, e.UnresponsiveNodes)
 }
 
 // Close ends the heartbeats and deregisters the instance, but never a newer one with its id. After an

@@ -32,7 +32,7 @@ type worker struct {
 	hash   uint64
 }
 
-// UnmarshalJSON reads the answer to GET /v1/apps/{app}/ring, and refuses one that it may misunderstand.
+// UnmarshalJSON reads the response to GET /v1/apps/{app}/ring, and rejects one that it may misunderstand.
 func (r *Ring) UnmarshalJSON(data []byte) error {
 	var d struct {
 		V, Replicas int

@@ -24,7 +24,7 @@ func TestRingsMatchTheSharedVectors(t *testing.T) {
 				Owners   [][]string
 			}
 		}
-		Refuse []json.RawMessage
+		Reject []json.RawMessage
 	}
 	text, err := os.ReadFile("../../crates/registry/tests/vectors/ring.json")
 	if err == nil {
@@ -67,7 +67,7 @@ func TestRingsMatchTheSharedVectors(t *testing.T) {
 	if compared == 0 {
 		t.Error("the vectors have no ring")
 	}
-	for _, description := range vectors.Refuse {
+	for _, description := range vectors.Reject {
 		if json.Unmarshal(description, &Ring{}) == nil {
 			t.Errorf("%s is accepted", description)
 		}

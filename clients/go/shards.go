@@ -13,7 +13,7 @@ type Shard struct {
 	// Name is that of a static shard, or app/instance.
 	Name string `json:"shard"`
 	// FencingToken is higher than those of all earlier holders. Send it with each write, and let the
-	// receiver refuse lower ones.
+	// receiver reject lower ones.
 	FencingToken uint64 `json:"fencing_token"`
 }
 

@@ -3,7 +3,7 @@
 
 source "$(dirname "${BASH_SOURCE[0]}")/../../cluster-tests/common/suite.sh"
 
-# Builds from copies in the same folder structure, so that no build files are left in the repository.
+# Builds from copies in the same directory structure, so that no build files are left in the repository.
 mkdir "$work/clients"
 cp -R "$here/../python" "$here/../openstack" "$work/clients"
 packages=("$work/clients/$(basename "$here")[test]")

@@ -23,7 +23,7 @@ def pytest_configure() -> None:
 
 
 def fetch(url: str) -> str:
-    """Returns the body of a successful answer, and otherwise nothing."""
+    """Returns the body of a successful response, and otherwise nothing."""
     try:
         with HTTP.open(url, timeout=2) as answer:
             return answer.read().decode()
@@ -32,20 +32,20 @@ def fetch(url: str) -> str:
 
 
 class Programs:
-    def __init__(self, folder: Path, cluster: Cluster | None = None) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, cluster: Cluster | None = None) -> None:
+        self.directory = directory
         self.started: list[subprocess.Popen[bytes]] = []
         self._endpoints = ",".join(f"127.0.0.1:{port}" for port in (cluster.api.values() if cluster else []))
 
     def file(self, name: str, text: str) -> Path:
-        (self.folder / name).write_text(text)
-        return self.folder / name
+        (self.directory / name).write_text(text)
+        return self.directory / name
 
     def start(self, *command: object) -> subprocess.Popen[bytes]:
-        with open(self.folder / f"{len(self.started)}.log", "w") as log:
+        with open(self.directory / f"{len(self.started)}.log", "w") as log:
             print(*command, file=log, flush=True)
             process = subprocess.Popen(
-                list(map(str, command)), stdin=subprocess.DEVNULL, stdout=log, stderr=log, cwd=self.folder,
+                list(map(str, command)), stdin=subprocess.DEVNULL, stdout=log, stderr=log, cwd=self.directory,
                 preexec_fn=end_with_parent, start_new_session=True,
             )  # fmt: skip
         self.started.append(process)
@@ -64,8 +64,8 @@ class Programs:
 
     def nginx(self, name: str, http: str) -> list[object]:
         """Returns the command that runs nginx with this content of its `http` block."""
-        paths = "".join(f"{kind}_temp_path {self.folder};" for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
-        text = f"daemon off; user nobody nogroup; pid {self.folder}/{name}.pid; events {{}} http {{ access_log off; {paths} {http} }}"
+        paths = "".join(f"{kind}_temp_path {self.directory};" for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
+        text = f"daemon off; user nobody nogroup; pid {self.directory}/{name}.pid; events {{}} http {{ access_log off; {paths} {http} }}"
         return ["nginx", "-e", "stderr", "-c", self.file(f"{name}.conf", text)]
 
 
@@ -74,7 +74,7 @@ class Agent:
         self.process, self.port, self.dns = process, port, dns
 
     def dig(self, name: str, *more: str) -> set[str]:
-        """Returns the records of an answer; none if there is no answer."""
+        """Returns the records of a response; none if there is no response."""
         ip, port = self.dns.split(":")
         asked = subprocess.run(["dig", f"@{ip}", "-p", port, "+short", name, *more], capture_output=True, text=True)
         return set(asked.stdout.splitlines()) if asked.returncode == 0 else set()
@@ -103,5 +103,5 @@ def running(programs: Programs) -> Iterator[Programs]:
         with contextlib.suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)
         process.wait()
-        first, *lines = (programs.folder / f"{number}.log").read_text().splitlines()
+        first, *lines = (programs.directory / f"{number}.log").read_text().splitlines()
         print(first, *lines[-15:], sep="\n    ")

@@ -11,9 +11,9 @@ from conftest import Programs
 
 PREPARE = """
     mount -t tmpfs none "$0"
-    for folder in /etc /opt /var/lib; do
-        mkdir -p "$0/upper$folder" "$0/work$folder"
-        mount -t overlay none -o "lowerdir=$folder,upperdir=$0/upper$folder,workdir=$0/work$folder" "$folder"
+    for directory in /etc /opt /var/lib; do
+        mkdir -p "$0/upper$directory" "$0/work$directory"
+        mount -t overlay none -o "lowerdir=$directory,upperdir=$0/upper$directory,workdir=$0/work$directory" "$directory"
     done
     mkdir "$0/bin" && ln -s "$ROSTER" "$0/bin/roster"
     ip link set lo up
@@ -24,7 +24,7 @@ PREPARE = """
 
 class Machine:
     def __init__(self, programs: Programs, name: str) -> None:
-        self.name, self._programs, self.home = name, programs, programs.folder / name
+        self.name, self._programs, self.home = name, programs, programs.directory / name
         self.home.mkdir()
         self.pid = programs.start("unshare", "--net", "--mount", "--uts", "sh", "-ec", PREPARE, self.home, name).pid
         wait_until(f"{name} is there", lambda: Path(f"/proc/{self.pid}/comm").read_text() == "sleep\n")

@@ -62,8 +62,8 @@ def test_gos_client_registers_with_a_ttl_check(programs: Programs) -> None:
 
 @pytest.mark.parametrize(("client", "hosts", "checks"), [("Kiwi", "1 1", "2 1"), ("VertX", "1", "1")])
 def test_typed_clients_for_java_parse_every_answer(client: str, hosts: str, checks: str, programs: Programs) -> None:
-    folder = os.environ["TYPED_CLIENTS"]
-    java = ["java", "-XX:TieredStopAtLevel=1", f"--class-path={folder}/target/dependency/*", f"{folder}/{client}.java"]
+    directory = os.environ["TYPED_CLIENTS"]
+    java = ["java", "-XX:TieredStopAtLevel=1", f"--class-path={directory}/target/dependency/*", f"{directory}/{client}.java"]
     seen = subprocess.check_output([*java, str(programs.agent("one").port)], text=True, timeout=120)
     assert seen.splitlines() == [
         "own [b, metrics] [pay-1] [service:pay-1]",
@@ -88,7 +88,7 @@ def test_consul_template_follows_services_tags_and_nodes(programs: Programs) -> 
         {{ range service "primary.db" }}{{ .Node }} {{ .Address }}:{{ .Port }}{{ end }}
         {{ with node }}{{ .Node.Address }} {{ range .Services }}{{ .ID }} {{ .Tags }}{{ end }}{{ end }}
     """
-    file = programs.folder / "rendered"
+    file = programs.directory / "rendered"
     programs.start("template", f"127.0.0.1:{agents[0].port}", template, file)
 
     def until_rendered(expected: str) -> None:

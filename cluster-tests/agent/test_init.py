@@ -55,7 +55,7 @@ def children(pid: int) -> list[int]:
 
 
 def pid_in(programs: Programs, name: str) -> int:
-    file = programs.folder / name
+    file = programs.directory / name
     return int(wait_until(f"{name} is written", lambda: file.exists() and file.read_text()))
 
 
@@ -73,7 +73,7 @@ def test_signals_reach_the_program_alone_as_with_tini(cluster: Cluster, programs
     common = [signal.Signals[f"SIG{name}"] for name in names.split()]
 
     def recorded(name: str) -> list[int]:
-        return list(map(int, (programs.folder / name).read_text().split()))
+        return list(map(int, (programs.directory / name).read_text().split()))
 
     def check(init: list[str], more: list[signal.Signals], is_first: bool, has_terminal: bool) -> None:
         what = f"{init[0]}, {is_first=}, {has_terminal=}"
@@ -82,7 +82,7 @@ def test_signals_reach_the_program_alone_as_with_tini(cluster: Cluster, programs
         start = (AS_PROCESS_1 if is_first else []) + (at_terminal if has_terminal else [])
         # Only a process that leads no session can open one without a fork.
         started = programs.start("sh", "-c", '"$@"; exit', "-", *start, *init, sys.executable, "-c", RECORDER)
-        wait_until(f"{what}: it runs", lambda: all((programs.folder / name).exists() for name in ("master", "worker")))
+        wait_until(f"{what}: it runs", lambda: all((programs.directory / name).exists() for name in ("master", "worker")))
         [pid] = children(started.pid)
         [pid] = children(pid) if is_first else [pid]
         [(master, worker)] = [(child, grandchild) for child in children(pid) for grandchild in children(child)]
@@ -106,7 +106,7 @@ def test_signals_reach_the_program_alone_as_with_tini(cluster: Cluster, programs
                 os.kill(one, signal.SIGKILL)
         assert started.wait() == 128 + signal.SIGKILL, what
         for name in ("master", "worker"):
-            (programs.folder / name).unlink()
+            (programs.directory / name).unlink()
         os.close(keyboard)
         os.close(terminal)
 
@@ -124,14 +124,14 @@ def test_gunicorn_finishes_its_calls_in_a_reload_and_behind_a_start_script(clust
 
     def begin_a_call() -> Future[bytes]:
         for name in ("begun", "finish"):
-            (programs.folder / name).unlink(missing_ok=True)
+            (programs.directory / name).unlink(missing_ok=True)
         wait_until("gunicorn answers", lambda: fetch(f"http://127.0.0.1:{port}/"))
         call = ThreadPoolExecutor().submit(lambda: HTTP.open(f"http://127.0.0.1:{port}/slow", timeout=TIMEOUT).read())
-        wait_until("the call has begun", (programs.folder / "begun").exists)
+        wait_until("the call has begun", (programs.directory / "begun").exists)
         return call
 
     def finish(call: Future[bytes], signal_name: str) -> None:
-        log = programs.folder / "log"
+        log = programs.directory / "log"
         wait_until(f"gunicorn has got {signal_name}", lambda: f"Handling signal: {signal_name}" in log.read_text())
         programs.file("finish", "")
         assert call.result() == b"done"
@@ -179,7 +179,7 @@ def test_a_script_that_traps_sigterm_gets_sigint_alone(cluster: Cluster, program
     recorder = programs.file("recorder.py", RECORDER)
     script = f"{sys.executable} {recorder} & trap 'kill -s RTMAX $!' TERM INT; wait; until [ -e end ]; do sleep 0.01; done"
     running = programs.start(*run(cluster, "--stop-timeout=10ms"), "bash", "-c", script)
-    master = programs.folder / "master"
+    master = programs.directory / "master"
     wait_until("it runs", master.exists)
     running.send_signal(signal.SIGINT)
     assert wait_until("the script passes it on", master.read_text).split() == [str(int(signal.SIGRTMAX))]
@@ -190,12 +190,12 @@ def test_a_script_that_traps_sigterm_gets_sigint_alone(cluster: Cluster, program
 def test_a_worker_that_outlives_its_master_is_asked_to_stop_and_then_killed(cluster: Cluster, programs: Programs) -> None:
     master = f"setsid {sys.executable} {programs.file('worker.py', STUBBORN)} & until [ -s pid ]; do sleep 0.01; done; exit 3"
     patient = programs.start(*run(cluster, "--stop-timeout=1h"), "sh", "-c", master)
-    wait_until("the worker is asked to stop", (programs.folder / "asked").exists)
+    wait_until("the worker is asked to stop", (programs.directory / "asked").exists)
     # Its child is an orphan now, and ends only if it is asked too.
     os.kill(pid_in(programs, "pid"), signal.SIGKILL)
     assert patient.wait(TIMEOUT) == 3
 
-    (programs.folder / "pid").unlink()
+    (programs.directory / "pid").unlink()
     assert programs.start(*run(cluster, "--stop-timeout=50ms"), "sh", "-c", master).wait(TIMEOUT) == 3
     assert not exists(pid_in(programs, "pid"))
 
@@ -207,7 +207,7 @@ def test_the_commands_with_which_an_orphan_cleans_up_get_no_signal(cluster: Clus
     options = ["--signal-all", "--check-command=echo >>checks", "--check-interval=10ms"]
     master = f"sh {worker} & until [ -e runs ]; do sleep 0.01; done"
     assert programs.start(*run(cluster, *options), "sh", "-c", master).wait(TIMEOUT) == 0
-    assert (programs.folder / "cleaned").exists()
+    assert (programs.directory / "cleaned").exists()
 
 
 def test_process_1_reaps_orphans_and_leaves_the_checks_their_exit_status(cluster: Cluster, programs: Programs) -> None:
@@ -219,7 +219,7 @@ def test_process_1_reaps_orphans_and_leaves_the_checks_their_exit_status(cluster
         while [ -e /proc/$orphan ]; do sleep 0.01; done
     """
     assert programs.start(*AS_PROCESS_1, *run(cluster, *check), "sh", "-c", script).wait(TIMEOUT) == 0
-    assert "No child processes" not in (programs.folder / "0.log").read_text()
+    assert "No child processes" not in (programs.directory / "0.log").read_text()
 
 
 @pytest.mark.parametrize("is_agent", [False, True], ids=["run", "agent"])
@@ -228,7 +228,7 @@ def test_process_1_without_a_program_reaps_what_checks_leave(cluster: Cluster, p
     file = programs.file("agent.toml", f'[[service]]\nname = "shop"\ncheck = [{{ command = ["sh", "-c", "{check}"], interval = "10ms" }}]')
     agent = [os.environ["ROSTER"], "agent", f"--endpoint=127.0.0.1:{cluster.api['1']}", "--no-listen", f"--file={file}"]
     programs.start(*AS_PROCESS_1, *(agent if is_agent else run(cluster, f"--check-command={check}", "--check-interval=10ms")))
-    wait_until("the orphan is gone", (programs.folder / "reaped").exists)
+    wait_until("the orphan is gone", (programs.directory / "reaped").exists)
 
 
 def test_the_program_keeps_the_limit_of_open_files(cluster: Cluster, programs: Programs) -> None:

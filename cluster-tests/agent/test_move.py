@@ -43,7 +43,7 @@ DATABASE = json.dumps({
     "Check": {"Name": "by hand", "Status": "passing"},
 })  # fmt: skip
 
-# What callers do, with the answers that they may get.
+# What callers do, with the responses that they may get.
 CALLS = {
     "curl -sS -m 10 127.0.0.1/page": {"a", "b"},
     "curl -sS -m 10 127.0.0.1/find/web | jq -c sort": {'["http://10.0.0.1:8000","http://10.0.0.2:8000"]'},
@@ -190,7 +190,7 @@ def test_spring_in_a_container_registers_with_its_own_token_and_its_checks_spare
     for number in range(4):
         checks = [{"TCP": f"n{number}-{each}.test:1", "Interval": "1s", "Timeout": "100ms"} for each in range(32)]
         container.run(f"{call}/service/register -X PUT -d '{json.dumps({'Name': 'shop', 'ID': str(number), 'Checks': checks})}'")
-    container.until_succeeds(f"test $({call}/checks | grep -o 'test:1: no answer within' | wc -l) = 128")
+    container.until_succeeds(f"test $({call}/checks | grep -o 'test:1: no response within' | wc -l) = 128")
     assert len(os.listdir(f"/proc/{agent.pid}/task")) < 64
     own = {"Name": "own", "Check": {"TCP": "localhost:8500", "Interval": "1s"}}
     host.run(f"curl -sf -X PUT -d '{json.dumps(own)}' 127.0.0.1:8500/v1/agent/service/register")

@@ -131,4 +131,4 @@ def test_an_agent_has_the_address_of_its_default_route_and_answers_at_a_link_loc
         until dig -b fd00::5 @fe80::1%lo -p 8600 roster SOA | grep NOERROR; do sleep 0.1; done
     """
     assert programs.start("unshare", "--map-root-user", "--net", "sh", "-c", script).wait(TIMEOUT) == 0
-    assert "this host is edge at 10.9.0.5" in (programs.folder / "0.log").read_text()
+    assert "this host is edge at 10.9.0.5" in (programs.directory / "0.log").read_text()

@@ -26,7 +26,7 @@ def test_no_call_through_traefik_fails_in_a_rollout_with_default_settings(cluste
     page, answers, is_done = f"http://127.0.0.1:{front}/page", [], threading.Event()
 
     def start(port: int) -> subprocess.Popen[bytes]:
-        (programs.folder / str(port)).mkdir()
+        (programs.directory / str(port)).mkdir()
         programs.file(f"{port}/page", str(port))
         server = [sys.executable, "-m", "http.server", "--bind=127.0.0.1", f"--directory={port}", port]
         rule = "--tag=traefik.http.routers.web.rule=PathPrefix(`/`)"
@@ -67,7 +67,7 @@ def test_nginx_leaves_and_returns_everywhere_when_it_is_frozen_killed_and_restar
     instance = f"web-{port}@one"
 
     def group() -> int:
-        return os.getpgid(int((programs.folder / "web.pid").read_text()))
+        return os.getpgid(int((programs.directory / "web.pid").read_text()))
 
     with running_browser() as browser:
         cluster.call("PUT", "/v1/apps/web", {})
@@ -88,10 +88,10 @@ def test_nginx_leaves_and_returns_everywhere_when_it_is_frozen_killed_and_restar
         running = programs.roster(*run)
         is_everywhere("up")
         os.killpg(group(), signal.SIGSTOP)
-        is_everywhere("no answer within 2s")
+        is_everywhere("no response within 2s")
         os.killpg(group(), signal.SIGCONT)
         is_everywhere("up")
-        os.kill(int((programs.folder / "web.pid").read_text()), signal.SIGKILL)
+        os.kill(int((programs.directory / "web.pid").read_text()), signal.SIGKILL)
         assert running.wait() == 128 + signal.SIGKILL
         is_everywhere(None)
         # The master's worker must be gone, too: it would keep the port.
@@ -103,7 +103,7 @@ def test_nginx_leaves_and_returns_everywhere_when_it_is_frozen_killed_and_restar
 
         browser.open(cluster.base("1"), "apps", "web", instance)
         for text in (
-            f"unhealthy, was up: GET 127.0.0.1:{port}/health: no answer within 2s",
+            f"unhealthy, was up: GET 127.0.0.1:{port}/health: no response within 2s",
             f"up, was unhealthy: GET 127.0.0.1:{port}/health: 200 OK",
             "the program has ended, signal: 9",
             "draining, was up: asked to stop",
@@ -139,8 +139,8 @@ def test_a_grpc_server_that_runs_already_is_asked_about_one_of_its_services(clus
 def test_a_grpc_server_that_wants_a_client_certificate_passes_only_with_one(cluster: Cluster, programs: Programs) -> None:
     create = "openssl req -x509 -newkey rsa:2048 -nodes -keyout own.key -out own.pem -subj /CN=pay"
     extensions = ["-addext", "subjectAltName=IP:127.0.0.1", "-addext", "basicConstraints=CA:FALSE"]
-    subprocess.run([*create.split(), *extensions], cwd=programs.folder, check=True, capture_output=True)
-    key, certificate = ((programs.folder / name).read_bytes() for name in ("own.key", "own.pem"))
+    subprocess.run([*create.split(), *extensions], cwd=programs.directory, check=True, capture_output=True)
+    key, certificate = ((programs.directory / name).read_bytes() for name in ("own.key", "own.pem"))
     server = grpc.server(ThreadPoolExecutor(2))
     health_pb2_grpc.add_HealthServicer_to_server(health.HealthServicer(), server)
     port = server.add_secure_port("127.0.0.1:0", grpc.ssl_server_credentials([(key, certificate)], certificate, True))

@@ -121,10 +121,10 @@ def fill(cluster: Cluster, items: list[Json]) -> None:
     wait_until("the shards are assigned", lambda: counts(cluster)["assigned"] == 60 and counts(cluster)["pending"] == 0)
 
 
-def start_hosts(cluster: Cluster, folder: str) -> None:
+def start_hosts(cluster: Cluster, directory: str) -> None:
     """Starts an agent for each host. One host has failing checks, one is drained, and one is lost."""
     failing = [
-        {"name": name, "interval": "1s", "command": ["sh", "-c", f"echo {text}; test ! -e {folder}/broken"]}
+        {"name": name, "interval": "1s", "command": ["sh", "-c", f"echo {text}; test ! -e {directory}/broken"]}
         for name, text in (("replication", "340 s behind"), ("disk", "97 % in use"))
     ]
     for network, (kind, (count, apps)) in enumerate(HOSTS.items(), start=1):
@@ -138,7 +138,7 @@ def start_hosts(cluster: Cluster, folder: str) -> None:
                 agent.kill()
     postgres = to("apps", "postgres", "instances", "postgres@db-03")
     wait_until("the checks pass", lambda: cluster.get(postgres)["state"] == "up")
-    Path(folder, "broken").touch()
+    Path(directory, "broken").touch()
     # An agent changes the text of an unhealthy instance once a minute.
     wait_until("both checks fail", lambda: "; " in cluster.get(postgres).get("health", {}).get("detail", ""), timeout=120)
     cluster.call("PUT", to("hosts", "web-04", "drain"), {"reason": "a new kernel"})
@@ -160,20 +160,20 @@ def counts(cluster: Cluster) -> dict[str, int]:
     return cluster.get(to("shard-sets", "poll"))["counts"]
 
 
-def take(browser: Browser, folder: Path, name: str) -> None:
+def take(browser: Browser, directory: Path, name: str) -> None:
     # Wait until the highlights of recent changes have faded.
     browser.until("all animations have ended", lambda: browser.run("return document.getAnimations().length === 0"))
     picture = Image.open(io.BytesIO(browser.driver.get_screenshot_as_png())).convert("RGB")
     counted = sorted(picture.getcolors(picture.width * picture.height), reverse=True)[:COLOURS]
     palette = Image.new("P", (1, 1))
     palette.putpalette([part for _, colour in counted for part in colour])
-    picture.quantize(palette=palette, dither=Image.Dither.NONE).save(folder / f"{name}.png", optimize=True)
-    print(f"{name}.png: {(folder / f'{name}.png').stat().st_size // 1000} kB")
+    picture.quantize(palette=palette, dither=Image.Dither.NONE).save(directory / f"{name}.png", optimize=True)
+    print(f"{name}.png: {(directory / f'{name}.png').stat().st_size // 1000} kB")
 
 
-def main(folder: Path) -> None:
+def main(directory: Path) -> None:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    folder.mkdir(parents=True, exist_ok=True)
+    directory.mkdir(parents=True, exist_ok=True)
     items = sample_instances()
     with running_cluster() as cluster, running_browser() as browser, tempfile.TemporaryDirectory() as scratch:
         fill(cluster, items)
@@ -185,31 +185,31 @@ def main(folder: Path) -> None:
             browser.run("localStorage.setItem('roster-theme', 'light'); document.documentElement.dataset.theme = 'light'")
             browser.until("the chart has a line", lambda: browser.run(
                 "return (document.querySelector('.spark path')?.getAttribute('d').split('L').length ?? 0) > 8"))
-            take(browser, folder, "overview")
+            take(browser, directory, "overview")
             browser.open(base, "apps")
-            take(browser, folder, "apps")
+            take(browser, directory, "apps")
             browser.open(base, "apps", "payments")
-            take(browser, folder, "app")
+            take(browser, directory, "app")
             browser.open(base, "apps", "payments", "payments-07")
-            take(browser, folder, "instance")
+            take(browser, directory, "instance")
             browser.open(base, "hosts")
-            take(browser, folder, "hosts")
+            take(browser, directory, "hosts")
             browser.open(base, "hosts", "db-03")
-            take(browser, folder, "host")
+            take(browser, directory, "host")
             with subscribers(cluster):
                 browser.open(base, "subscribers")
-                take(browser, folder, "dependencies")
+                take(browser, directory, "dependencies")
             browser.open(base, "ring", "cache")
             browser.find("main input[type=search]").send_keys("customer-1207")
             browser.until("the owner is shown", lambda: "Owned by" in browser.text(".found"))
-            take(browser, folder, "ring")
+            take(browser, directory, "ring")
             browser.open(base, "shards", "poll")
-            take(browser, folder, "shards")
+            take(browser, directory, "shards")
             browser.open(base, "events")
-            take(browser, folder, "events")
+            take(browser, directory, "events")
             browser.open(base, "cluster")
             browser.until("the states were compared", lambda: browser.figures()["State hashes"].startswith("equal"))
-            take(browser, folder, "cluster")
+            take(browser, directory, "cluster")
 
 
 if __name__ == "__main__":

@@ -42,7 +42,7 @@ def test_the_editor_shows_differences_and_never_overwrites_unseen_changes(cluste
     assert difference(browser) == ['-   "qps": 10,', '+   "qps": 20,']
     cluster.call("PUT", f"{FLOW}?by=bob", {"qps": 15, "ratio": 1.0})
     browser.press(Keys.TAB, Keys.ENTER)
-    browser.until("the save is refused", lambda: "bob changed it at" in browser.text("dialog .problem"))
+    browser.until("the save is rejected", lambda: "bob changed it at" in browser.text("dialog .problem"))
     browser.press(Keys.ESCAPE)
     browser.until("the page reports the change", lambda: "bob changed it at" in browser.text("main .warning"))
 

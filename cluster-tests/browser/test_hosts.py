@@ -88,12 +88,12 @@ def test_a_host_is_drained_and_resumed_on_its_page(cluster: Cluster, browser: Br
 
 
 def test_a_name_that_two_machines_use_is_a_problem_and_comes_first(cluster: Cluster, browser: Browser) -> None:
-    for host, address in (("a", "10.0.0.1"), ("twin", "10.0.0.2"), ("twin", "10.0.0.3")):
+    for host, address in (("a", "10.0.0.1"), ("duplicate", "10.0.0.2"), ("duplicate", "10.0.0.3")):
         cluster.add_host(host, [], address=address)
     browser.open(cluster.base("1"))
-    assert problems(browser) == ([["twin", "several machines use this name", ""]], [])
+    assert problems(browser) == ([["duplicate", "several machines use this name", ""]], [])
     browser.open(cluster.base("1"), "hosts")
-    assert [row[0] for row in browser.rows("Hosts")] == ["twin", "a"]
+    assert [row[0] for row in browser.rows("Hosts")] == ["duplicate", "a"]
     browser.find("main input[type=search]").send_keys("10.0.0.1")
     assert [row[0] for row in browser.rows("Hosts")] == ["a"]
 

@@ -143,8 +143,8 @@ def test_a_frozen_node_is_shown_as_not_answering_and_then_as_unreachable(cluster
     browser.open(cluster.base("1"))
     browser.until("the cluster is healthy", lambda: browser.text("#health a") == "Healthy")
     with cluster.frozen("1"):
-        browser.until("the page reports that the node does not answer", lambda: browser.text("#health a") == "No answer")
-        assert browser.text(".big") == "No answer"
+        browser.until("the page reports that the node does not answer", lambda: browser.text("#health a") == "No response")
+        assert browser.text(".big") == "No response"
         browser.until("the seconds are counted", lambda: re.fullmatch(r"for \d+ s", browser.text("#health .since")))
         assert not browser.find("#banner").is_displayed()
         browser.until("the node is reported as unreachable", lambda: browser.text("#health a") == "Unreachable")

@@ -43,7 +43,7 @@ def test_the_page_asks_for_a_token_and_does_what_it_permits(cluster: Cluster, br
     reader = create_token(cluster, "reader", "read pay")
     browser.driver.get(f"{cluster.base('1')}/ui/#/apps/pay")
     sign_in(browser, "rst_reader_wrong")
-    browser.until("the wrong token is refused", lambda: "not valid" in browser.text("dialog .problem"))
+    browser.until("the wrong token is rejected", lambda: "not valid" in browser.text("dialog .problem"))
     sign_in(browser, reader)
     browser.until("the instance is shown", lambda: browser.row("Instances of pay", "pay-1"))
     actions = browser.find("[aria-label='Actions for pay-1']")

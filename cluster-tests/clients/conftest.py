@@ -46,7 +46,7 @@ def endpoints(cluster: Cluster, first: str = "1") -> str:
 def drain(cluster: Cluster, instance: str, wait: str) -> bool:
     """Drains an instance of the app pay. Returns whether all subscribers have acknowledged, and none is passed over as stalled."""
     answer = cluster.call("PUT", f"/v1/apps/pay/instances/{instance}/health?wait={wait}", {"status": "draining"})["drain"]
-    return answer["complete"] and not answer["lacking"]
+    return answer["complete"] and not answer["lagging"]
 
 
 class Driver:
@@ -87,13 +87,13 @@ class Driver:
 
 
 class Programs:
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
         self.started: list[subprocess.Popen[bytes]] = []
 
     def start(self, command: list[str], nodes: str, output: object = None, **settings: str) -> subprocess.Popen[bytes]:
         """Starts a program that is a client of these nodes. By default, its output goes to its log."""
-        with open(self.folder / f"{len(self.started)}.log", "w") as log:
+        with open(self.directory / f"{len(self.started)}.log", "w") as log:
             print(command[0], *command[-3:], file=log, flush=True)
             process = subprocess.Popen(
                 command, bufsize=0, stdin=subprocess.PIPE, stdout=output or log, stderr=log, preexec_fn=end_with_parent,

@@ -12,7 +12,7 @@ Each TTL is 5 s.
     follow APP                  begins a cache of instances
     instances                   their ids
     old                         whether no node has confirmed the cache for a lease
-    refused                     whether the cluster refuses the cache
+    rejected                     whether the cluster rejects the cache
     choose                      begins a call, and answers with the id of its instance
     call-ended
     unfollow
@@ -35,7 +35,7 @@ import os
 import sys
 import time
 
-from roster_client import Client, Ended, Registration, RingFollower, RosterError, ShardWorker
+from roster_client import Client, Ended, Registration, RingWatcher, RosterError, ShardWorker
 
 TTL = 5
 
@@ -69,9 +69,9 @@ class Driver:
         return " ".join(instance["id"] for instance in self.cache.instances)
 
     def old(self):
-        return self.cache.is_old
+        return self.cache.is_stale
 
-    def refused(self):
+    def rejected(self):
         return self.cache.error is not None
 
     def choose(self):
@@ -99,7 +99,7 @@ class Driver:
         self.holding.release()
 
     def ring(self, app):
-        self.follower = RingFollower(self.client, app)
+        self.follower = RingWatcher(self.client, app)
         self.follower.wait_for()
 
     def owner(self, key):

@@ -9,8 +9,8 @@ from cluster import wait_until
 
 
 class Journal:
-    def __init__(self, folder: Path) -> None:
-        self.path = folder / "journal"
+    def __init__(self, directory: Path) -> None:
+        self.path = directory / "journal"
         self.path.touch()
 
     def died(self, worker: str) -> None:

@@ -46,7 +46,7 @@ def until_queued(cluster: Cluster, what: str, count: int) -> None:
 def test_a_drain_waits_for_calls_and_names_a_subscriber_that_hangs(language: str, cluster: Cluster, programs: Programs) -> None:
     service = programs.driver(language, endpoints(cluster, "1")).do("register pay a 80")
     caller = programs.driver(language, endpoints(cluster, "2")).do("follow pay")
-    wait_until("all nodes know their subscribers", lambda: not cluster.get("/v1/apps/pay/subscribers")["unanswered_nodes"])
+    wait_until("all nodes know their subscribers", lambda: not cluster.get("/v1/apps/pay/subscribers")["unresponsive_nodes"])
     assert cluster.get("/v1/dependencies")["dependencies"] == [{"from": "driver", "to": "pay", "subscribers": 1}]
     assert cluster.get("/v1/apps/pay/subscribers")["subscribers"][0]["id"].startswith(f"{socket.gethostname()}-")
 
@@ -206,7 +206,7 @@ def test_one_address_behind_a_proxy_that_ends_silent_connections(language: str, 
         assert waiter.ask("instances") == ""
 
 
-def test_a_twin_takes_over(language: str, cluster: Cluster, programs: Programs) -> None:
+def test_a_duplicate_takes_over(language: str, cluster: Cluster, programs: Programs) -> None:
     older = programs.driver(language, endpoints(cluster)).do("register pay a 80")
     newer = programs.driver(language, endpoints(cluster)).do("register pay a 81")
     older.until("registration", "replaced")
@@ -214,7 +214,7 @@ def test_a_twin_takes_over(language: str, cluster: Cluster, programs: Programs) 
     assert (newer.ask("registration"), record(cluster, "pay", "a")["port"]) == ("safe", 81)
 
 
-def test_a_twin_that_registers_only_if_absent_is_refused(language: str, cluster: Cluster, programs: Programs) -> None:
+def test_a_duplicate_that_registers_only_if_absent_is_rejected(language: str, cluster: Cluster, programs: Programs) -> None:
     older = programs.driver(language, endpoints(cluster)).do("register-if-absent pay a 80")
     newer = programs.driver(language, endpoints(cluster))
     assert newer.ask("register-if-absent pay a 81").startswith("error instance-exists")
@@ -285,7 +285,7 @@ def test_a_token_is_rotated_and_revoked(language: str, programs: Programs, tmp_p
         client.until("instances", "a b")
 
         cluster.call("DELETE", "/v1/tokens/pay")
-        client.until("refused", "true")
+        client.until("rejected", "true")
         client.until("registration", "unsafe")
         wait_until("its instance is evicted", lambda: not record(cluster, "pay", "a"))
         assert client.ask("instances") == "a b"
@@ -295,7 +295,7 @@ def test_a_token_is_rotated_and_revoked(language: str, programs: Programs, tmp_p
         client.until("instances", "a")
         # The list and the registration come back independently of each other.
         client.until("registration", "safe")
-        assert client.ask("refused") == "false"
+        assert client.ask("rejected") == "false"
 
 
 def test_an_operator_takes_a_lock_away(language: str, cluster: Cluster, programs: Programs) -> None:

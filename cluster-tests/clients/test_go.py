@@ -30,7 +30,7 @@ def test_a_follower_gets_each_leader_once(cluster: Cluster, programs: Programs) 
 def test_a_drain_waits_until_a_borrowed_list_is_given_back(cluster: Cluster, programs: Programs) -> None:
     service = programs.driver("go", endpoints(cluster)).do("register pay a 80")
     caller = programs.driver("go", endpoints(cluster)).do("follow pay")
-    wait_until("all nodes know their subscribers", lambda: not cluster.get("/v1/apps/pay/subscribers")["unanswered_nodes"])
+    wait_until("all nodes know their subscribers", lambda: not cluster.get("/v1/apps/pay/subscribers")["unresponsive_nodes"])
     caller.do("borrow")
     assert service.ask("drain 1") == "false 1"
     caller.do("call-ended")
@@ -48,8 +48,8 @@ def test_a_stranger_gets_both_modules_from_a_new_home(tmp_path: Path) -> None:
     }  # fmt: skip
     (tmp_path / "git").write_text(f'[url "file://{home}"]\ninsteadOf = https://github.com/Some-One/roster\n[user]\nname = a\nemail = a@b\n')
 
-    def run(folder: Path, commands: str) -> str:
-        return subprocess.check_output(["sh", "-ec", commands], cwd=folder, env={**os.environ, **settings}, text=True)
+    def run(directory: Path, commands: str) -> str:
+        return subprocess.check_output(["sh", "-ec", commands], cwd=directory, env={**os.environ, **settings}, text=True)
 
     home.mkdir()
     run(root, f"git ls-files clients/go clients/java/pom.xml | xargs cp --parents --target-directory {home} crates/xtask/home")

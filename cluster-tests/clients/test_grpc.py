@@ -30,7 +30,7 @@ def serve(cluster: Cluster, programs: Programs, name: str, *flags: str) -> None:
 
 def call(language: str, cluster: Cluster, programs: Programs, config: dict, **settings: str) -> Callable[[], list[str]]:
     """Starts a caller with this service config. The function returns the outcomes of its calls."""
-    calls = programs.folder / f"calls-{len(programs.started)}"
+    calls = programs.directory / f"calls-{len(programs.started)}"
     with open(calls, "a") as output:
         programs.start([*caller(language), json.dumps(config)], endpoints(cluster), output, **settings)
     return lambda: calls.read_text().split("\n")[:-1]

@@ -51,7 +51,7 @@ def test_the_log_of_the_jdk_has_neither_the_token_nor_the_secret_of_a_session(pr
     assert "DELETE /v1/sessions/" in log and not re.search(r"/v1/sessions/\d+\.\w", log)
 
 
-def test_a_refusal_ends_the_wait_for_a_cache_and_has_its_code(programs: Programs, tmp_path: Path) -> None:
+def test_a_rejection_ends_the_wait_for_a_cache_and_has_its_code(programs: Programs, tmp_path: Path) -> None:
     with running_cluster(SecuredCluster) as cluster:
         issue_token(cluster, tmp_path / "token")
         client = programs.driver("java", endpoints(cluster), ROSTER_TOKEN_FILE=str(tmp_path / "token"), ROSTER_CA_FILE=str(cluster.ca_file))
@@ -82,7 +82,7 @@ def test_a_listener_that_fails_or_hangs_holds_up_only_drains(cluster: Cluster, p
     cluster.register("pay", "a")
     caller.until("heard", "a")
 
-    wait_until("all nodes know their subscribers", lambda: not cluster.get("/v1/apps/pay/subscribers")["unanswered_nodes"])
+    wait_until("all nodes know their subscribers", lambda: not cluster.get("/v1/apps/pay/subscribers")["unresponsive_nodes"])
     obstacle.touch()
     cluster.register("pay", "b")
     caller.until("heard", "a b")

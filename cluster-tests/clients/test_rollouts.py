@@ -64,7 +64,7 @@ def state(cluster: Cluster, instance: str) -> str | None:
 
 def roll_out(cluster: Cluster, programs: Programs, count: int, service: Callable[[str], list[str]], caller: list[str], *, until_a_failure: bool = False) -> list[str]:  # fmt: skip
     """Replaces each of `count` services three times, and returns the calls that have failed."""
-    leader, calls = cluster.leader(), programs.folder / "calls"
+    leader, calls = cluster.leader(), programs.directory / "calls"
 
     def start(*names: str) -> list[subprocess.Popen[bytes]]:
         started = [programs.start(service(name), endpoints(cluster, leader)) for name in names]
@@ -118,7 +118,7 @@ def test_ten_grpc_servers_lose_calls_only_without_the_wait(wait: str, cluster: C
 @pytest.mark.parametrize("fault", ["killed", "frozen", "cut off"])
 def test_no_call_fails_while_the_node_of_the_caller_is_broken(fault: str, programs: Programs) -> None:
     with running_cluster(RelayedCluster) as cluster, contextlib.ExitStack() as broken:
-        leader, calls = cluster.leader(), programs.folder / "calls"
+        leader, calls = cluster.leader(), programs.directory / "calls"
         node = next(node for node in NODES if node != leader)
 
         def start(name: str) -> subprocess.Popen[bytes]:
@@ -133,7 +133,7 @@ def test_no_call_fails_while_the_node_of_the_caller_is_broken(fault: str, progra
         running = [start(f"v0-{number}") for number in range(3)]
         programs.start(go("grpc-caller"), endpoints(cluster, node), broken.enter_context(open(calls, "a")))
         calls_go_on()
-        wait_until("all nodes know their subscribers", lambda: not cluster.get("/v1/apps/pay/subscribers")["unanswered_nodes"])
+        wait_until("all nodes know their subscribers", lambda: not cluster.get("/v1/apps/pay/subscribers")["unresponsive_nodes"])
         if fault == "killed":
             cluster.kill(node)
         else:
@@ -143,7 +143,7 @@ def test_no_call_fails_while_the_node_of_the_caller_is_broken(fault: str, progra
             assert old.wait(TIMEOUT) == 0, "its drain is complete"
             start(f"v1-{number}")
             calls_go_on()
-        assert cluster.get("/v1/apps/pay/subscribers")["unanswered_nodes"] == [node]
+        assert cluster.get("/v1/apps/pay/subscribers")["unresponsive_nodes"] == [node]
     assert "failed" not in calls.read_text()
 
 

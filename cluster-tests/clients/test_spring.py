@@ -45,7 +45,7 @@ def elsewhere(app: str, port: int, number: int = 0) -> str:
 
 
 def get(port: int, path: str) -> str:
-    """Returns the text of the answer, or of the failure."""
+    """Returns the text of the response, or of the failure."""
     http = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     try:
         return http.open(f"http://127.0.0.1:{port}{path}", timeout=TIMEOUT).read().decode()
@@ -110,7 +110,7 @@ def test_a_service_finds_others_and_reports_its_readiness(boot: str, cluster: Cl
             outage.enter_context(cluster.frozen(node))
         service.terminate()
         assert service.wait(TIMEOUT) == 143
-    log = (programs.folder / "0.log").read_text()
+    log = (programs.directory / "0.log").read_text()
     for step in ["a deregistration", "the end of its subscriptions"]:
         assert f"Stopping without {step}: no node of Roster has answered in time" in log
 
@@ -135,7 +135,7 @@ def test_a_gateway_has_a_route_to_each_app(boot: str, cluster: Cluster, programs
 def test_a_service_with_only_a_grpc_server_listens_until_it_is_drained(boot: str, cluster: Cluster, programs: Programs) -> None:
     service = programs.start(spring(boot, "pay", "a", "--roster.drain-wait=60s", profile="grpc"), endpoints(cluster))
     wait_until("it is up", lambda: state(cluster, "a") == "up")
-    port, calls = cluster.get("/v1/apps/pay/instances/a")["port"], programs.folder / "calls"
+    port, calls = cluster.get("/v1/apps/pay/instances/a")["port"], programs.directory / "calls"
     with open(calls, "a") as output:
         caller = programs.start(go("grpc-caller"), endpoints(cluster), output)
     wait_until("it is called", lambda: "ok" in calls.read_text().split("\n"))

@@ -42,7 +42,7 @@ LONG = "24h"
 BATCH = 5_000
 
 # Each process takes its ports from a block of this size. They are below those that `roster dev` and the kernel pick,
-# and above those that browsers refuse.
+# and above those that browsers reject.
 BLOCK = 250
 BLOCKS = range(11_000, 20_000, BLOCK)
 
@@ -87,16 +87,16 @@ class Cluster:
 
     OPTIONS: tuple[str, ...] = ()
 
-    def __init__(self, roster: str, folder: Path) -> None:
+    def __init__(self, roster: str, directory: Path) -> None:
         self._roster = roster
-        self._folder = folder
-        self._log = folder / "log"
+        self._directory = directory
+        self._log = directory / "log"
         self._processes: list[subprocess.Popen[bytes]] = []
         self._commands: dict[str, list[str]] = {}
         api, self._peer = free_row(len(NODES)), free_row(len(NODES))
         self.api = dict(zip(NODES, itertools.count(api)))
         dev = self._spawn(
-            roster, "dev", f"--api-port={api}", f"--peer-port={self._peer}", f"--data-dir={folder}", "--log=warn",
+            roster, "dev", f"--api-port={api}", f"--peer-port={self._peer}", f"--data-dir={directory}", "--log=warn",
             "--no-agent", *self.OPTIONS,
         )  # fmt: skip
         wait_until("the cluster is ready", lambda: "Stop with Ctrl-C" in self._log.read_text() or dev.poll())
@@ -130,7 +130,7 @@ class Cluster:
         self.api[node], peer = free_ports(2)
         self._commands[node] = [
             self._roster, "serve", f"--node-id={node}", f"--join=127.0.0.1:{self._peer}", "--log=warn",
-            f"--data-dir={self._folder}/node-{node}", f"--listen=127.0.0.1:{self.api[node]}", f"--peer-listen=127.0.0.1:{peer}",
+            f"--data-dir={self._directory}/node-{node}", f"--listen=127.0.0.1:{self.api[node]}", f"--peer-listen=127.0.0.1:{peer}",
         ]  # fmt: skip
         self.start_node(node)
         self.wait_until_ready(node)
@@ -183,7 +183,7 @@ class Cluster:
         """Empties all disks, and starts a new cluster at the same addresses."""
         self.stop()
         for node in NODES:
-            shutil.rmtree(self._folder / f"node-{node}")
+            shutil.rmtree(self._directory / f"node-{node}")
         self.start()
 
     def base(self, node: str) -> str:
@@ -198,7 +198,7 @@ class Cluster:
         return leader if leader in self._running else None
 
     def call(self, method: str, path: str, body: Json | None = None, node: str | None = None) -> Any:
-        """Sends a request to a running node and returns the answer. Retries while the cluster has no leader, which
+        """Sends a request to a running node and returns the response. Retries while the cluster has no leader, which
         can happen on a busy machine; all requests of the tests are safe to repeat."""
         until = time.monotonic() + TIMEOUT
         while True:
@@ -210,7 +210,7 @@ class Cluster:
             time.sleep(0.1)
 
     def _send(self, node: str, method: str, path: str, body: Json | None = None) -> tuple[int, bytes]:
-        """Returns the status and the text of a node's answer."""
+        """Returns the status and the text of a node's response."""
         connection = self._connect(node)
         with contextlib.closing(connection):
             connection.request(method, path, None if body is None else json.dumps(body), {"Content-Type": "application/json"})
@@ -235,8 +235,8 @@ class Cluster:
         for begin in range(0, len(items), BATCH):
             batch = [{"op": "register", "ttl": LONG, **item} for item in items[begin : begin + BATCH]]
             results = self.call("POST", "/v1/instances:batch", {"items": batch})["results"]
-            refused = [result for result in results if "code" in result]
-            assert not refused, f"{len(refused)} registrations refused, such as {refused[0]}"
+            rejected = [result for result in results if "code" in result]
+            assert not rejected, f"{len(rejected)} registrations rejected, such as {rejected[0]}"
 
     def add_host(self, host: str, apps: list[str], address: str = "10.0.0.1", ttl: str = LONG) -> None:
         """Opens the session of an agent that sends no heartbeats, with an instance of each app."""
@@ -247,7 +247,7 @@ class Cluster:
 
     def start_agent(self, host: str, services: list[Json], *options: str) -> subprocess.Popen[bytes]:
         """Starts an agent, and waits until its host has these services. Each has the keys of the agent's file."""
-        file = self._folder / f"{host}.toml"
+        file = self._directory / f"{host}.toml"
         file.write_text(f"service = {toml(services)}")
         nodes = ",".join(map(self.base, NODES))
         agent = self._spawn(self._roster, "agent", f"--endpoint={nodes}", f"--hostname={host}", f"--file={file}", "--no-listen", *options)
@@ -267,7 +267,7 @@ class SecuredCluster(Cluster):
 
     @property
     def ca_file(self) -> Path:
-        return self._folder / "certs" / "ca.crt"
+        return self._directory / "certs" / "ca.crt"
 
     def base(self, node: str) -> str:
         return f"https://127.0.0.1:{self.api[node]}"
@@ -275,15 +275,15 @@ class SecuredCluster(Cluster):
     def _connect(self, node: str) -> http.client.HTTPConnection:
         connection = http.client.HTTPConnection("localhost", timeout=30)
         connection.sock = socket.socket(socket.AF_UNIX)
-        connection.sock.connect(str(self._folder / f"node-{node}" / "admin.sock"))
+        connection.sock.connect(str(self._directory / f"node-{node}" / "admin.sock"))
         return connection
 
 
 class RelayedCluster(Cluster):
     """Nodes that call each other through relays, which can cut one off while its clients still reach it."""
 
-    def __init__(self, roster: str, folder: Path) -> None:
-        super().__init__(roster, folder)
+    def __init__(self, roster: str, directory: Path) -> None:
+        super().__init__(roster, directory)
         self._cut_off: str | None = None
         self._listeners: list[socket.socket] = []
         self.stop()
@@ -393,6 +393,6 @@ def end_with_parent() -> None:
 @contextlib.contextmanager
 def running_cluster(kind: type[Cluster] = Cluster) -> Iterator[Cluster]:
     """Runs a cluster. The environment variable ROSTER is the path of the program `roster`."""
-    with tempfile.TemporaryDirectory(prefix="cluster-", ignore_cleanup_errors=True) as folder:
-        with contextlib.closing(kind(os.environ["ROSTER"], Path(folder))) as cluster:
+    with tempfile.TemporaryDirectory(prefix="cluster-", ignore_cleanup_errors=True) as directory:
+        with contextlib.closing(kind(os.environ["ROSTER"], Path(directory))) as cluster:
             yield cluster

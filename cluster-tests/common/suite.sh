@@ -1,7 +1,7 @@
 # Common start of the scripts that test Roster with other programs. Their first argument is the program `roster`.
 #
-# Sets `root`, `here` (the script's folder), `roster` and `work` (a temporary folder). What a script starts ends
-# with it. Tools are installed once, in the folder roster-tests of the user's cache. A script that
+# Sets `root`, `here` (the script's directory), `roster` and `work` (a temporary directory). What a script starts ends
+# with it. Tools are installed once, in the directory roster-tests of the user's cache. A script that
 # lacks one exits with 77, as in automake.
 
 me=$(basename "$0")
@@ -82,7 +82,7 @@ needs_from_conda() {
     PATH=$prefix/bin:$PATH
 }
 
-# create_python FOLDER ARGUMENT...: creates a virtual environment in FOLDER/venv, runs `pip install` with the arguments in
+# create_python DIRECTORY ARGUMENT...: creates a virtual environment in DIRECTORY/venv, runs `pip install` with the arguments in
 # it, and sets `python`. PYTHON selects the interpreter (default: python3).
 create_python() {
     local venv=$1/venv interpreter=${PYTHON:-python3} version=0.13.15
@@ -103,7 +103,7 @@ create_python() {
     unset PYTHONDONTWRITEBYTECODE
 }
 
-# copy_of_repository FOLDER: copies the files that git does not ignore, with the changes that are not committed.
+# copy_of_repository DIRECTORY: copies the files that git does not ignore, with the changes that are not committed.
 copy_of_repository() {
     git -C "$root" ls-files -z --cached --others --exclude-standard |
         tar --create --directory "$root" --ignore-failed-read --null --files-from - | tar --extract --directory "$1"

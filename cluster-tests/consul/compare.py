@@ -1,4 +1,4 @@
-"""Sends the same generated calls to Consul and to Roster, and fails if their answers differ. The arguments are the address of
+"""Sends the same generated calls to Consul and to Roster, and fails if their responses differ. The arguments are the address of
 a new node, and a seed. `expected_to_differ` and `comparable` hold the differences that docs/guides/discovery/consul.md lists.
 """
 
@@ -33,7 +33,7 @@ http = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
 def call(base, method, path, body=None):
-    """Returns the status, the headers and, after a success, the JSON of the answer."""
+    """Returns the status, the headers and, after a success, the JSON of the response."""
     data = None if body is None else json.dumps(body).encode()
     headers = {"Content-Type": "application/json", "Accept-Encoding": "gzip"}
     try:
@@ -114,7 +114,7 @@ def comparable(value):
 def seen(base, path):
     status, headers, body = call(base, "GET", path)
     if status != 200:
-        return "refused"
+        return "rejected"
     has_index = 0 < int(headers["X-Consul-Index"]) < 10**14
     return {"index": has_index, **{name: headers[name] for name in HEADERS}, "body": comparable(body)}
 

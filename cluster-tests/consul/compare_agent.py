@@ -161,7 +161,7 @@ class Writes:
         )  # fmt: skip
 
     def next(self, checks):
-        """Returns a path and a body. `checks` is the answer of `agent/checks`."""
+        """Returns a path and a body. `checks` is the response of `agent/checks`."""
         if self.chance.random() < 0.2:
             return self.outside()
         path, body = self.of_agent(checks)
@@ -283,7 +283,7 @@ def compare_reads(consul, roster, listed, seen):
 
 
 def compare(consul, roster, seed):
-    writes, listed, seen, done, unlisted = Writes(seed), rows("Differences in the answers"), set(), [], {}
+    writes, listed, seen, done, unlisted = Writes(seed), rows("Differences in the responses"), set(), [], {}
 
     def agree():
         nonlocal unlisted
@@ -308,7 +308,7 @@ def compare(consul, roster, seed):
                 sys.exit(f"compare: {done[-1]}\n  Consul: {answers[0]}\n  Roster: {answers[1]}")
         try:
             # Both agents tell their catalogue of a change after they have answered.
-            wait_until("the answers agree", agree)
+            wait_until("the responses agree", agree)
         except (AssertionError, TimeoutError):
             sys.exit("\n".join(["compare: after", *done[-8:], "these answers differ:", *unlisted.values()]))
     return [" | ".join(row) for number, row in enumerate(listed) if number not in seen]
@@ -322,15 +322,15 @@ def wrong_routes(roster):
 
 def main(node, seed="1"):
     web, server, serf, port = free_ports(4)
-    with tempfile.TemporaryDirectory() as folder:
+    with tempfile.TemporaryDirectory() as directory:
         consul = Agent([
-            "consul", "agent", "-server", "-bootstrap", f"-node={HOST}", f"-data-dir={folder}/consul", "-bind=127.0.0.1",
+            "consul", "agent", "-server", "-bootstrap", f"-node={HOST}", f"-data-dir={directory}/consul", "-bind=127.0.0.1",
             "-datacenter=east",
             f"-http-port={web}", f"-server-port={server}", f"-serf-lan-port={serf}", "-serf-wan-port=-1", "-dns-port=-1",
             "-hcl=disable_update_check=true performance { raft_multiplier=1 }",
         ], web)  # fmt: skip
         roster = Agent([
-            os.environ["ROSTER"], "agent", f"--endpoint={node}", f"--hostname={HOST}", f"--data-dir={folder}/roster", "--ip=127.0.0.1",
+            os.environ["ROSTER"], "agent", f"--endpoint={node}", f"--hostname={HOST}", f"--data-dir={directory}/roster", "--ip=127.0.0.1",
             f"--listen=127.0.0.1:{port}", "--ttl=10m",
         ], port)  # fmt: skip
         try:

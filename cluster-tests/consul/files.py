@@ -1,4 +1,4 @@
-"""Gives the folder consul.d to Consul's agent and to Roster's, and fails if their services or checks differ, also after a
+"""Gives the directory consul.d to Consul's agent and to Roster's, and fails if their services or checks differ, also after a
 change and SIGHUP. The argument is the address of a node.
 """
 
@@ -47,15 +47,15 @@ def compare(consul, roster, last):
 
 def main(node):
     work = Path(tempfile.mkdtemp())
-    folder, log = work / "consul.d", work / "log"
-    shutil.copytree(Path(__file__).with_name("consul.d"), folder)
-    roster = [os.environ["ROSTER"], "agent", f"--file={folder}"]
+    directory, log = work / "consul.d", work / "log"
+    shutil.copytree(Path(__file__).with_name("consul.d"), directory)
+    roster = [os.environ["ROSTER"], "agent", f"--file={directory}"]
     *listed, _ = subprocess.run([*roster, "--validate"], check=True, stdout=subprocess.PIPE, text=True).stdout.splitlines()
-    assert f"{folder}/agent.hcl:2: `log_level` has no effect: only services and checks are read" in listed, listed
+    assert f"{directory}/agent.hcl:2: `log_level` has no effect: only services and checks are read" in listed, listed
 
     theirs, ours, server, serf = free_ports(4)
     consul = [
-        "consul", "agent", "-dev", "-bind=127.0.0.1", f"-config-dir={folder}", f"-http-port={theirs}", f"-server-port={server}",
+        "consul", "agent", "-dev", "-bind=127.0.0.1", f"-config-dir={directory}", f"-http-port={theirs}", f"-server-port={server}",
         f"-serf-lan-port={serf}", "-serf-wan-port=-1", "-dns-port=-1", "-grpc-port=-1", "-hcl=disable_update_check=true",
     ]
     roster += [f"--endpoint={node}", "--hostname=files", f"--listen=127.0.0.1:{ours}"]
@@ -66,8 +66,8 @@ def main(node):
         ]
     compare(theirs, ours, "lag")
 
-    (folder / "9-web.json").unlink()
-    (folder / "new.hcl").write_text('check = { name = "new", service_id = "web", ttl = "1h" }\n')
+    (directory / "9-web.json").unlink()
+    (directory / "new.hcl").write_text('check = { name = "new", service_id = "web", ttl = "1h" }\n')
     agents[1].send_signal(signal.SIGHUP)
     assert call(f"http://127.0.0.1:{theirs}", "PUT", "/v1/agent/reload")[0] == 200
     compare(theirs, ours, "new")

@@ -39,7 +39,7 @@ func check(address string) error {
 		{"watches report instances that come, change and die", watches},
 		{"a blocked query does not notice other apps", otherApps},
 		{"a change reaches all of many blocked queries", manyReaders},
-		{"registrations are refused with an explanation", refusals},
+		{"registrations are rejected with an explanation", rejections},
 	} {
 		if err := step.run(roster, client); err != nil {
 			return fmt.Errorf("%s: %w", step.name, err)
@@ -236,7 +236,7 @@ func manyReaders(roster node, client *api.Client) error {
 	return nil
 }
 
-func refusals(_ node, client *api.Client) error {
+func rejections(_ node, client *api.Client) error {
 	err := client.Agent().ServiceRegister(&api.AgentServiceRegistration{Name: "pay"})
 	if err == nil || !strings.Contains(err.Error(), "docs/guides/from-consul.md") {
 		return fmt.Errorf("registration: %v", err)

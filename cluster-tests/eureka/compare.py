@@ -1,4 +1,4 @@
-"""Sends the same generated calls to Eureka's own server and to Roster, and fails if their answers differ in a way that
+"""Sends the same generated calls to Eureka's own server and to Roster, and fails if their responses differ in a way that
 docs/guides/discovery/eureka.md does not list. The arguments are the address of a new node, and a seed.
 """
 
@@ -159,7 +159,7 @@ def comparable(value, name=""):
 
 
 def call(base, method, path, record=None, form="json"):
-    """Returns the status of the answer, and the type and content of a successful read."""
+    """Returns the status of the response, and the type and content of a successful read."""
     port, prefix = base
     # XML is what a client gets that does not ask for a format.
     headers, body = {"Accept": "application/json"} if form == "json" else {}, None
@@ -198,7 +198,7 @@ def require_equal(of_eureka, of_roster, what):
     if of_eureka != of_roster:
         texts = [json.dumps(answer, indent=1, sort_keys=True).splitlines() for answer in (of_eureka, of_roster)]
         difference = "\n".join(difflib.unified_diff(*texts, "Eureka", "Roster", lineterm=""))
-        sys.exit(f"compare: the answers differ after these calls:\n{what}\n{difference}")
+        sys.exit(f"compare: the responses differ after these calls:\n{what}\n{difference}")
 
 
 def compare(eureka_port, roster_port, seed):
@@ -225,7 +225,7 @@ def compare(eureka_port, roster_port, seed):
     while after_delta(roster) != after_delta(eureka) and time.monotonic() < deadline:
         time.sleep(0.5)
     require_equal(after_delta(eureka), after_delta(roster), "all, and GET apps/delta")
-    print(f"compare: the answers to {len(done)} calls are the same")
+    print(f"compare: the responses to {len(done)} calls are the same")
 
 
 def is_ready(eureka, port):

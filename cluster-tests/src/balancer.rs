@@ -14,7 +14,7 @@ use crate::cluster::READY_WITHIN;
 use crate::{ports, simulation};
 
 /// The way in which the balancer ends a connection that was idle for too long. A connection is idle
-/// while it carries no data, even if a request on it waits for an answer.
+/// while it carries no data, even if a request on it waits for a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Silent {
     /// Both sides are closed, as by a proxy.
@@ -76,11 +76,11 @@ async fn relay(
     silenced: &AtomicUsize,
 ) {
     let mut asked = [0; 16 * 1024];
-    let mut answered = [0; 16 * 1024];
+    let mut responded = [0; 16 * 1024];
     loop {
         let passed = tokio::select! {
             read = client.read(&mut asked) => pass_on(read, &asked, &mut node).await,
-            read = node.read(&mut answered) => pass_on(read, &answered, &mut client).await,
+            read = node.read(&mut responded) => pass_on(read, &responded, &mut client).await,
             () = sleep(silence) => break,
         };
         if passed.is_none() {

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use crate::client::{Answer, CallError, CallResult, Client, NodeClient, instance};
+use crate::client::{ApiResponse, CallError, CallResult, Client, NodeClient, instance};
 use crate::seed::Seed;
 use crate::watch::{WatchHistory, Write};
 
@@ -79,7 +79,7 @@ impl ChurnClient {
             if let Err(failed) = self.change().await {
                 // Expected: the object may be missing or may exist already, and nodes may be down.
                 let planned = failed.status().is_none_or(|s| s >= 500 || [404, 409].contains(&s));
-                assert!(planned, "a change was refused: {failed}");
+                assert!(planned, "a change was rejected: {failed}");
             }
             self.count += 1;
             sleep(PAUSE).await;
@@ -178,8 +178,8 @@ impl ChurnClient {
         at.delete(&format!("/v1/apps/{app}?cascade=true")).await.map(drop)
     }
 
-    fn record_write(&self, app: &str, id: &str, event: &'static str, answer: &Answer) {
-        let revision = answer.json()["revision"].as_u64().expect("a write has a revision");
+    fn record_write(&self, app: &str, id: &str, event: &'static str, response: &ApiResponse) {
+        let revision = response.json()["revision"].as_u64().expect("a write has a revision");
         let app = app.to_owned();
         let id = id.to_owned();
         self.watch_history.acknowledged(Write { app, id, revision, event });

@@ -33,20 +33,20 @@ use crate::watch::{Form, Line, Stream};
 /// the node's own timeout error.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A successful answer.
+/// A successful response.
 #[derive(Clone, Debug)]
-pub struct Answer {
+pub struct ApiResponse {
     pub status: u16,
     pub revision: u64,
     pub consistency: Option<String>,
-    /// The `ETag` of an answer with a single object, for `If-Match`.
+    /// The `ETag` of a response with a single object, for `If-Match`.
     pub etag: Option<String>,
     /// The index for Consul's blocking queries.
     pub consul_index: Option<String>,
     pub text: String,
 }
 
-impl Answer {
+impl ApiResponse {
     pub fn json(&self) -> Value {
         serde_json::from_str(&self.text).unwrap_or_else(|e| panic!("{e}: {}", self.text))
     }
@@ -67,7 +67,7 @@ pub enum CallError {
 
 #[derive(Clone, Debug)]
 pub struct Problem {
-    /// `None` if there was no answer.
+    /// `None` if there was no response.
     pub status: Option<u16>,
     pub code: String,
     pub detail: String,
@@ -103,13 +103,13 @@ impl CallError {
         matches!(self, Self::Unknown(_))
     }
 
-    /// Creates the error for a request that could not connect or got no complete answer.
+    /// Creates the error for a request that could not connect or got no complete response.
     pub fn from_transport_error(e: &reqwest::Error) -> Self {
-        let problem = Problem::unanswered(if e.is_timeout() { "no-answer" } else { "broken" }, e);
+        let problem = Problem::unanswered(if e.is_timeout() { "no-response" } else { "broken" }, e);
         if e.is_connect() { Self::NotApplied(problem) } else { Self::Unknown(problem) }
     }
 
-    fn answered(status: u16, headers: &HeaderMap, text: &str) -> Self {
+    fn responded(status: u16, headers: &HeaderMap, text: &str) -> Self {
         let body: Value = serde_json::from_str(text).unwrap_or(Value::Null);
         let str_field = |name: &str| body[name].as_str().unwrap_or_default().to_owned();
         let nothing = body["outcome"] == "none" || (400..500).contains(&status);
@@ -133,7 +133,7 @@ impl fmt::Display for CallError {
     }
 }
 
-pub type CallResult = Result<Answer, CallError>;
+pub type CallResult = Result<ApiResponse, CallError>;
 
 /// A client for all nodes of a cluster. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -253,7 +253,7 @@ impl NodeClient<'_> {
         let status = response.status();
         let headers = response.headers().clone();
         let text = self.text_of(response).await?;
-        Ok(Answer {
+        Ok(ApiResponse {
             status: status.as_u16(),
             revision: header(&headers, REVISION).and_then(|r| r.parse().ok()).unwrap_or(0),
             consistency: header(&headers, CONSISTENCY),
@@ -272,7 +272,7 @@ impl NodeClient<'_> {
         let status = response.status().as_u16();
         let headers = response.headers().clone();
         let text = self.text_of(response).await?;
-        Err(CallError::answered(status, &headers, &text))
+        Err(CallError::responded(status, &headers, &text))
     }
 
     /// Reads a whole body. The timeout of a simulated request has ended with the headers.
@@ -280,7 +280,7 @@ impl NodeClient<'_> {
         match tokio::time::timeout(self.client.timeout, response.text()).await {
             Ok(text) => text.map_err(|e| CallError::from_transport_error(&e)),
             Err(late) => Err(CallError::Unknown(Problem::unanswered(
-                "no-answer",
+                "no-response",
                 format!("in the body: {late}"),
             ))),
         }
@@ -339,10 +339,10 @@ impl NodeClient<'_> {
 
     /// Lists all instances of an app (a linearizable read).
     pub async fn list(&self, app: &str) -> Result<(u64, Vec<InstanceView>), CallError> {
-        let answer = self.get(&format!("/v1/apps/{app}/instances?limit=10000")).await?;
-        let list: InstanceList = answer.parse();
+        let response = self.get(&format!("/v1/apps/{app}/instances?limit=10000")).await?;
+        let list: InstanceList = response.parse();
         assert_eq!(list.next_cursor, None, "one page should do");
-        Ok((answer.revision, list.instances))
+        Ok((response.revision, list.instances))
     }
 
     /// Lists all instances of all apps (a linearizable read), page by page at one revision.
@@ -350,12 +350,12 @@ impl NodeClient<'_> {
         let mut listed = Vec::new();
         let mut cursor = String::new();
         loop {
-            let answer = self.get(&format!("/v1/instances?limit=1000{cursor}")).await?;
-            let list: InstanceList = answer.parse();
+            let response = self.get(&format!("/v1/instances?limit=1000{cursor}")).await?;
+            let list: InstanceList = response.parse();
             listed.extend(list.instances);
             match list.next_cursor {
                 Some(next) => cursor = format!("&cursor={next}"),
-                None => return Ok((answer.revision, listed)),
+                None => return Ok((response.revision, listed)),
             }
         }
     }

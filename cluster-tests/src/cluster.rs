@@ -133,16 +133,16 @@ impl Plan {
         self
     }
 
-    /// Creates folders and picks addresses, but starts no node.
+    /// Creates directories and picks addresses, but starts no node.
     pub fn prepare(self) -> Cluster {
         let network = simulator::is_running().then(|| Network::new(self.round_trip));
-        let parent = if network.is_some() { simulator::folder() } else { std::env::temp_dir() };
-        let folder = TempDir::with_prefix_in("roster-test-", parent).expect("a folder");
-        let environment = self.may_stall.then(|| stalls(folder.path())).into_iter().flatten();
+        let parent = if network.is_some() { simulator::dir() } else { std::env::temp_dir() };
+        let dir = TempDir::with_prefix_in("roster-test-", parent).expect("a directory");
+        let environment = self.may_stall.then(|| stalls(dir.path())).into_iter().flatten();
         let mut cluster = Cluster {
             environment: environment.collect(),
             plan: self,
-            folder,
+            dir,
             nodes: Vec::new(),
             network,
             credentials: None,
@@ -168,10 +168,10 @@ impl Plan {
     }
 }
 
-/// Nodes with their folders and processes. Dropping it kills the processes and removes the folders.
+/// Nodes with their directories and processes. Dropping it kills the processes and removes the directories.
 pub struct Cluster {
     plan: Plan,
-    folder: TempDir,
+    dir: TempDir,
     environment: Vec<(&'static str, OsString)>,
     nodes: Vec<Node>,
     /// `None` for real processes.
@@ -234,16 +234,16 @@ impl Cluster {
         self.credentials = Some(credentials);
     }
 
-    /// Creates certificates for all nodes with `roster cert create`, in a folder with this name.
+    /// Creates certificates for all nodes with `roster cert create`, in a directory with this name.
     /// `more` are further arguments.
     pub fn create_certificates(&self, name: &str, more: &[&str]) -> PathBuf {
-        let folder = self.folder.path().join(name);
+        let dir = self.dir.path().join(name);
         let hosts = self.nodes.iter().map(|node| format!("{}={}", node.id, node.api.ip()));
         let mut command = self.command();
-        command.args(["cert", "create"]).arg(&folder).args(hosts).args(more);
+        command.args(["cert", "create"]).arg(&dir).args(hosts).args(more);
         let made = command.output().expect("the binary starts");
         assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
-        folder
+        dir
     }
 
     /// Returns a `roster` command that has no settings of this user, and ends with this thread.
@@ -254,13 +254,13 @@ impl Cluster {
         for name in variables.filter(|name| name.as_encoded_bytes().starts_with(b"ROSTER_")) {
             command.env_remove(name);
         }
-        command.env("XDG_CONFIG_HOME", self.folder());
+        command.env("XDG_CONFIG_HOME", self.dir());
         command
     }
 
-    /// Returns the temporary folder, which has the nodes' data folders and logs.
-    pub fn folder(&self) -> &Path {
-        self.folder.path()
+    /// Returns the temporary directory, which has the nodes' data directories and logs.
+    pub fn dir(&self) -> &Path {
+        self.dir.path()
     }
 
     /// Runs a `roster` command against this cluster.
@@ -277,7 +277,7 @@ impl Cluster {
         if let Some(Credentials { ca_file, token }) = &self.credentials {
             command.env("ROSTER_CA_FILE", ca_file).env("ROSTER_TOKEN", token);
         }
-        let log = NamedTempFile::new_in(self.folder()).and_then(|file| Ok(file.keep()?.1));
+        let log = NamedTempFile::new_in(self.dir()).and_then(|file| Ok(file.keep()?.1));
         Program(NodeProcess::spawn(command, log.expect("a file")))
     }
 
@@ -289,7 +289,7 @@ impl Cluster {
             .build()
             .expect("a client");
         let request = socket.put("http://localhost/v1/tokens/ops").json(&token_body());
-        let response = request.send().await.expect("an answer");
+        let response = request.send().await.expect("a response");
         assert!(response.status().is_success(), "{:?}", response.text().await);
     }
 
@@ -337,10 +337,10 @@ impl Cluster {
     /// Changes the `identity.json` of a node that is not running.
     pub async fn change_identity(&self, id: u64, change: impl FnOnce(&mut Identity)) {
         let open = async || DataDir::open(self.data_dir(id));
-        let folder = until("its process is gone", STOPS_WITHIN, open).await;
-        let mut identity = folder.identity(id).expect("it has one");
+        let dir = until("its process is gone", STOPS_WITHIN, open).await;
+        let mut identity = dir.identity(id).expect("it has one");
         change(&mut identity);
-        folder.save(&identity).expect("it is written");
+        dir.save(&identity).expect("it is written");
     }
 
     /// Returns the value of `--cluster`.
@@ -379,7 +379,7 @@ impl Cluster {
             id,
             api: addresses[0],
             peer: addresses[1],
-            data: self.folder.path().join(format!("node-{id}")),
+            data: self.dir.path().join(format!("node-{id}")),
             joins,
             disk,
             processes: Vec::new(),
@@ -460,7 +460,7 @@ impl Cluster {
             let log = format!("node-{id}-life-{}.log", node.processes.len() + 1);
             let mut command = self.command();
             command.arg("serve").args(arguments).envs(self.environment.clone());
-            NodeProcess::spawn(command, self.folder.path().join(log))
+            NodeProcess::spawn(command, self.dir.path().join(log))
         };
         let node = self.node_mut(id);
         node.processes.push(process);
@@ -514,7 +514,7 @@ impl Cluster {
             until(&format!("node {id} answers a read"), READY_WITHIN, async || {
                 match client.at(id).get("/v1/apps?limit=1").await {
                     // A secured cluster may have no token yet.
-                    Err(refused) if refused.code() == "unauthenticated" => Ok(()),
+                    Err(rejected) if rejected.code() == "unauthenticated" => Ok(()),
                     read => read.map(drop),
                 }
             })
@@ -599,7 +599,7 @@ impl Cluster {
     }
 
     fn stall(&self, part: impl Display, is_stalled: bool) {
-        let file = stall_file(self.folder.path(), part);
+        let file = stall_file(self.dir.path(), part);
         let changed = if is_stalled { fs::write(file, "") } else { fs::remove_file(file) };
         changed.expect("the file is made or removed");
     }

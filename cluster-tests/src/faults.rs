@@ -7,9 +7,9 @@ use std::process::Command;
 
 const SECTOR_BYTES: usize = 512;
 
-/// Returns the files in a folder, sorted by name.
-pub fn files_in(folder: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(folder).unwrap_or_else(|e| panic!("{}: {e}", folder.display()));
+/// Returns the files in a directory, sorted by name.
+pub fn files_in(dir: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(dir).unwrap_or_else(|e| panic!("{}: {e}", dir.display()));
     let mut files: Vec<_> = entries.map(|entry| entry.expect("an entry").path()).collect();
     files.sort();
     files
@@ -22,7 +22,7 @@ pub fn flip_a_bit(file: &Path, offset: usize) {
     fs::write(file, bytes).expect("it is written");
 }
 
-/// Returns the newest file of the Raft log in a data folder.
+/// Returns the newest file of the Raft log in a data directory.
 pub fn newest_log_file(data: &Path) -> PathBuf {
     let is_chunk = |file: &PathBuf| file.extension().is_some_and(|it| it == "wal");
     files_in(&data.join("log")).into_iter().rfind(is_chunk).expect("a file of the log")
@@ -36,14 +36,14 @@ pub fn zero_a_sector(file: &Path) {
     fs::write(file, bytes).expect("it is written");
 }
 
-/// Copies the files of a folder and its subfolders to a new folder, as a snapshot of the machine
+/// Copies the files of a directory and its subfolders to a new directory, as a snapshot of the machine
 /// would.
-pub fn copy_folder(from: &Path, to: &Path) {
+pub fn copy_dir(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap_or_else(|e| panic!("{}: {e}", to.display()));
     for path in files_in(from) {
         let copy = to.join(path.file_name().expect("a name"));
         if path.is_dir() {
-            copy_folder(&path, &copy);
+            copy_dir(&path, &copy);
         } else if path.is_file() {
             fs::copy(&path, copy).expect("it is copied");
         }
@@ -52,20 +52,20 @@ pub fn copy_folder(from: &Path, to: &Path) {
 
 /// Returns environment variables with which a part of a process stands still while its
 /// [`stall_file`] exists.
-pub fn stalls(folder: &Path) -> [(&'static str, OsString); 2] {
-    let library = preload(folder, "stalls", include_str!("stalls.c"));
-    [("LD_PRELOAD", library.into()), ("ROSTER_TEST_STALL", stall_file(folder, "").into())]
+pub fn stalls(dir: &Path) -> [(&'static str, OsString); 2] {
+    let library = preload(dir, "stalls", include_str!("stalls.c"));
+    [("LD_PRELOAD", library.into()), ("ROSTER_TEST_STALL", stall_file(dir, "").into())]
 }
 
-pub fn stall_file(folder: &Path, part: impl std::fmt::Display) -> PathBuf {
-    folder.join(format!("stalled-{part}"))
+pub fn stall_file(dir: &Path, part: impl std::fmt::Display) -> PathBuf {
+    dir.join(format!("stalled-{part}"))
 }
 
 /// Compiles C source into a library for `LD_PRELOAD`. Uses `cc`, which Rust needs anyway as its
 /// linker.
-pub fn preload(folder: &Path, name: &str, source: &str) -> PathBuf {
-    let file = folder.join(name).with_extension("c");
-    let library = folder.join(name).with_extension("so");
+pub fn preload(dir: &Path, name: &str, source: &str) -> PathBuf {
+    let file = dir.join(name).with_extension("c");
+    let library = dir.join(name).with_extension("so");
     fs::write(&file, source).expect("the source is written");
     let mut cc = Command::new("cc");
     cc.args(["-shared", "-fPIC", "-o"]).args([&library, &file]).arg("-ldl");

@@ -28,7 +28,7 @@ const OPENED_AT_ONCE: usize = 64;
 
 /// Request timeout of a heartbeat. Longer than the nodes' own timeout, so that their error answer
 /// arrives first.
-const ANSWER_WITHIN: Duration = Duration::from_secs(3);
+const RESPONSE_WITHIN: Duration = Duration::from_secs(3);
 
 /// Length of the time slots in which requests are counted.
 pub const SLOT: Duration = Duration::from_millis(100);
@@ -58,7 +58,7 @@ impl Fleet {
     /// Opens `count` sessions. Each starts its heartbeats as soon as it is open.
     pub async fn start(client: &Client, count: usize, ttl: &str, seed: &mut Seed) -> Self {
         let shared = Arc::new(Shared {
-            client: client.with_timeout(ANSWER_WITHIN),
+            client: client.with_timeout(RESPONSE_WITHIN),
             connections: Semaphore::new(CONNECTIONS),
             begun: Instant::now(),
             calls: (0..SLOTS).map(|_| AtomicU64::new(0)).collect(),
@@ -135,9 +135,9 @@ impl HeartbeatLoad {
             let sent = Instant::now();
             let at = shared.client.at(any_node(&shared.client, &mut seed));
             let request = at.request(Method::POST, "/v1/sessions").json(&body);
-            if let Ok(answer) = at.send(request).await {
+            if let Ok(response) = at.send(request).await {
                 drop(permit);
-                let SessionOpened { session, ttl, heartbeat_interval, .. } = answer.parse();
+                let SessionOpened { session, ttl, heartbeat_interval, .. } = response.parse();
                 return Self {
                     shared,
                     seed,
@@ -160,7 +160,7 @@ impl HeartbeatLoad {
             let sent = Instant::now();
             match self.heartbeat().await {
                 Ok(terms) => {
-                    self.schedule.answered(terms.heartbeat_interval.duration(), sent.elapsed());
+                    self.schedule.responded(terms.heartbeat_interval.duration(), sent.elapsed());
                     (self.ttl, self.renewed_at) = (terms.ttl.duration(), sent);
                 }
                 Err(failed) if failed.status() == Some(404) => {

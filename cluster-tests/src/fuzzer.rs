@@ -329,8 +329,8 @@ impl Fuzzer {
     async fn survey(&mut self) {
         let client = self.client().with_timeout(Duration::from_millis(10));
         let ask = async |id: &u64| Some((client.at(*id).node().await.ok()?, *id));
-        let answers = join_all(self.members.keys().map(ask)).await.into_iter().flatten();
-        let leaders = answers.filter(|(status, _)| status.role == Role::Leader);
+        let responses = join_all(self.members.keys().map(ask)).await.into_iter().flatten();
+        let leaders = responses.filter(|(status, _)| status.role == Role::Leader);
         self.leader =
             leaders.max_by_key(|(status, _)| status.term).map_or(self.leader, |(_, id)| id);
         self.supervise();
@@ -342,9 +342,9 @@ impl Fuzzer {
         self.until("L5: all nodes have to work", async |it: &Self| {
             let client = it.client();
             let describe =
-                |id: u64, answer: CallResult| answer.map_err(|e| format!("node {id}: {e}"));
+                |id: u64, response: CallResult| response.map_err(|e| format!("node {id}: {e}"));
             for &id in it.members.keys() {
-                if it.cluster.disk(id).has_log_in_doubt() {
+                if it.cluster.disk(id).has_unverified_log() {
                     return Err(format!("node {id} doubts its log"));
                 }
                 describe(id, client.at(id).get("/v1/apps?limit=1").await)?;

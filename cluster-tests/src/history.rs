@@ -74,17 +74,17 @@ struct Lease {
     deregistering: bool,
 }
 
-/// A node's answer to a read of one instance.
+/// A node's response to a read of one instance.
 #[derive(Clone, Debug)]
 struct Read {
     node: u64,
     app: String,
     id: String,
-    /// Revision of the answer.
+    /// Revision of the response.
     revision: u64,
     /// Highest revision that was acknowledged before the read.
     acknowledged: u64,
-    /// `None` if the answer was 404.
+    /// `None` if the response was 404.
     found: Option<InstanceView>,
 }
 
@@ -122,7 +122,7 @@ impl History {
         let mut inner = self.lock();
         inner.writes.push(Instant::now());
         // `incarnation` is the revision that created the instance, and `revision` is that of the
-        // acknowledged attempt. They differ if an earlier attempt took effect but got no answer, so
+        // acknowledged attempt. They differ if an earlier attempt took effect but got no response, so
         // record both writes.
         for revision in [registered.incarnation.0, registered.revision.0] {
             inner.written.insert(revision, incarnation.clone());
@@ -131,7 +131,7 @@ impl History {
         incarnation
     }
 
-    /// Reads an instance at a node, and records the answer for [`History::check`]. Returns whether
+    /// Reads an instance at a node, and records the response for [`History::check`]. Returns whether
     /// the instance exists, or the error if the node could not answer.
     pub async fn read(
         &self,
@@ -143,7 +143,7 @@ impl History {
         let acknowledged =
             self.lock().written.last_key_value().map_or(0, |(revision, _)| *revision);
         let (revision, found) = match client.at(node).get(&instance(app, id)).await {
-            Ok(answer) => (answer.revision, Some(answer.parse())),
+            Ok(response) => (response.revision, Some(response.parse())),
             Err(failed) if failed.status() == Some(404) => {
                 let revision = failed.problem().body["revision"].as_u64();
                 (revision.expect("an error has a revision"), None)
@@ -171,7 +171,7 @@ impl History {
         }
     }
 
-    /// Records that a client held a lock, from the answer to its acquire until it sent the release.
+    /// Records that a client held a lock, from the response to its acquire until it sent the release.
     pub fn held(&self, lock: &str, fencing_token: u64, during: Range<Instant>) {
         let earlier = self.lock().held.insert((lock.into(), fencing_token), during);
         assert!(earlier.is_none(), "two holders of {lock} got the fencing token {fencing_token}");
@@ -269,7 +269,7 @@ impl History {
             let last = known.and_then(|known| known.range(..=read.revision).next_back());
             let expected = last.and_then(|(_, incarnation)| *incarnation);
             let found = read.found.as_ref().map(|found| found.incarnation.0);
-            // A registration can take effect although its client never got an answer. Such a
+            // A registration can take effect although its client never got a response. Such a
             // registration is not in `written`, so a read that finds it cannot be checked.
             let is_known = found.is_none_or(|found| inner.written.contains_key(&found));
             assert!(

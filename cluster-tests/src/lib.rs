@@ -14,8 +14,8 @@
 //! - [`metrics`] reads `/metrics`, [`wait`] waits for conditions, [`seed`] makes random choices
 //!   reproducible.
 //!
-//! The scenarios are in `tests/`. They check nodes only from the outside: through their answers,
-//! their logs and the files in their data folders.
+//! The scenarios are in `tests/`. They check nodes only from the outside: through their responses,
+//! their logs and the files in their data directories.
 
 pub mod balancer;
 pub mod churn;

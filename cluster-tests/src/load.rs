@@ -177,7 +177,7 @@ impl LoadClient {
         for (attempt, node) in self.nodes().enumerate() {
             match release(&self.client.at(node), lock, fencing_token).await {
                 Ok(_) => return Some(()),
-                // An earlier attempt has released the lock, but its answer was lost.
+                // An earlier attempt has released the lock, but its response was lost.
                 Err(e) if e.code() == "stale-fencing-token" && attempt > 0 => return Some(()),
                 Err(failed) => self.failed(node, &failed).await?,
             }
@@ -217,8 +217,8 @@ impl LoadClient {
         None
     }
 
-    /// Waits before the next attempt. Returns `None` if the load stops. Panics if the node refused
-    /// the request, because another node would refuse it, too.
+    /// Waits before the next attempt. Returns `None` if the load stops. Panics if the node rejected
+    /// the request, because another node would reject it, too.
     async fn failed(&self, node: u64, failed: &CallError) -> Option<()> {
         assert!(failed.status().is_none_or(|status| status >= 500), "node {node}: {failed}");
         sleep(PAUSE).await;

@@ -36,8 +36,8 @@ pub async fn acquire(
 ) -> Result<u64, CallError> {
     let body =
         AcquireBody { session: session.into(), owner: None, mode: None, wait: Some(millis(wait)) };
-    let answer = post(at, &format!("/v1/locks/{lock}/acquire"), &body).await?;
-    Ok(answer.parse::<AcquiredView>().fencing_token.0)
+    let response = post(at, &format!("/v1/locks/{lock}/acquire"), &body).await?;
+    Ok(response.parse::<AcquiredView>().fencing_token.0)
 }
 
 /// Releases the lock held under a fencing token.
@@ -55,8 +55,8 @@ pub async fn resign(at: &NodeClient<'_>, election: &str, fencing_token: u64) -> 
 
 /// Returns whether a lock is held under a fencing token.
 pub async fn holds(at: &NodeClient<'_>, lock: &str, fencing_token: u64) -> Result<bool, CallError> {
-    let answer = at.get(&format!("/v1/locks/{lock}/check?fencing_token={fencing_token}")).await?;
-    Ok(answer.parse::<CheckView>().holds)
+    let response = at.get(&format!("/v1/locks/{lock}/check?fencing_token={fencing_token}")).await?;
+    Ok(response.parse::<CheckView>().holds)
 }
 
 /// Waits until `count` clients are queued for the lock or election at `path`.

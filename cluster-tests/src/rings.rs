@@ -23,7 +23,7 @@ const PAUSE: Duration = Duration::from_millis(5);
 /// Number of keys in one request for owners.
 const KEYS_ASKED: usize = 40;
 
-/// Collects the answers of all readers of a test. Cheap to clone.
+/// Collects the responses of all readers of a test. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct RingHistory(Arc<Mutex<Seen>>);
 
@@ -34,7 +34,7 @@ struct Seen {
     /// First owners seen for each app, epoch and key, with the name of the client that saw them.
     owners: BTreeMap<(String, u64, String), (Value, String)>,
     /// Number of compared answers.
-    answers: usize,
+    responses: usize,
 }
 
 impl RingHistory {
@@ -51,7 +51,7 @@ impl RingHistory {
         let epoch = epoch_of(description);
         let reported = (computed_from(description), who.to_owned());
         let mut seen = self.lock();
-        seen.answers += 1;
+        seen.responses += 1;
         let first = seen.rings.entry((app.to_owned(), epoch)).or_insert_with(|| reported.clone());
         assert_eq!(
             first.0, reported.0,
@@ -61,12 +61,12 @@ impl RingHistory {
     }
 
     /// Checks that the owners of keys equal those in earlier answers with the same epoch.
-    fn owned(&self, who: &str, app: &str, keys: &[String], answer: &Value) {
-        let epoch = epoch_of(answer);
-        let results = answer["results"].as_array().expect("results");
+    fn owned(&self, who: &str, app: &str, keys: &[String], response: &Value) {
+        let epoch = epoch_of(response);
+        let results = response["results"].as_array().expect("results");
         assert_eq!(results.len(), keys.len(), "{who}: one result per key");
         let mut seen = self.lock();
-        seen.answers += 1;
+        seen.responses += 1;
         for (key, result) in keys.iter().zip(results) {
             let reported = (result["owners"].clone(), who.to_owned());
             let entry_key = (app.to_owned(), epoch, key.clone());
@@ -97,8 +97,8 @@ impl RingHistory {
     }
 
     /// Returns the number of compared answers.
-    pub fn answers(&self) -> usize {
-        self.lock().answers
+    pub fn responses(&self) -> usize {
+        self.lock().responses
     }
 
     /// Calls the closure for each epoch (version) of each ring. Passes the ring's description and
@@ -117,9 +117,9 @@ impl RingHistory {
     }
 }
 
-/// Returns the ring's epoch from a ring description or from an answer about owners.
-pub fn epoch_of(answer: &Value) -> u64 {
-    answer["epoch"].as_u64().unwrap_or_else(|| panic!("there is no epoch in {answer}"))
+/// Returns the ring's epoch from a ring description or from a response about owners.
+pub fn epoch_of(response: &Value) -> u64 {
+    response["epoch"].as_u64().unwrap_or_else(|| panic!("there is no epoch in {response}"))
 }
 
 /// Returns the fields of a ring description that determine the owners of keys.
@@ -210,7 +210,7 @@ impl Reader {
             if let Err(failed) = self.ask().await {
                 // Expected: some scenarios kill nodes, or leave the cluster without a leader.
                 let planned = failed.status().is_none_or(|status| status >= 500);
-                assert!(planned, "reader {} was refused: {failed}", self.number);
+                assert!(planned, "reader {} was rejected: {failed}", self.number);
             }
             sleep(PAUSE).await;
         }
@@ -223,17 +223,17 @@ impl Reader {
         let client = self.client.clone();
         let at = client.at(node);
         let who = format!("reader {} at node {node}", self.number);
-        let answer = if self.seed.below(2) == 0 {
+        let response = if self.seed.below(2) == 0 {
             let description = ring(&at, app).await?;
             self.ring_history.described(&who, app, &description);
             description
         } else {
             let keys = keys(KEYS_ASKED);
-            let answer = owners(&at, app, &keys, Some(2)).await?;
-            self.ring_history.owned(&who, app, &keys, &answer);
-            answer
+            let response = owners(&at, app, &keys, Some(2)).await?;
+            self.ring_history.owned(&who, app, &keys, &response);
+            response
         };
-        self.check_epoch(&who, app, epoch_of(&answer));
+        self.check_epoch(&who, app, epoch_of(&response));
         Ok(())
     }
 

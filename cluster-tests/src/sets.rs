@@ -8,10 +8,10 @@ use roster_wire::list::SetShardList;
 use roster_wire::scalar::Integer;
 use roster_wire::shard_set::{CountsView, ShardSetBody, ShardSetView};
 
-use crate::client::{Answer, CallError, NodeClient};
+use crate::client::{ApiResponse, CallError, NodeClient};
 
 /// Creates or replaces a shard set.
-pub async fn put_set(at: &NodeClient<'_>, set: &str, workers: &str, apps: &[&str]) -> Answer {
+pub async fn put_set(at: &NodeClient<'_>, set: &str, workers: &str, apps: &[&str]) -> ApiResponse {
     let body = ShardSetBody {
         workers: workers.parse().expect("an app"),
         apps: Some(apps.iter().copied().map(Into::into).collect()),
@@ -52,6 +52,6 @@ pub async fn release(
     });
     let body = ReleaseBody { shards: shards.collect() };
     let path = format!("/v1/shard-sets/{set}/workers/{worker}/release");
-    let answer = at.send(at.request(reqwest::Method::POST, &path).json(&body)).await?;
-    Ok(answer.parse::<ReleaseView>().results)
+    let response = at.send(at.request(reqwest::Method::POST, &path).json(&body)).await?;
+    Ok(response.parse::<ReleaseView>().results)
 }

@@ -85,11 +85,11 @@ pub(crate) fn addresses(id: u64) -> [SocketAddr; 2] {
     [7400, 7500].map(|port| network::address(id, port))
 }
 
-/// Returns a folder for `--certs`. It has one certificate for all nodes, which is valid whatever
+/// Returns a directory for `--certs`. It has one certificate for all nodes, which is valid whatever
 /// their clocks say.
 pub fn certificates() -> String {
-    let folder = simulator::folder().join("certs");
-    if !folder.exists() {
+    let dir = simulator::dir().join("certs");
+    if !dir.exists() {
         let new_key = || KeyPair::generate_for(&PKCS_ED25519).expect("a key");
         let ca_key = new_key();
         let key = new_key();
@@ -98,15 +98,14 @@ pub fn certificates() -> String {
         let ca_pem = ca.self_signed(&ca_key).expect("it is signed").pem();
         let node = CertificateParams::new(["node.roster".to_owned()]).expect("a name");
         let pem = node.signed_by(&key, &Issuer::new(ca, ca_key)).expect("it is signed").pem();
-        fs::create_dir(&folder).expect("a folder");
+        fs::create_dir(&dir).expect("a directory");
         for (name, text) in [("ca.crt", ca_pem), ("tls.crt", pem), ("tls.key", key.serialize_pem())]
         {
-            fs::write(folder.join(name), text).expect("it is written");
-            fs::set_permissions(folder.join(name), PermissionsExt::from_mode(0o600))
-                .expect("its own");
+            fs::write(dir.join(name), text).expect("it is written");
+            fs::set_permissions(dir.join(name), PermissionsExt::from_mode(0o600)).expect("its own");
         }
     }
-    folder.display().to_string()
+    dir.display().to_string()
 }
 
 /// The main function of a node: `roster serve`, on one runtime instead of three.
@@ -203,7 +202,7 @@ impl NextRelease {
 }
 
 impl Probe for NextRelease {
-    fn levels_ahead(&self) -> u32 {
+    fn versions_ahead(&self) -> u32 {
         self.0.lock().contains(&simulator::host()).into()
     }
 }
@@ -215,7 +214,7 @@ pub struct Network {
 }
 
 impl Network {
-    /// Adds `round_trip` to the time from each request between nodes to its answer.
+    /// Adds `round_trip` to the time from each request between nodes to its response.
     pub(crate) fn new(round_trip: Duration) -> Self {
         let is_between_nodes = |from, to| from != CLIENTS && to != CLIENTS;
         let distance = network::impair(Impairment::Delay(round_trip / 2), is_between_nodes);

@@ -123,7 +123,7 @@ enum Source {
 
 impl Stream {
     /// Opens a watch; `query` is for example `app=pay&from=812`. Returns an error if the node
-    /// refuses.
+    /// rejects.
     pub async fn open(at: &NodeClient<'_>, query: &str, form: Form) -> Result<Self, CallError> {
         Self::open_after(at, query, form, None).await
     }
@@ -146,7 +146,7 @@ impl Stream {
         }
         match timeout(BEGINS_WITHIN, at.begin(request)).await {
             Ok(response) => Ok(Self::of(Source::Http(response?), form)),
-            Err(late) => Err(CallError::NotApplied(Problem::unanswered("no-answer", late))),
+            Err(late) => Err(CallError::NotApplied(Problem::unanswered("no-response", late))),
         }
     }
 

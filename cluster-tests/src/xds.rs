@@ -59,8 +59,8 @@ impl Connection {
     pub async fn call(&self, path: &str) -> Result<Stream, String> {
         let request = http::Request::post(format!("http://agent{path}")).body(()).map_err(text)?;
         let mut requests = self.requests.clone().ready().await.map_err(text)?;
-        let (answer, output) = requests.send_request(request, false).map_err(text)?;
-        let input = answer.await.map_err(text)?.into_body();
+        let (response, output) = requests.send_request(request, false).map_err(text)?;
+        let input = response.await.map_err(text)?.into_body();
         let node = Node { id: "caller".into(), cluster: "shop".into(), ..Node::default() };
         let (accepted, names, last, unparsed) = Default::default();
         Ok(Stream { node, accepted, names, last, output, input, unparsed })
@@ -81,13 +81,13 @@ impl Stream {
     }
 
     /// Answers the last response.
-    pub fn answer(&mut self, refusal: Option<&str>) {
+    pub fn respond(&mut self, rejection: Option<&str>) {
         let DiscoveryResponse { version_info, type_url, nonce, .. } =
             std::mem::take(&mut self.last);
-        if refusal.is_none() {
+        if rejection.is_none() {
             self.accepted = version_info;
         }
-        self.send(&type_url, nonce, refusal.map(|it| Status { message: it.into() }));
+        self.send(&type_url, nonce, rejection.map(|it| Status { message: it.into() }));
     }
 
     fn send(&mut self, kind: &str, response_nonce: String, error_detail: Option<Status>) {
@@ -135,7 +135,7 @@ impl Stream {
             let address = SocketAddr::new(at.address.parse().map_err(text)?, at.port_value as u16);
             let known = list
                 .insert(address, (locality.priority, locality.load_balancing_weight.unwrap_or(0)));
-            assert_eq!(known, None, "gRPC would refuse {address} twice");
+            assert_eq!(known, None, "gRPC would reject {address} twice");
         }
         Ok((assignment.cluster_name, list))
     }
@@ -159,7 +159,7 @@ pub async fn follow(
                 let (name, list) = stream.list().await?;
                 sleep(pause()).await;
                 take(name, list);
-                stream.answer(None);
+                stream.respond(None);
                 accepted.clone_from(&stream.accepted);
             }
         };

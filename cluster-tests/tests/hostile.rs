@@ -61,8 +61,8 @@ static CORES: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 #[derive(Default)]
 struct Hostile {
     tasks: JoinSet<()>,
-    /// The quotas that refusals have named.
-    refusals: Arc<Mutex<BTreeSet<String>>>,
+    /// The quotas that rejections have named.
+    rejections: Arc<Mutex<BTreeSet<String>>>,
     is_over: AtomicBool,
 }
 
@@ -88,7 +88,7 @@ fn metadata(round: u64) -> Value {
 }
 
 impl Hostile {
-    /// Starts `count` clients. Each sends a request, reads the begin of the answer or, if `reads`,
+    /// Starts `count` clients. Each sends a request, reads the begin of the response or, if `reads`,
     /// all that comes, and starts again after `pause`.
     fn repeat(
         &mut self,
@@ -97,7 +97,7 @@ impl Hostile {
         request: impl Fn(u64) -> Vec<u8> + Clone + Send + 'static,
     ) {
         for _ in 0..count {
-            let refusals = self.refusals.clone();
+            let rejections = self.rejections.clone();
             let request = request.clone();
             self.tasks.spawn(async move {
                 for round in 0.. {
@@ -114,7 +114,7 @@ impl Hostile {
                         let text = String::from_utf8_lossy(&begin[..length]);
                         let named = text.split("its quota ").skip(1);
                         let named = named.filter_map(|rest| Some(rest.split_once('=')?.0.into()));
-                        refusals.lock().expect("not poisoned").extend(named);
+                        rejections.lock().expect("not poisoned").extend(named);
                         while reads && stream.read(&mut begin).await? > 0 {}
                         std::io::Result::Ok(())
                     };
@@ -128,7 +128,7 @@ impl Hostile {
     /// Ends the attack when it has met these quotas, and has been at that strength for one whole round.
     async fn end_at(&self, quotas: &[&str]) {
         until("the hostile team has met its quotas", MET_WITHIN, async || {
-            let met = self.refusals.lock().expect("not poisoned");
+            let met = self.rejections.lock().expect("not poisoned");
             let all = quotas.iter().all(|quota| met.contains(*quota));
             all.then_some(()).ok_or_else(|| format!("it has met only {met:?} of {quotas:?}"))
         })
@@ -147,7 +147,7 @@ impl Hostile {
         let again = Duration::from_secs(2);
         let watch = format!("/v1/watch?app=a-hot&filter={FILTER}");
         self.repeat((150, plain), (slowly, true), move |_| get(WRITER, &watch));
-        // On a slow machine, the quota of background threads refuses most filters first. These
+        // On a slow machine, the quota of background threads rejects most filters first. These
         // watches need none of those threads, so they always meet the quota of watches.
         self.repeat((150, plain), (slowly, true), |_| get(WATCHER, "/v1/watch?app=a-hot"));
         self.repeat((1, plain), (again, false), |round| {

@@ -59,15 +59,15 @@ def drain(cluster: Cluster, instance: str, wait: str = "40s") -> dict:
 
 
 class Host:
-    def __init__(self, folder: Path, cluster: Cluster) -> None:
-        self.folder, self.cluster = folder, cluster
+    def __init__(self, directory: Path, cluster: Cluster) -> None:
+        self.directory, self.cluster = directory, cluster
         self.xds, self.dns = free_ports(2)
         self.started: list[subprocess.Popen[bytes]] = []
         # Each with the file of its outcomes.
         self.callers: dict[str, tuple[subprocess.Popen[bytes], Path]] = {}
 
     def start(self, *command: object, output: Path | None = None, **settings: str) -> subprocess.Popen[bytes]:
-        with open(self.folder / f"{len(self.started)}.log", "a") as log, open(output or log.name, "a") as written:
+        with open(self.directory / f"{len(self.started)}.log", "a") as log, open(output or log.name, "a") as written:
             print(command[0], *command[-3:], file=log, flush=True)
             process = subprocess.Popen(
                 list(map(str, command)), stdin=subprocess.DEVNULL, stdout=written, stderr=log, env={**os.environ, **settings},
@@ -78,7 +78,7 @@ class Host:
 
     def start_agent(self, *options: str, first: str = "1") -> subprocess.Popen[bytes]:
         agent = self.start(
-            ROSTER, "agent", f"--endpoint={endpoints(self.cluster, first)}", "--hostname=h1", f"--data-dir={self.folder}/agent", "--no-listen",
+            ROSTER, "agent", f"--endpoint={endpoints(self.cluster, first)}", "--hostname=h1", f"--data-dir={self.directory}/agent", "--no-listen",
             f"--xds=127.0.0.1:{self.xds}", "--xds-app=pay", f"--dns=127.0.0.1:{self.dns}", "--dns-app=*", "--dns-zone=consul", *options,
         )  # fmt: skip
         wait_until("the agent serves xDS", lambda: is_open(self.xds))
@@ -108,14 +108,14 @@ class Host:
         """Starts a caller in each language, or one behind Envoy, and waits until their calls succeed."""
         commands = {language: [*command, "xds:///pay"] for language, command in CALLERS.items()}
         if kind == "envoy":
-            [port], file = free_ports(1), self.folder / "envoy.yaml"
+            [port], file = free_ports(1), self.directory / "envoy.yaml"
             file.write_text(example("yaml").replace("8502", str(self.xds)).replace("8080", str(port)))
             envoy = self.start("envoy", "--disable-hot-restart", "--concurrency", 1, "--log-level", "warn", "-c", file)
             wait_until("Envoy listens", lambda: is_open(port))
             commands = {"envoy": [*CALLERS["python"], f"127.0.0.1:{port}"]}
         for name, command in commands.items():
-            caller = self.start(*command, output=self.folder / name, GRPC_XDS_BOOTSTRAP_CONFIG=self.bootstrap())
-            self.callers[name] = (envoy if kind == "envoy" else caller, self.folder / name)
+            caller = self.start(*command, output=self.directory / name, GRPC_XDS_BOOTSTRAP_CONFIG=self.bootstrap())
+            self.callers[name] = (envoy if kind == "envoy" else caller, self.directory / name)
         self.next_calls(5)
 
     def outcomes(self) -> dict[str, list[str]]:

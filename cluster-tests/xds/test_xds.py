@@ -98,8 +98,8 @@ def test_callers_move_to_another_datacenter_and_back(kind: str, host: Host) -> N
         far.call("PUT", "/v1/tokens/dc1", {"grants": ["read pay"], "sha256": hashlib.sha256(token.encode()).hexdigest()})
         for name, port in ports.items():
             far.register("pay", name, ip="127.0.0.1", port=port)
-        (host.folder / "token").write_text(token)
-        host.start_agent(f"--remote=dc2={endpoints(far)}", f"--remote-ca-file=dc2={far.ca_file}", f"--remote-token-file=dc2={host.folder}/token")
+        (host.directory / "token").write_text(token)
+        host.start_agent(f"--remote=dc2={endpoints(far)}", f"--remote-ca-file=dc2={far.ca_file}", f"--remote-token-file=dc2={host.directory}/token")
         host.cluster.call("PUT", "/v1/apps/pay", {"failover": True})
         near = [host.run_server(name, "--ttl=5s") for name in ("near-1", "near-2")]
         host.start_callers(kind)
@@ -114,7 +114,7 @@ def test_callers_move_to_another_datacenter_and_back(kind: str, host: Host) -> N
 
         with host.frozen_callers():
             held = drain(far, "far-1", "3s")
-        assert not held["complete"] and [it["app"] for it in held["lacking"]].count("shop") == len(host.callers)
+        assert not held["complete"] and [it["app"] for it in held["lagging"]].count("shop") == len(host.callers)
         assert drain(far, "far-1")["complete"]
         host.until_all_call("far-2")
 

@@ -1,6 +1,6 @@
 """Checks what the Helm chart renders, and runs real nodes, an agent, Prometheus and a load balancer with it.
 
-deploy/check runs this. Its argument is a temporary folder.
+deploy/check runs this. Its argument is a temporary directory.
 """
 
 import contextlib
@@ -52,7 +52,7 @@ def pods(chart):
     }
 
 
-def wrong_values_are_refused():
+def wrong_values_are_rejected():
     for values, message in {
         "replica=5": "'replica' not allowed",
         "agents.dnsApp=pay": "'dnsApp' not allowed",
@@ -196,7 +196,7 @@ def prometheus_scrapes_nodes_and_agents(chart, apis, client):
 
 
 os.chdir(sys.argv[1])
-wrong_values_are_refused()
+wrong_values_are_rejected()
 the_schema_has_the_settings_of_a_node()
 only_nodes_get_their_key()
 pods_have_their_annotations()

@@ -5,7 +5,7 @@
 #   docker compose -f compose.yaml -f deploy/sentinel/compose.yaml up --build
 #
 # The dashboards are at http://127.0.0.1:8081 and 8082, user and password: sentinel. All paths here are relative to the
-# repository's root, because Docker Compose uses the folder of the first file. `docker compose down --volumes
+# repository's root, because Docker Compose uses the directory of the first file. `docker compose down --volumes
 # --remove-orphans` deletes everything.
 
 x-dashboard: &dashboard

@@ -10,7 +10,7 @@
 //!   and synced with the next entry. After its loss, a restarted node lacks the newest changes
 //!   until the leader sends the index again.
 //! - **Snapshots** ([`SnapshotFile`]) are written under a `.tmp` name, fsynced and renamed, then
-//!   the folder is fsynced. Only then is the older snapshot retired, and only later does openraft
+//!   the directory is fsynced. Only then is the older snapshot retired, and only later does openraft
 //!   purge the log up to the new one. The retired file is renamed and kept as the *spare*, whose
 //!   disk space the next snapshot reuses.
 //! - **The state** is in memory. It is rebuilt from a snapshot and the entries after it. A snapshot
@@ -20,7 +20,7 @@
 //!
 //! | crash | next start |
 //! |---|---|
-//! | while entries are written | a torn tail: set aside and reported, see [`LogStore::is_in_doubt`] |
+//! | while entries are written | a torn tail: set aside and reported, see [`LogStore::is_unverified`] |
 //! | after a sync, before the response | the entry exists; the client does not know, and retries |
 //! | between creating a chunk and its first record | an empty last chunk: set aside |
 //! | while a snapshot is written | a `.tmp` file, which is removed; the old snapshot is intact |
@@ -33,7 +33,7 @@
 //! Damage that is not in the table above keeps the disk from being opened: a flipped byte, a
 //! missing chunk or snapshot, a log that begins after its snapshot or ends before what was synced.
 //! Opening it anyway could lose acknowledged writes or votes, or serve an empty registry (invariant
-//! S8 in ARCHITECTURE.md). Refusing is safe, since the other nodes still have the data.
+//! S8 in ARCHITECTURE.md). Rejecting is safe, since the other nodes still have the data.
 //!
 //! What matches its checksums is never damage. If it cannot be read, another version has written it,
 //! and the node stops with [`DiskError::OtherVersion`] (invariant S24).
@@ -142,11 +142,11 @@ impl Disk {
     /// snapshot left by an earlier attempt that crashed. `source` is set if the state is the result
     /// of [`Backup::restore`].
     pub fn create(
-        folder: &Path,
+        dir: &Path,
         state: AppliedState,
         source: Option<(&Backup, Restore)>,
     ) -> Result<FirstState, DiskError> {
-        let snapshots = folder.join(SNAPSHOTS_DIR);
+        let snapshots = dir.join(SNAPSHOTS_DIR);
         match std::fs::remove_dir_all(&snapshots) {
             Err(e) if e.kind() != io::ErrorKind::NotFound => {
                 return Err(DiskError::io("remove", &snapshots)(e));
@@ -161,18 +161,18 @@ impl Disk {
         Ok(FirstState(snapshot, state))
     }
 
-    /// Opens the log and the snapshots, creating their folders if necessary. For a new cluster,
+    /// Opens the log and the snapshots, creating their directories if necessary. For a new cluster,
     /// pass the result of [`Disk::create`] as `first`, so that the snapshot need not be loaded
     /// again.
     pub fn open(
         volume: &dyn Volume,
-        folder: &Path,
+        dir: &Path,
         options: LogOptions,
         observer: Arc<dyn Observer>,
         first: Option<FirstState>,
     ) -> Result<Self, DiskError> {
-        let (log, repairs) = LogStore::open(volume, &folder.join(LOG_DIR), options)?;
-        let snapshots = folder.join(SNAPSHOTS_DIR);
+        let (log, repairs) = LogStore::open(volume, &dir.join(LOG_DIR), options)?;
+        let snapshots = dir.join(SNAPSHOTS_DIR);
         let state_machine = match first {
             Some(FirstState(snapshot, state)) => {
                 StateMachine::begin(&snapshots, observer, Some((snapshot, state)))
@@ -205,21 +205,21 @@ fn ensure_no_gap(
     }
 }
 
-/// Makes changes to a folder durable: files that were created, renamed or removed.
-pub fn fsync_dir(folder: &Path) -> Result<(), DiskError> {
-    File::open(folder).and_then(|f| f.sync_all()).map_err(DiskError::io("sync the folder", folder))
+/// Makes changes to a directory durable: files that were created, renamed or removed.
+pub fn fsync_dir(dir: &Path) -> Result<(), DiskError> {
+    File::open(dir).and_then(|f| f.sync_all()).map_err(DiskError::io("sync the directory", dir))
 }
 
-/// Creates a folder and its parents durably, unless it exists.
-pub(crate) fn ensure_dir(folder: &Path) -> Result<(), DiskError> {
-    if folder.is_dir() {
+/// Creates a directory and its parents durably, unless it exists.
+pub(crate) fn ensure_dir(dir: &Path) -> Result<(), DiskError> {
+    if dir.is_dir() {
         return Ok(());
     }
-    let parent = folder.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let parent = dir.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
     ensure_dir(parent)?;
-    match std::fs::create_dir(folder) {
+    match std::fs::create_dir(dir) {
         Err(e) if e.kind() != io::ErrorKind::AlreadyExists => {
-            Err(DiskError::io("create the folder", folder)(e))
+            Err(DiskError::io("create the directory", dir)(e))
         }
         Ok(()) | Err(_) => fsync_dir(parent),
     }

@@ -25,9 +25,9 @@
 //!
 //! # Failures
 //!
-//! If the folder cannot be opened, sled panicked in it, or [`OPENINGS_MAX`] attempts in a row to
-//! open it did not finish, it is renamed to `<folder>.damaged-<n>` and a new history begins. The
-//! newest [`SET_ASIDE_MAX`] damaged folders are kept. An error at run time disables the history
+//! If the directory cannot be opened, sled panicked in it, or [`OPENINGS_MAX`] attempts in a row to
+//! open it did not finish, it is renamed to `<directory>.damaged-<n>` and a new history begins. The
+//! newest [`SET_ASIDE_MAX`] damaged directories are kept. An error at run time disables the history
 //! until the next restart. It never stops the node, whose state does not depend on the history.
 //!
 //! # Limitations
@@ -36,7 +36,7 @@
 //! 64 MiB, they are left out, with a gap.
 
 mod block;
-mod folder;
+mod dir;
 mod keys;
 mod ranges;
 mod section;
@@ -53,7 +53,7 @@ use roster_probes::{limit, sometimes};
 
 use crate::volume::Volume;
 use block::{Block, Builder, Checked};
-use folder::Contents;
+use dir::Contents;
 use keys::{GapRecord, Key, Mark, Row, after, before};
 use ranges::{Coverage, Lookup};
 use roster_registry::binary::OtherVersion;
@@ -61,7 +61,7 @@ use roster_registry::events::{Change, EventFilter, Kinds};
 use roster_registry::names::Revision;
 use section::Section;
 
-pub use folder::{OPENINGS_MAX, SET_ASIDE_MAX};
+pub use dir::{OPENINGS_MAX, SET_ASIDE_MAX};
 pub(crate) use sled_store::Sled;
 pub use store::{Batch, Pairs, Store, StoreError};
 
@@ -121,7 +121,7 @@ impl Since {
 /// always stays.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HistoryLimits {
-    /// The maximum total size of the stored blocks of changes, after compression. The folder takes
+    /// The maximum total size of the stored blocks of changes, after compression. The directory takes
     /// about twice as much: sled rewrites values, and reuses a segment of its file only when half of
     /// it is outdated. Its file does not shrink when blocks are removed.
     pub bytes_max: u64,
@@ -243,27 +243,27 @@ pub struct Gap {
 /// The reason why the history cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HistoryError {
-    /// Another process still has the folder locked. The caller may retry.
-    #[error("the history in {} is in use: {why}", folder.display())]
-    Busy { folder: PathBuf, why: String },
+    /// Another process still has the directory locked. The caller may retry.
+    #[error("the history in {} is in use: {why}", dir.display())]
+    Busy { dir: PathBuf, why: String },
     #[error(
         "the history in {} is disabled until the next restart: {why}. The registry keeps running; \
-         changes made until then will be missing from this node's history", folder.display()
+         changes made until then will be missing from this node's history", dir.display()
     )]
-    Failed { folder: PathBuf, why: String },
+    Failed { dir: PathBuf, why: String },
     #[error(transparent)]
     OtherVersion(OtherVersion),
 }
 
 impl HistoryError {
-    fn of(folder: &Path, error: StoreError) -> Self {
+    fn of(dir: &Path, error: StoreError) -> Self {
         match error {
             StoreError::OtherVersion(why) => {
                 let why =
-                    format!("{why}. To do without this node's past events, delete the folder");
-                Self::OtherVersion(OtherVersion::new(folder.display(), why))
+                    format!("{why}. To do without this node's past events, delete the directory");
+                Self::OtherVersion(OtherVersion::new(dir.display(), why))
             }
-            other => Self::Failed { folder: folder.to_owned(), why: other.to_string() },
+            other => Self::Failed { dir: dir.to_owned(), why: other.to_string() },
         }
     }
 }
@@ -274,7 +274,7 @@ pub type ChangesRead = Result<(Vec<Arc<Change>>, Revision), Gap>;
 
 /// An event history of one node. One thread appends and syncs; any number of threads read.
 pub struct History {
-    folder: PathBuf,
+    dir: PathBuf,
     limits: HistoryLimits,
     sizes: Sizes,
     store: Section,
@@ -311,35 +311,35 @@ struct Decoded {
 }
 
 impl History {
-    /// Opens the histories in this folder, one for each of `limits`, or creates them. The position in
-    /// `limits` identifies a history on disk. May take long. If the folder is damaged, renames it and
+    /// Opens the histories in this directory, one for each of `limits`, or creates them. The position in
+    /// `limits` identifies a history on disk. May take long. If the directory is damaged, renames it and
     /// starts empty histories; [`Self::take_log_messages`] of the first one reports that.
     ///
-    /// An existing folder must be opened with the sizes that it was created with.
+    /// An existing directory must be opened with the sizes that it was created with.
     pub fn open(
         volume: &dyn Volume,
-        folder: &Path,
+        dir: &Path,
         limits: &[HistoryLimits],
         sizes: Sizes,
     ) -> Result<Vec<Self>, HistoryError> {
         let open = || {
             let mut notes = Vec::new();
-            let all = folder::open(volume, folder, sizes, limits.len(), &mut notes)?;
+            let all = dir::open(volume, dir, sizes, limits.len(), &mut notes)?;
             let opened = |(contents, limits): (_, &_)| {
-                Self::opened(folder, contents, *limits, sizes, std::mem::take(&mut notes))
+                Self::opened(dir, contents, *limits, sizes, std::mem::take(&mut notes))
             };
             all.into_iter().zip(limits).map(opened).collect()
         };
         match open() {
-            // The first attempt found damage and marked the folder; the second one sets the folder
+            // The first attempt found damage and marked the directory; the second one sets the directory
             // aside and starts an empty history.
-            Err(HistoryError::Failed { .. }) if folder::is_marked_broken(folder) => open(),
+            Err(HistoryError::Failed { .. }) if dir::is_marked_broken(dir) => open(),
             opened => opened,
         }
     }
 
     fn opened(
-        folder: &Path,
+        dir: &Path,
         Contents { store, rows, gap_records, lost }: Contents,
         limits: HistoryLimits,
         sizes: Sizes,
@@ -350,9 +350,9 @@ impl History {
         for row in rows {
             if let Err(row) = coverage.insert(row) {
                 let from = row.from;
-                let folder = folder.display();
+                let dir = dir.display();
                 notes.push(format!(
-                    "the history in {folder} has two blocks with changes after revision {from}: \
+                    "the history in {dir} has two blocks with changes after revision {from}: \
                      one is left out"
                 ));
                 pending.lost.push(row.first());
@@ -362,7 +362,7 @@ impl History {
             .into_iter()
             .for_each(|(first, record)| coverage.insert_gap_record(first, record));
         let history = Self {
-            folder: folder.to_owned(),
+            dir: dir.to_owned(),
             limits,
             sizes,
             store,
@@ -878,17 +878,17 @@ impl History {
         coverage.remove(row.from);
         coverage.insert_gap_record(row.first(), record);
         drop(coverage);
-        let folder = self.folder.display();
+        let dir = self.dir.display();
         if is_intact {
             let gap = Gap { after: row.from, upto: row.upto, reason };
-            self.note(format!("in the history in {folder}, {gap}; {why}"));
+            self.note(format!("in the history in {dir}, {gap}; {why}"));
             return gap;
         }
         let gap = self.gap(row.from, row.upto);
         if !self.has_failed() {
             pending.lost.push(row.first());
             pending.gap_records.push((row.first(), record));
-            self.note(format!("the history in {folder} is damaged: {gap}; {why}"));
+            self.note(format!("the history in {dir} is damaged: {gap}; {why}"));
         }
         gap
     }
@@ -927,17 +927,17 @@ impl History {
         self.store.failed().get().is_some()
     }
 
-    /// Disables all histories of the folder. Only the first error is kept.
+    /// Disables all histories of the directory. Only the first error is kept.
     fn fail(&self, error: StoreError) -> HistoryError {
         let first = self.store.failed().get_or_init(|| {
-            let error = if folder::is_damage(&error) {
-                let mut why = format!("{error}; the next start sets the folder aside");
-                if let Err(e) = folder::mark_broken(&self.folder, &error.to_string()) {
+            let error = if dir::is_damage(&error) {
+                let mut why = format!("{error}; the next start sets the directory aside");
+                if let Err(e) = dir::mark_broken(&self.dir, &error.to_string()) {
                     why += &format!(", but recording that failed: {e}");
                 }
-                HistoryError::Failed { folder: self.folder.clone(), why }
+                HistoryError::Failed { dir: self.dir.clone(), why }
             } else {
-                HistoryError::of(&self.folder, error)
+                HistoryError::of(&self.dir, error)
             };
             self.note(error.to_string());
             error
@@ -977,7 +977,7 @@ impl History {
 impl fmt::Debug for History {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("History")
-            .field("folder", &self.folder)
+            .field("directory", &self.dir)
             .field("covered", &self.covered_ranges())
             .finish_non_exhaustive()
     }

@@ -28,7 +28,7 @@ pub struct PeerNode {
     pub peer: String,
     /// `host:port` of the API.
     pub api: String,
-    /// The random id of the node's data folder. A node that returns with another disk id may have
+    /// The random id of the node's data directory. A node that returns with another disk id may have
     /// forgotten its vote, so it does not count as this member (invariant S14 in ARCHITECTURE.md).
     pub disk_id: String,
 }

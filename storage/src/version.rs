@@ -90,7 +90,7 @@ pub struct LoadProgress {
 }
 
 /// A listener that the state machine notifies of changes, after it has published the new version
-/// and before the clients get their answers. The calls block the state machine, so they must be
+/// and before the clients get their responses. The calls block the state machine, so they must be
 /// quick.
 pub trait Observer: Send + Sync + 'static {
     fn applied(&self, version: &Arc<Version>, changes: &[Arc<Change>]);

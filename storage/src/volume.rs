@@ -1,4 +1,4 @@
-//! The volume of a node's data folder. It provides the two stores that have threads and files of
+//! The volume of a node's data directory. It provides the two stores that have threads and files of
 //! their own, so that a simulation can keep them in memory.
 
 use std::fmt::Debug;
@@ -10,21 +10,20 @@ use crate::history::{Sled, Store, StoreError};
 
 /// The place where a node keeps its Raft log and its event history.
 pub trait Volume: Debug + Send + Sync {
-    /// Opens the log in `folder`, or creates both. Also returns the repairs made: writes that a
+    /// Opens the log in `dir`, or creates both. Also returns the repairs made: writes that a
     /// crash left incomplete are removed from the end of the log.
     fn open_log(
         &self,
-        folder: &Path,
+        dir: &Path,
         options: LogOptions,
     ) -> Result<(Box<dyn Log>, Vec<Repair>), DiskError>;
 
-    /// Opens the store of a history in `folder`, or creates both. For `segment_bytes`, see
+    /// Opens the store of a history in `dir`, or creates both. For `segment_bytes`, see
     /// [`crate::history::Sizes`].
-    fn open_store(&self, folder: &Path, segment_bytes: usize)
-    -> Result<Box<dyn Store>, StoreError>;
+    fn open_store(&self, dir: &Path, segment_bytes: usize) -> Result<Box<dyn Store>, StoreError>;
 
-    /// Returns the free bytes for `folder`, without those that are reserved for root.
-    fn free_bytes(&self, folder: &Path) -> io::Result<u64>;
+    /// Returns the free bytes for `dir`, without those that are reserved for root.
+    fn free_bytes(&self, dir: &Path) -> io::Result<u64>;
 }
 
 /// The machine's file system, with raft-log for the log and sled for the history.
@@ -34,23 +33,19 @@ pub struct FileSystem;
 impl Volume for FileSystem {
     fn open_log(
         &self,
-        folder: &Path,
+        dir: &Path,
         options: LogOptions,
     ) -> Result<(Box<dyn Log>, Vec<Repair>), DiskError> {
-        let (log, repairs) = LogFiles::open(folder, options)?;
+        let (log, repairs) = LogFiles::open(dir, options)?;
         Ok((Box::new(log), repairs))
     }
 
-    fn open_store(
-        &self,
-        folder: &Path,
-        segment_bytes: usize,
-    ) -> Result<Box<dyn Store>, StoreError> {
-        Ok(Box::new(Sled::open(folder, segment_bytes)?))
+    fn open_store(&self, dir: &Path, segment_bytes: usize) -> Result<Box<dyn Store>, StoreError> {
+        Ok(Box::new(Sled::open(dir, segment_bytes)?))
     }
 
-    fn free_bytes(&self, folder: &Path) -> io::Result<u64> {
-        let file_system = rustix::fs::statvfs(folder)?;
+    fn free_bytes(&self, dir: &Path) -> io::Result<u64> {
+        let file_system = rustix::fs::statvfs(dir)?;
         Ok(file_system.f_bavail.saturating_mul(file_system.f_frsize))
     }
 }

@@ -14,9 +14,9 @@ async fn watch(endpoints: &str) -> Running {
 #[tokio::test]
 async fn a_program_is_registered_drained_before_it_gets_the_signal_and_deregistered() {
     let cluster = Cluster::start(1).await;
-    let folder = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let endpoints = cluster.endpoints();
-    let ready = folder.path().join("ready");
+    let ready = dir.path().join("ready");
     let mut watch = watch(&endpoints).await;
     let program = format!(
         "trap '{} instance list pay --state draining -o name; exit 7' TERM; echo runs; sleep 600 & wait",
@@ -76,9 +76,9 @@ async fn options_that_cannot_work_together_start_nothing() {
 #[tokio::test]
 async fn an_agent_reads_its_file_again_and_keeps_the_old_one_if_the_new_one_is_wrong() {
     let cluster = Cluster::start(1).await;
-    let folder = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let endpoints = cluster.endpoints();
-    let file = folder.path().join("agent.toml");
+    let file = dir.path().join("agent.toml");
     let write = |text: &str| std::fs::write(&file, text).expect("it is written");
     let command = ["agent", "--no-listen", "--hostname=h", "--file", file.to_str().expect("text")];
     let mut watch = watch(&endpoints).await;
@@ -123,7 +123,7 @@ async fn the_options_of_xds_and_of_other_datacenters_are_checked() {
     ] {
         let arguments =
             Vec::from_iter(["agent", "--no-listen"].into_iter().chain(options.split(' ')));
-        let refused = ended(&arguments, "127.0.0.1:1").await;
-        assert!(refused.code == Some(2) && refused.error.contains(expected), "{refused:?}");
+        let rejected = ended(&arguments, "127.0.0.1:1").await;
+        assert!(rejected.code == Some(2) && rejected.error.contains(expected), "{rejected:?}");
     }
 }

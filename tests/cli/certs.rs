@@ -6,20 +6,20 @@ use std::path::Path;
 
 use crate::run::{ended, out};
 
-/// Runs `roster cert create` with `folder` as the output directory.
-async fn create(folder: &Path, arguments: &[&str]) -> crate::run::Ended {
-    let folder = folder.to_str().expect("text");
-    ended(&[&["cert", "create", folder], arguments].concat(), "").await
+/// Runs `roster cert create` with `dir` as the output directory.
+async fn create(dir: &Path, arguments: &[&str]) -> crate::run::Ended {
+    let dir = dir.to_str().expect("text");
+    ended(&[&["cert", "create", dir], arguments].concat(), "").await
 }
 
-fn read(folder: &Path, name: &str) -> String {
-    fs::read_to_string(folder.join(name)).expect(name)
+fn read(dir: &Path, name: &str) -> String {
+    fs::read_to_string(dir.join(name)).expect(name)
 }
 
 #[tokio::test]
 async fn each_node_gets_a_directory_that_its_certs_setting_can_name() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let certs = folder.path().join("certs");
+    let dir = tempfile::tempdir().expect("a directory");
+    let certs = dir.path().join("certs");
     let made = create(&certs, &["1=a.example,10.0.0.1", "2=b.example"]).await;
     assert_eq!(made.code, Some(0), "{made:?}");
     assert_eq!(made.out.lines().count(), 3, "the CA and two nodes: {made:?}");
@@ -44,15 +44,15 @@ async fn each_node_gets_a_directory_that_its_certs_setting_can_name() {
 
 #[tokio::test]
 async fn more_nodes_get_the_same_ca_and_nothing_is_replaced_unasked() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let certs = folder.path();
+    let dir = tempfile::tempdir().expect("a directory");
+    let certs = dir.path();
     assert_eq!(create(certs, &["1=a.example"]).await.code, Some(0));
     let ca = read(certs, "ca.crt");
     let first = read(certs, "1/tls.crt");
 
-    let refused = create(certs, &["2=b.example", "1=c.example"]).await;
-    assert_eq!(refused.code, Some(1), "{refused:?}");
-    assert!(refused.error.contains("1/ca.crt exists") && refused.error.contains("--replace"));
+    let rejected = create(certs, &["2=b.example", "1=c.example"]).await;
+    assert_eq!(rejected.code, Some(1), "{rejected:?}");
+    assert!(rejected.error.contains("1/ca.crt exists") && rejected.error.contains("--replace"));
     assert!(!certs.join("2").exists(), "all or nothing");
 
     let added = create(certs, &["2=b.example"]).await;
@@ -67,40 +67,40 @@ async fn more_nodes_get_the_same_ca_and_nothing_is_replaced_unasked() {
 }
 
 #[tokio::test]
-async fn a_ca_that_cannot_sign_is_refused() {
+async fn a_ca_that_cannot_sign_is_rejected() {
     let one = tempfile::tempdir().expect("one");
     let other = tempfile::tempdir().expect("another");
-    for folder in [&one, &other] {
-        assert_eq!(create(folder.path(), &["1=a.example"]).await.code, Some(0));
+    for dir in [&one, &other] {
+        assert_eq!(create(dir.path(), &["1=a.example"]).await.code, Some(0));
     }
     fs::copy(one.path().join("ca.key"), other.path().join("ca.key")).expect("copied");
-    let refused = create(other.path(), &["2=b.example"]).await;
-    assert_eq!(refused.code, Some(1));
-    assert!(refused.error.contains("ca.key fits no certificate in"), "{refused:?}");
+    let rejected = create(other.path(), &["2=b.example"]).await;
+    assert_eq!(rejected.code, Some(1));
+    assert!(rejected.error.contains("ca.key fits no certificate in"), "{rejected:?}");
     fs::remove_file(one.path().join("ca.key")).expect("removed");
-    let refused = create(one.path(), &["2=b.example"]).await;
-    assert_eq!(refused.code, Some(1));
-    assert!(refused.error.contains("cannot read") && refused.error.contains("ca.key"));
+    let rejected = create(one.path(), &["2=b.example"]).await;
+    assert_eq!(rejected.code, Some(1));
+    assert!(rejected.error.contains("cannot read") && rejected.error.contains("ca.key"));
 }
 
 #[tokio::test]
-async fn a_ca_key_of_another_user_is_refused() {
+async fn a_ca_key_of_another_user_is_rejected() {
     // Only root can change the owner of a file.
     if !rustix::process::geteuid().is_root() {
         return;
     }
-    let folder = tempfile::tempdir().expect("a folder");
-    assert_eq!(create(folder.path(), &["1=a.example"]).await.code, Some(0));
-    std::os::unix::fs::chown(folder.path().join("ca.key"), Some(1), None).expect("another owner");
-    let refused = create(folder.path(), &["2=b.example"]).await;
-    assert_eq!(refused.code, Some(1), "{refused:?}");
-    assert!(refused.error.contains("ca.key belongs to another user"), "{refused:?}");
-    assert!(!folder.path().join("2").exists());
+    let dir = tempfile::tempdir().expect("a directory");
+    assert_eq!(create(dir.path(), &["1=a.example"]).await.code, Some(0));
+    std::os::unix::fs::chown(dir.path().join("ca.key"), Some(1), None).expect("another owner");
+    let rejected = create(dir.path(), &["2=b.example"]).await;
+    assert_eq!(rejected.code, Some(1), "{rejected:?}");
+    assert!(rejected.error.contains("ca.key belongs to another user"), "{rejected:?}");
+    assert!(!dir.path().join("2").exists());
 }
 
 #[tokio::test]
 async fn wrong_nodes_and_files_are_named() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     for (node, named) in [
         ("a.example", "is not ID=HOST"),
         ("a=a.example", "not a node id"),
@@ -108,17 +108,17 @@ async fn wrong_nodes_and_files_are_named() {
         ("1=", "not a host name"),
         ("1=*.10.0.0.1", "not a host name"),
     ] {
-        let refused = create(folder.path(), &[node]).await;
-        assert_eq!(refused.code, Some(2), "{refused:?}");
-        assert!(refused.error.contains(named), "{refused:?}");
+        let rejected = create(dir.path(), &[node]).await;
+        assert_eq!(rejected.code, Some(2), "{rejected:?}");
+        assert!(rejected.error.contains(named), "{rejected:?}");
     }
-    fs::write(folder.path().join("tls.crt"), "no certificate").expect("written");
+    fs::write(dir.path().join("tls.crt"), "no certificate").expect("written");
     for (from, named) in [
-        (folder.path().to_str().expect("text"), "tls.crt: no certificate in it"),
+        (dir.path().to_str().expect("text"), "tls.crt: no certificate in it"),
         ("nowhere", "no such file, and not HOST:PORT"),
     ] {
-        let refused = ended(&["cert", "show", from], "").await;
-        assert_eq!((refused.code, refused.out.as_str()), (Some(1), ""), "{refused:?}");
-        assert!(refused.error.contains(named), "{refused:?}");
+        let rejected = ended(&["cert", "show", from], "").await;
+        assert_eq!((rejected.code, rejected.out.as_str()), (Some(1), ""), "{rejected:?}");
+        assert!(rejected.error.contains(named), "{rejected:?}");
     }
 }

@@ -180,7 +180,7 @@ async fn an_idle_watch_notices_at_a_bookmark_that_its_output_is_closed() {
 
 #[tokio::test]
 async fn a_watch_from_a_compacted_revision_fails_and_names_the_revision_to_restart_from() {
-    let deleted = Action::Answer(
+    let deleted = Action::ApiResponse(
         410,
         json!({"code": "compacted", "detail": "old", "outcome": "none", "retryable": false, "restart_from": 90}),
     );
@@ -198,7 +198,7 @@ fn page(event: &str, next: Option<&str>, covered: &serde_json::Value) -> Action 
     let event: serde_json::Value = serde_json::from_str(event).expect("JSON");
     let page =
         json!({"events": [event], "next_cursor": next, "covered": covered, "first_revision": 1});
-    Action::Answer(200, page)
+    Action::ApiResponse(200, page)
 }
 
 #[tokio::test]

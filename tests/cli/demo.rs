@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
 
-use crate::answers;
+use crate::responses;
 use crate::run::{Cluster, Running, within};
 use scripted_node::{Action, Scripted, endpoints};
 
@@ -77,8 +77,8 @@ async fn a_demo_whose_output_is_closed_ends_quietly_and_cleans_up() {
     assert!(ended.status.success() && error.is_empty(), "{error}");
     let client = Client::new(&endpoint).expect("a client");
     for (path, list) in [("/v1/apps", "apps"), ("/v1/instances", "instances")] {
-        let answer = client.send(Call::get(path.into())).await.expect("a list");
-        let left: Value = answer.json().expect("JSON");
+        let response = client.send(Call::get(path.into())).await.expect("a list");
+        let left: Value = response.json().expect("JSON");
         assert_eq!(left[list], json!([]), "left behind");
     }
     cluster.stop().await;
@@ -86,9 +86,9 @@ async fn a_demo_whose_output_is_closed_ends_quietly_and_cleans_up() {
 
 #[tokio::test]
 async fn the_demo_calls_nodes_in_containers_at_their_published_ports() {
-    let member = answers::member("1", json!({"api": "roster-1:7400"}));
-    let cluster = answers::cluster(json!({"nodes": [member]}));
-    let node = Scripted::on([("/v1/cluster", vec![Action::Answer(200, cluster)])]).await;
+    let member = responses::member("1", json!({"api": "roster-1:7400"}));
+    let cluster = responses::cluster(json!({"nodes": [member]}));
+    let node = Scripted::on([("/v1/cluster", vec![Action::ApiResponse(200, cluster)])]).await;
     let published = endpoints(&[&node]);
     let mut demo = Running::start(&["demo"], &published);
     let found = demo.line_with("was found").await;

@@ -24,7 +24,7 @@ struct Dev {
 
 impl Dev {
     fn start(arguments: &[&str]) -> Self {
-        Self::start_in(tempfile::tempdir().expect("a folder"), arguments)
+        Self::start_in(tempfile::tempdir().expect("a directory"), arguments)
     }
 
     fn start_in(temporary: TempDir, arguments: &[&str]) -> Self {
@@ -57,13 +57,13 @@ impl Dev {
     /// Returns the exit code and the number of directories left behind.
     async fn end(mut self) -> (Option<i32>, usize) {
         let status = within("its end", self.process.wait()).await.expect("a status");
-        let left = std::fs::read_dir(self.temporary.path()).expect("a folder").count();
+        let left = std::fs::read_dir(self.temporary.path()).expect("a directory").count();
         (status.code(), left)
     }
 }
 
 #[tokio::test]
-async fn a_second_cluster_on_the_same_ports_is_refused() {
+async fn a_second_cluster_on_the_same_ports_is_rejected() {
     let cluster = Cluster::start(1).await;
     let port = cluster.nodes[0].rsplit(':').next().expect("a port").to_owned();
     for more in [["--peer-port", "0"], ["--data-dir", "/nowhere"]] {
@@ -99,7 +99,7 @@ async fn clusters_on_free_ports_run_side_by_side_and_delete_what_a_killed_one_le
     let mut beside = Dev::start(&one);
     beside.after("Stop with Ctrl-C").await;
     killed.process.kill().await.expect("it ends");
-    let left = std::fs::read_dir(killed.temporary.path()).expect("a folder").count();
+    let left = std::fs::read_dir(killed.temporary.path()).expect("a directory").count();
     assert_eq!(left, 1, "the killed cluster deletes nothing");
 
     let mut next = Dev::start_in(killed.temporary, &one);
@@ -112,7 +112,7 @@ async fn clusters_on_free_ports_run_side_by_side_and_delete_what_a_killed_one_le
         while !lines.next_line().await.expect("text").expect("more").contains("Stop with Ctrl-C") {}
     })
     .await;
-    let running = std::fs::read_dir(next.temporary.path()).expect("a folder").count();
+    let running = std::fs::read_dir(next.temporary.path()).expect("a directory").count();
     assert_eq!(running, 2, "the data of a running cluster stays, that of the killed one is gone");
     signal_until_exit(&mut third).await;
     for dev in [next, beside] {
@@ -122,10 +122,10 @@ async fn clusters_on_free_ports_run_side_by_side_and_delete_what_a_killed_one_le
 }
 
 #[tokio::test]
-async fn nodes_with_data_refuse_free_ports() {
-    let data = tempfile::tempdir().expect("a folder");
-    let folder = data.path().to_str().expect("text");
-    let one = ["--nodes", "1", "--data-dir", folder, "--api-port", "0", "--peer-port", "0"];
+async fn nodes_with_data_reject_free_ports() {
+    let data = tempfile::tempdir().expect("a directory");
+    let dir = data.path().to_str().expect("text");
+    let one = ["--nodes", "1", "--data-dir", dir, "--api-port", "0", "--peer-port", "0"];
     let mut dev = Dev::start(&one);
     dev.after("Stop with Ctrl-C").await;
     dev.send(Signal::INT);
@@ -182,7 +182,7 @@ async fn a_later_signal_kills_the_nodes_and_nothing_is_left_behind() {
     // A frozen node cannot stop gracefully.
     frozen(&mut dev).await;
     assert_eq!(signal_until_exit(&mut dev.process).await, Some(130));
-    assert_eq!(std::fs::read_dir(dev.temporary.path()).expect("a folder").count(), 0);
+    assert_eq!(std::fs::read_dir(dev.temporary.path()).expect("a directory").count(), 0);
 }
 
 #[tokio::test]

@@ -3,14 +3,14 @@
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::answers;
+use crate::responses;
 use crate::run::{Cluster, Ended, ended, out};
 use scripted_node::{Action, Scripted, endpoints, unused_address};
 
 /// Runs `roster diagnose`. Returns its exit code and output, and the content of the file it writes.
 async fn diagnosed(nodes: &str) -> (Ended, Value) {
-    let folder = TempDir::new().expect("a folder");
-    let file = folder.path().join("diagnosis.json");
+    let dir = TempDir::new().expect("a directory");
+    let file = dir.path().join("diagnosis.json");
     let ended = ended(&["diagnose", "--out", file.to_str().expect("text")], nodes).await;
     let text = std::fs::read_to_string(&file).unwrap_or_else(|e| panic!("{e}: {ended:?}"));
     (ended, serde_json::from_str(&text).expect("JSON"))
@@ -22,11 +22,11 @@ async fn a_dead_node_is_the_first_cause_and_the_file_has_the_answers_of_the_othe
     let all = cluster.endpoints();
     let register = ["instance", "register", "pay", "a", "--ttl", "10m", "--metadata", "key=canary"];
     out(&register, &all).await;
-    let file = TempDir::new().expect("a folder").path().join("no-folder/file");
+    let file = TempDir::new().expect("a directory").path().join("no-directory/file");
     let (healthy, _) = diagnosed(&all).await;
     assert!(healthy.out.starts_with("Writes succeed."), "{healthy:?}");
-    let refused = ended(&["diagnose", "--out", file.to_str().expect("text")], &all).await;
-    assert_eq!(refused.code, Some(1), "{refused:?}");
+    let rejected = ended(&["diagnose", "--out", file.to_str().expect("text")], &all).await;
+    assert_eq!(rejected.code, Some(1), "{rejected:?}");
 
     cluster.kill(2);
     // Waits for a leader: this command succeeds as soon as there is one.
@@ -37,11 +37,11 @@ async fn a_dead_node_is_the_first_cause_and_the_file_has_the_answers_of_the_othe
     let cause = format!("1. node 3 at {} does not answer: ", cluster.nodes[2]);
     assert!(ended.out.starts_with("Writes succeed.") && ended.out.contains(&cause), "{ended:?}");
     for node in &file["nodes"].as_array().expect("nodes")[..2] {
-        let answers = &node["answers"];
-        assert_eq!(answers["/v1/node/diagnostics"]["settings"]["election_timeout"], "250ms");
-        assert!(answers["/v1/node/diagnostics"]["log"].is_array());
-        assert!(answers["/metrics"].to_string().contains("roster_build_info"), "{answers}");
-        assert!(answers["/readyz?verbose"].to_string().contains("[+] disk ok"), "{answers}");
+        let responses = &node["answers"];
+        assert_eq!(responses["/v1/node/diagnostics"]["settings"]["election_timeout"], "250ms");
+        assert!(responses["/v1/node/diagnostics"]["log"].is_array());
+        assert!(responses["/metrics"].to_string().contains("roster_build_info"), "{responses}");
+        assert!(responses["/readyz?verbose"].to_string().contains("[+] disk ok"), "{responses}");
     }
     let changes = file["events"].as_array().expect("events");
     assert!(changes.iter().any(|change| change["id"] == "a"), "{changes:?}");
@@ -60,10 +60,10 @@ async fn without_any_answer_the_addresses_are_the_cause() {
 #[tokio::test]
 async fn alarms_clocks_and_unstable_instances_are_causes() {
     let node = async |id: &str, time: &str| {
-        let member = |id| answers::member(id, json!({"role": "follower", "version": "0.1.0"}));
+        let member = |id| responses::member(id, json!({"role": "follower", "version": "0.1.0"}));
         let alarm =
             |code| json!({"code": code, "since": "2026-11-21T20:36:17.350Z", "detail": code});
-        let cluster = answers::cluster(json!({
+        let cluster = responses::cluster(json!({
             "can_upgrade": true, "nodes": [member("1"), member("2")],
             "alarms": [alarm("slow-network"), alarm("no-workers"), alarm("read-only")],
         }));
@@ -74,9 +74,9 @@ async fn alarms_clocks_and_unstable_instances_are_causes() {
         let events = json!({"events": [event(9), event(7), event(5)], "next_cursor": null,
                             "covered": [[1, 9]], "first_revision": 1});
         let diagnostics = json!({"time": time, "settings": {}, "log": []});
-        let status = answers::node(id, json!({}));
-        let always = |answer: Value| {
-            vec![Action::Always(Box::new(move || Action::Answer(200, answer.clone())))]
+        let status = responses::node(id, json!({}));
+        let always = |response: Value| {
+            vec![Action::Always(Box::new(move || Action::ApiResponse(200, response.clone())))]
         };
         Scripted::on([
             ("/v1/node/diagnostics", always(diagnostics)),

@@ -1,5 +1,5 @@
 //! Exit codes, the same for all commands: 0 success, 1 failure, 2 usage, 3 not found, 4 conflict, 5
-//! no leader or no answer.
+//! no leader or no response.
 
 use futures::future::join_all;
 use serde_json::json;
@@ -94,16 +94,16 @@ async fn all_end_with(code: i32, endpoints: &str, more: &[&str]) {
 }
 
 #[tokio::test]
-async fn all_commands_have_the_same_exit_codes_for_refusals() {
+async fn all_commands_have_the_same_exit_codes_for_rejections() {
     for (status, code) in [(400, 2), (404, 3), (409, 4), (412, 4), (500, 1), (503, 5), (504, 5)] {
-        let refusal = move || {
+        let rejection = move || {
             let detail = format!("as the test says: {status}");
             let document = json!({
                 "code": "said", "detail": detail, "outcome": "none", "retryable": false,
             });
-            Action::Answer(status, document)
+            Action::ApiResponse(status, document)
         };
-        let node = Scripted::on([("/", vec![Action::Always(Box::new(refusal))])]).await;
+        let node = Scripted::on([("/", vec![Action::Always(Box::new(rejection))])]).await;
         all_end_with(code, &endpoints(&[&node]), &[]).await;
     }
 }

@@ -34,7 +34,7 @@ async fn code(process: &mut Child) -> Option<i32> {
 /// commands keep an instance, a session or a lock alive.
 async fn node() -> Scripted {
     let always = |status: u16, body: serde_json::Value| {
-        vec![Action::Always(Box::new(move || Action::Answer(status, body.clone())))]
+        vec![Action::Always(Box::new(move || Action::ApiResponse(status, body.clone())))]
     };
     let session = json!({"session": "4", "ttl": "15s", "heartbeat_interval": "5s", "revision": 4});
     let registered = json!({
@@ -103,9 +103,9 @@ async fn a_command_under_nohup_ignores_hangups_and_so_does_what_it_runs() {
 }
 
 #[tokio::test]
-async fn a_local_cluster_whose_terminal_is_closed_leaves_no_folder() {
+async fn a_local_cluster_whose_terminal_is_closed_leaves_no_directory() {
     unignore_hangups();
-    let temporary = tempfile::tempdir().expect("a folder");
+    let temporary = tempfile::tempdir().expect("a directory");
     let terminal = Terminal::open();
     let arguments = ["dev", "--nodes", "1", "--api-port", "0", "--peer-port", "0"];
     let mut dev = roster(&arguments, "")
@@ -121,13 +121,13 @@ async fn a_local_cluster_whose_terminal_is_closed_leaves_no_folder() {
     drop((lines, terminal));
     hang_up(&dev);
     assert_eq!(code(&mut dev).await, Some(0));
-    assert_eq!(std::fs::read_dir(temporary.path()).expect("a folder").count(), 0);
+    assert_eq!(std::fs::read_dir(temporary.path()).expect("a directory").count(), 0);
 }
 
 #[tokio::test]
 async fn a_node_whose_terminal_is_closed_stops_in_good_order() {
     unignore_hangups();
-    let data = tempfile::tempdir().expect("a folder");
+    let data = tempfile::tempdir().expect("a directory");
     let first = free_ports(2).expect("free ports");
     // Other tests use 127.0.0.1, so they cannot take these ports in the meantime.
     let [api, peer] = [first, first + 1].map(|port| format!("127.0.9.1:{port}"));

@@ -14,7 +14,7 @@ async fn roster(arguments: &[&str]) -> (i32, String, String) {
 
 #[tokio::test]
 async fn health_checks_each_node_and_fails_if_one_is_not_ready() {
-    let ready = || Action::Answer(200, json!("ok"));
+    let ready = || Action::ApiResponse(200, json!("ok"));
     let first = Scripted::start([ready()]).await;
     let second = Scripted::start([ready()]).await;
     let all = endpoints(&[&first, &second]);

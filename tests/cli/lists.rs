@@ -3,17 +3,19 @@
 use axum::response::Response;
 use serde_json::{Value, json};
 
-use crate::answers;
+use crate::responses;
 use crate::run::{Running, ended, out};
 use scripted_node::{Action, Scripted, Then, endpoints, stream};
 
 fn instance(id: &str, state: &str) -> Value {
-    answers::instance(json!({"app": "a/b", "id": id, "state": state, "metadata": {"build": "47"}}))
+    responses::instance(
+        json!({"app": "a/b", "id": id, "state": state, "metadata": {"build": "47"}}),
+    )
 }
 
 fn page(ids: &[(&str, &str)], next: Option<&str>) -> Action {
     let instances: Vec<Value> = ids.iter().map(|(id, state)| instance(id, state)).collect();
-    Action::Answer(200, json!({"instances": instances, "next_cursor": next, "revision": 9}))
+    Action::ApiResponse(200, json!({"instances": instances, "next_cursor": next, "revision": 9}))
 }
 
 fn two_pages() -> [Action; 2] {
@@ -52,7 +54,7 @@ async fn an_ipv6_address_has_brackets_before_its_port() {
     ] {
         let page = json!({list: [item], "next_cursor": null, "revision": 9, "covered": [[1, 9]],
             "first_revision": 1});
-        let node = Scripted::start([Action::Answer(200, page)]).await;
+        let node = Scripted::start([Action::ApiResponse(200, page)]).await;
         let shown = out(command, &endpoints(&[&node])).await;
         assert!(shown.contains(" [fd00::1]:8719 "), "{command:?}: {shown}");
     }
@@ -64,7 +66,7 @@ async fn names_are_accepted_by_other_commands() {
     let names = out(&["instance", "list", "-o", "name"], &endpoints(&[&node])).await;
     assert_eq!(names, "a%2Fb/x\na%2Fb/a-longer-id\na%2Fb/z\n");
     let renewed = json!({"ttl": "30s", "heartbeat_interval": "10s", "revision": 9});
-    let node = Scripted::start([Action::Answer(200, renewed)]).await;
+    let node = Scripted::start([Action::ApiResponse(200, renewed)]).await;
     out(&["instance", "heartbeat", "a%2Fb/x"], &endpoints(&[&node])).await;
     assert_eq!(node.lines(), ["PUT /v1/apps/a%2Fb/instances/x/heartbeat"]);
 }
@@ -123,7 +125,7 @@ async fn omitted_self_preservation_scopes_are_counted() {
                     "evictions_per_minute": 1.0, "revision": 7}],
         "more": 41, "overrides": [], "suspect": 9, "revision": 9,
     });
-    let node = Scripted::start([Action::Answer(200, status)]).await;
+    let node = Scripted::start([Action::ApiResponse(200, status)]).await;
     let shown = out(&["cluster", "evictions", "show"], &endpoints(&[&node])).await;
     assert!(shown.contains("and 41 more with fewer expired instances"), "{shown}");
 }
@@ -132,16 +134,16 @@ async fn omitted_self_preservation_scopes_are_counted() {
 async fn deleting_an_app_with_instances_needs_yes_without_a_terminal() {
     let counts = json!({"up": 3, "suspect": 0, "starting": 0, "unhealthy": 0, "draining": 2, "maintenance": 0});
     let app = json!({"app": "pay", "kind": 0, "metrics": false, "counts": counts, "revision": 5});
-    let node = Scripted::start([Action::Answer(200, app)]).await;
-    let refused = ended(&["app", "delete", "pay", "--cascade"], &endpoints(&[&node])).await;
-    assert_eq!(refused.code, Some(2), "{refused:?}");
+    let node = Scripted::start([Action::ApiResponse(200, app)]).await;
+    let rejected = ended(&["app", "delete", "pay", "--cascade"], &endpoints(&[&node])).await;
+    assert_eq!(rejected.code, Some(2), "{rejected:?}");
     assert!(
-        refused.error.contains("5 instances") && refused.error.contains("--yes"),
-        "{refused:?}"
+        rejected.error.contains("5 instances") && rejected.error.contains("--yes"),
+        "{rejected:?}"
     );
     assert_eq!(node.lines(), ["GET /v1/apps/pay"], "nothing was deleted");
     let deleted = json!({"app": "pay", "instances": 5, "revision": 6});
-    let node = Scripted::start([Action::Answer(200, deleted)]).await;
+    let node = Scripted::start([Action::ApiResponse(200, deleted)]).await;
     out(&["app", "delete", "pay", "--cascade", "--yes"], &endpoints(&[&node])).await;
     assert_eq!(node.lines(), ["DELETE /v1/apps/pay?cascade=true"]);
 }
@@ -149,9 +151,9 @@ async fn deleting_an_app_with_instances_needs_yes_without_a_terminal() {
 /// Starts a scripted node that is ready and answers `/v1/cluster` and `/v1/node` with these bodies.
 async fn serving(cluster: Value, node: Value) -> Scripted {
     Scripted::on([
-        ("/v1/cluster", vec![Action::Answer(200, cluster)]),
-        ("/v1/node", vec![Action::Answer(200, node)]),
-        ("/readyz", vec![Action::Answer(200, json!("ok"))]),
+        ("/v1/cluster", vec![Action::ApiResponse(200, cluster)]),
+        ("/v1/node", vec![Action::ApiResponse(200, node)]),
+        ("/readyz", vec![Action::ApiResponse(200, json!("ok"))]),
     ])
     .await
 }
@@ -161,9 +163,9 @@ async fn the_cluster_is_shown_by_a_node_that_belongs_to_it() {
     let cluster = |id: Option<&str>, nodes: Value| {
         let status = json!({"cluster_id": id, "leader": id.map(|_| "3"), "nodes": nodes});
         let node = json!({"cluster_id": id, "leader": "3"});
-        serving(answers::cluster(status), answers::node("3", node))
+        serving(responses::cluster(status), responses::node("3", node))
     };
-    let member = json!([answers::member("3", json!({}))]);
+    let member = json!([responses::member("3", json!({}))]);
     let new_disks = [cluster(None, json!([])).await, cluster(None, json!([])).await];
     let node = cluster(Some("01J"), member).await;
     let all = endpoints(&[&new_disks[0], &new_disks[1], &node]);
@@ -176,13 +178,13 @@ async fn the_cluster_is_shown_by_a_node_that_belongs_to_it() {
 #[tokio::test]
 async fn differences_between_nodes_are_shown() {
     let member = |id: &str, role: Option<&str>, version| {
-        answers::member(id, json!({"role": role, "version": version}))
+        responses::member(id, json!({"role": role, "version": version}))
     };
     let node = async |id: &str, leader: Option<&str>, of_second: Option<&str>, hash: &str| {
         let nodes = json!([member("1", Some("leader"), "0.1.0"), member("2", of_second, "0.2.0")]);
-        let cluster = answers::cluster(json!({"leader": leader, "nodes": nodes}));
+        let cluster = responses::cluster(json!({"leader": leader, "nodes": nodes}));
         let node = json!({"leader": leader, "state_hashes": [[1024, "ab"], [2048, hash]]});
-        serving(cluster, answers::node(id, node)).await
+        serving(cluster, responses::node(id, node)).await
     };
     let first = node("1", Some("1"), None, "cd").await;
     let second = node("2", None, Some("follower"), "ef").await;
@@ -202,15 +204,15 @@ async fn writes_succeed_through_a_drained_node_unless_another_check_fails() {
         (json!(["in_service"]), 0, "\nwrites succeed\n"),
         (json!(["disk", "in_service"]), 5, "\nwrites fail: the reasons"),
     ] {
-        let cluster = answers::cluster(json!({}));
-        let refusal = json!({
+        let cluster = responses::cluster(json!({}));
+        let rejection = json!({
             "code": "not-ready", "detail": "the reasons", "failed_checks": failed,
             "outcome": "none", "retryable": true,
         });
         let node = Scripted::on([
-            ("/v1/cluster", vec![Action::Answer(200, cluster)]),
-            ("/v1/node", vec![Action::Answer(200, answers::node("3", json!({})))]),
-            ("/readyz", vec![Action::Answer(503, refusal)]),
+            ("/v1/cluster", vec![Action::ApiResponse(200, cluster)]),
+            ("/v1/node", vec![Action::ApiResponse(200, responses::node("3", json!({})))]),
+            ("/readyz", vec![Action::ApiResponse(503, rejection)]),
         ])
         .await;
         let shown = ended(&["cluster", "show"], &endpoints(&[&node])).await;
@@ -222,7 +224,7 @@ async fn writes_succeed_through_a_drained_node_unless_another_check_fails() {
 async fn a_watched_list_also_shows_changes_without_an_event() {
     let page = |names: &[&str]| {
         let session = |(id, name): (usize, &&str)| {
-            answers::session(json!({"session": id.to_string(), "name": name}))
+            responses::session(json!({"session": id.to_string(), "name": name}))
         };
         let sessions: Vec<_> = names.iter().enumerate().map(session).collect();
         json!({"sessions": sessions, "next_cursor": null, "revision": 9})
@@ -232,7 +234,7 @@ async fn a_watched_list_also_shows_changes_without_an_event() {
     let bookmark = r#"{"event":"bookmark","revision":9}"#;
     let node = Scripted::on([
         ("/v1/watch", vec![stream(&[bookmark], Then::Stay)]),
-        ("/v1/sessions", vec![Action::Raw(first), Action::Answer(200, page(&["old", "new"]))]),
+        ("/v1/sessions", vec![Action::Raw(first), Action::ApiResponse(200, page(&["old", "new"]))]),
     ])
     .await;
     let mut sessions = Running::start(&["session", "list", "--watch"], &endpoints(&[&node]));

@@ -69,9 +69,9 @@ async fn of_two_commands_that_keep_an_instance_the_older_one_ends() {
     };
     let mut old = Running::start(&keep("1"), &endpoints);
     old.line_with("pay/a is registered").await;
-    let refused = ended(&[&keep("3")[..], &["--create-only"]].concat(), &endpoints).await;
-    assert_eq!(refused.code, Some(4), "{refused:?}");
-    assert!(refused.error.contains("10.0.0.1:1"), "{refused:?}");
+    let rejected = ended(&[&keep("3")[..], &["--create-only"]].concat(), &endpoints).await;
+    assert_eq!(rejected.code, Some(4), "{rejected:?}");
+    assert!(rejected.error.contains("10.0.0.1:1"), "{rejected:?}");
 
     let mut new = Running::start(&keep("2"), &endpoints);
     new.line_with("pay/a is registered").await;

@@ -10,8 +10,8 @@ use serde_json::{Value, json};
 use simulator::{apply, simulated};
 use tokio::sync::Notify;
 
-use crate::answers;
 use crate::commands::{Running, Terminal, output};
+use crate::responses;
 use scripted_node::{
     Action, HungServer, Scripted, Then, client, endpoints, fast_options, problem, stream, within,
 };
@@ -22,27 +22,28 @@ const OTHER_HOLDER_EVENT: &str = r#"{"event":"delete","kind":"lock","lock":"lock
 fn opened(ttl_ms: u64) -> Action {
     let ttl = format!("{ttl_ms}ms");
     let every = format!("{}ms", ttl_ms / 3);
-    Action::Answer(
+    Action::ApiResponse(
         201,
         json!({"session": "4", "ttl": ttl, "heartbeat_interval": every, "revision": 4}),
     )
 }
 
 fn acquired() -> Action {
-    Action::Answer(
+    Action::ApiResponse(
         200,
         json!({"name": "db", "fencing_token": 5, "mode": "exclusive", "revision": 5}),
     )
 }
 
 fn heartbeats() -> Action {
-    let renewed =
-        || Action::Answer(200, json!({"ttl": "15s", "heartbeat_interval": "5s", "revision": 5}));
+    let renewed = || {
+        Action::ApiResponse(200, json!({"ttl": "15s", "heartbeat_interval": "5s", "revision": 5}))
+    };
     Action::Always(Box::new(renewed))
 }
 
 fn closed() -> Action {
-    Action::Answer(200, json!({"session": "4", "instances": 0, "revision": 6}))
+    Action::ApiResponse(200, json!({"session": "4", "instances": 0, "revision": 6}))
 }
 
 /// Starts a node with a free lock. Its watch sends these lines and then stays silent.
@@ -120,8 +121,8 @@ async fn a_signal_reaches_the_command_and_the_lock_is_released_after_its_end() {
 #[tokio::test]
 async fn a_lock_is_held_until_the_program_behind_a_stopped_shell_has_ended() {
     let node = free_lock(&[]).await;
-    let folder = tempfile::tempdir().expect("a folder");
-    let done = folder.path().join("done");
+    let dir = tempfile::tempdir().expect("a directory");
+    let done = dir.path().join("done");
     // Perl is no shell, so its child gets no signal. It takes its time after the shell has ended.
     let perl = r#"$| = 1; $shell = getppid; $child = fork or exec "sleep", 600;
         $SIG{TERM} = sub {
@@ -312,7 +313,7 @@ async fn a_cluster_lost_during_the_wait_is_a_temporary_failure() {
     let node = Scripted::on([
         ("/acquire", vec![silence()]),
         ("/heartbeat", vec![silence()]),
-        ("/livez", vec![Action::Always(Box::new(|| Action::Answer(200, json!({}))))]),
+        ("/livez", vec![Action::Always(Box::new(|| Action::ApiResponse(200, json!({}))))]),
         ("DELETE /v1/sessions/4", vec![closed()]),
         ("POST /v1/sessions", vec![opened(1_000)]),
     ])
@@ -337,7 +338,7 @@ async fn a_session_closed_during_the_wait_is_not_found() {
 }
 
 #[tokio::test]
-async fn a_wait_above_the_limit_is_refused_and_not_shortened() {
+async fn a_wait_above_the_limit_is_rejected_and_not_shortened() {
     let node = free_lock(&[]).await;
     for run in [
         &["lock", "run", "db", "--wait", "11m", "--", "true"][..],
@@ -354,9 +355,9 @@ async fn a_wait_above_the_limit_is_refused_and_not_shortened() {
 /// Builds a 503 response with a `Retry-After` of 30 s. The client does not wait that long to retry,
 /// so the heartbeat that gets this response fails.
 fn long_pause() -> Action {
-    let refusal = Response::builder().status(503).header("retry-after", "30");
+    let rejection = Response::builder().status(503).header("retry-after", "30");
     let body = r#"{"code":"no-leader","detail":"","outcome":"none","retryable":true}"#;
-    Action::Raw(refusal.body(body.into()).expect("a response"))
+    Action::Raw(rejection.body(body.into()).expect("a response"))
 }
 
 #[apply(simulated)]
@@ -376,7 +377,7 @@ async fn a_session_survives_an_outage_shorter_than_its_lease() {
 
 #[tokio::test]
 async fn a_release_is_retried_and_a_stale_fencing_token_is_a_conflict() {
-    let released = Action::Answer(200, json!({"name": "db", "revision": 8}));
+    let released = Action::ApiResponse(200, json!({"name": "db", "revision": 8}));
     let node =
         Scripted::start([Action::Broken, released, problem(409, "stale-fencing-token", "none")])
             .await;
@@ -412,7 +413,9 @@ async fn locks_and_elections_are_shown_as_tables() {
         "candidates": [{"session": "7", "value": "10.0.0.2:2"}], "revision": 9,
     });
     let locks = json!({"locks": [lock], "next_cursor": null, "revision": 9});
-    let node = Scripted::start([Action::Answer(200, locks), Action::Answer(200, election)]).await;
+    let node =
+        Scripted::start([Action::ApiResponse(200, locks), Action::ApiResponse(200, election)])
+            .await;
     let (code, out, error) = output(&["lock", "list"], &[&node]).await;
     assert_eq!(code, Some(0), "{error}");
     let lines = [
@@ -438,15 +441,15 @@ async fn locks_and_elections_are_shown_as_tables() {
 #[tokio::test]
 async fn watched_locks_and_elections_follow_the_events_of_their_kind() {
     let empty = |list: &str| json!({list: [], "next_cursor": null, "revision": 9});
-    let session = answers::session(json!({}));
-    for (command, answer, kinds) in [
+    let session = responses::session(json!({}));
+    for (command, response, kinds) in [
         (&["lock", "list", "-w"][..], empty("locks"), "kind=lock&"),
         (&["election", "list", "-w"], empty("elections"), "kind=election&"),
         (&["session", "show", "4", "-w"], session, "kind=instance%2Clock%2Celection&"),
     ] {
         let node = Scripted::on([
             ("/v1/watch", vec![stream(&[], Then::Stay)]),
-            ("/v1/", vec![Action::Answer(200, answer)]),
+            ("/v1/", vec![Action::ApiResponse(200, response)]),
         ])
         .await;
         let running = Running::start(command, &[&node]);
@@ -460,7 +463,7 @@ async fn the_history_of_a_lock_has_a_row_per_request() {
     let event: Value = serde_json::from_str(BROKEN).expect("JSON");
     let page =
         json!({"events": [event], "next_cursor": null, "covered": [[1, 9]], "first_revision": 1});
-    let node = Scripted::start([Action::Answer(200, page)]).await;
+    let node = Scripted::start([Action::ApiResponse(200, page)]).await;
     let (code, out, error) = output(&["events", "--lock", "db", "--limit", "1"], &[&node]).await;
     assert_eq!(code, Some(0), "{error}");
     let row = out.lines().nth(1).expect("a row");
@@ -512,7 +515,7 @@ async fn a_holder_is_notified_of_its_own_loss_only() {
 #[tokio::test]
 async fn services_are_listed_like_nova_manage_service_list() {
     let instance = |app: &str, host: &str| {
-        answers::instance(json!({
+        responses::instance(json!({
             "app": app, "id": format!("{host}/7"), "zone": "nova", "state": "draining",
             "last_heartbeat": "2026-11-21T20:36:17.350Z",
             "metadata": {"servicegroup": "nova", "binary": app.replace('.', "-"), "host": host},
@@ -520,7 +523,10 @@ async fn services_are_listed_like_nova_manage_service_list() {
     };
     let instances = [instance("nova.compute", "h1"), instance("nova.scheduler", "h2")];
     let page = |instance: &Value, cursor: Value| {
-        Action::Answer(200, json!({"instances": [instance], "next_cursor": cursor, "revision": 9}))
+        Action::ApiResponse(
+            200,
+            json!({"instances": [instance], "next_cursor": cursor, "revision": 9}),
+        )
     };
     let pages = [page(&instances[0], json!("c1")), page(&instances[1], Value::Null)];
     let node = Scripted::start(pages).await;

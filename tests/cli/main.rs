@@ -2,7 +2,6 @@
 //! program against a server that gives prepared answers.
 
 mod agent;
-mod answers;
 mod certs;
 mod commands;
 mod demo;
@@ -16,6 +15,7 @@ mod lists;
 mod live;
 mod locks;
 mod registering;
+mod responses;
 mod rings_and_shards;
 mod run;
 mod secured;

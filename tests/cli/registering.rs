@@ -9,11 +9,11 @@ use crate::run::{Running, ended, out};
 use scripted_node::{Action, Scripted, endpoints};
 
 fn registered() -> Action {
-    let answer = json!({
+    let response = json!({
         "app": "pay", "id": "a", "incarnation": 2, "session": "1", "ttl": "60s",
         "heartbeat_interval": "20s", "revision": 2,
     });
-    Action::Answer(201, answer)
+    Action::ApiResponse(201, response)
 }
 
 #[tokio::test]
@@ -21,7 +21,7 @@ async fn a_kept_instance_is_deregistered_when_the_command_is_stopped() {
     let deleted = json!({"app": "pay", "id": "a", "incarnation": 2, "revision": 3});
     let node = Scripted::on([
         ("PUT /v1/apps/pay/instances/a", vec![registered()]),
-        ("DELETE", vec![Action::Answer(200, deleted)]),
+        ("DELETE", vec![Action::ApiResponse(200, deleted)]),
     ]);
     let node = node.await;
     let arguments = ["instance", "register", "pay", "a", "--port", "80", "--keep-alive"];
@@ -42,7 +42,7 @@ fn done() -> Value {
 }
 
 fn results(items: &[Value]) -> Action {
-    Action::Answer(200, json!({"results": items, "revision": 9}))
+    Action::ApiResponse(200, json!({"results": items, "revision": 9}))
 }
 
 fn file(text: &str) -> tempfile::NamedTempFile {
@@ -76,12 +76,12 @@ async fn a_file_is_sent_in_batches_of_5000_lines() {
 }
 
 #[tokio::test]
-async fn refused_lines_are_reported_and_all_others_registered() {
+async fn rejected_lines_are_reported_and_all_others_registered() {
     let file = file(
         "{\"app\":\"pay\",\"id\":\"a\"}\n\nno JSON\n{\"app\":\"pay\"}\n{\"app\":\"pay\",\"id\":\"b\"}\n",
     );
-    let refused = json!({"code": "invalid-ip", "detail": "too long", "outcome": "none"});
-    let node = Scripted::start([results(&[done(), refused])]).await;
+    let rejected = json!({"code": "invalid-ip", "detail": "too long", "outcome": "none"});
+    let node = Scripted::start([results(&[done(), rejected])]).await;
     let path = file.path().display().to_string();
     let output = ended(&["instance", "register", "--file", &path], &endpoints(&[&node])).await;
     assert_eq!((output.code, output.out.as_str()), (Some(4), "1 instances were registered\n"));
@@ -118,14 +118,14 @@ async fn a_file_used_for_registering_can_be_used_for_deregistering() {
 }
 
 #[tokio::test]
-async fn instances_from_a_file_are_kept_although_a_line_was_refused() {
+async fn instances_from_a_file_are_kept_although_a_line_was_rejected() {
     let file = file("{\"app\":\"pay\",\"id\":\"a\"}\nno JSON\n");
     let opened = json!({"session": "4", "ttl": "60s", "heartbeat_interval": "20s", "revision": 2});
     let closed = json!({"session": "4", "instances": 1, "revision": 9});
     let node = Scripted::on([
-        ("POST /v1/sessions", vec![Action::Answer(201, opened)]),
+        ("POST /v1/sessions", vec![Action::ApiResponse(201, opened)]),
         ("POST /v1/instances:batch", vec![results(&[done()])]),
-        ("DELETE /v1/sessions/4", vec![Action::Answer(200, closed)]),
+        ("DELETE /v1/sessions/4", vec![Action::ApiResponse(200, closed)]),
     ]);
     let node = node.await;
     let path = file.path().display().to_string();
@@ -134,22 +134,22 @@ async fn instances_from_a_file_are_kept_although_a_line_was_refused() {
     keep.line_with("1 instances were registered").await;
     keep.error_with("the instances stay registered until Ctrl-C").await;
     assert!(!node.lines().iter().any(|line| line.starts_with("DELETE")));
-    assert_eq!(keep.signal(Signal::INT).await, Some(4), "a line was refused");
+    assert_eq!(keep.signal(Signal::INT).await, Some(4), "a line was rejected");
     assert_eq!(node.lines().last().map(String::as_str), Some("DELETE /v1/sessions/4"));
 }
 
 #[tokio::test]
-async fn an_item_without_a_result_counts_as_refused() {
+async fn an_item_without_a_result_counts_as_rejected() {
     let file = file("{\"app\":\"pay\",\"id\":\"a\"}\n{\"app\":\"pay\",\"id\":\"b\"}\n");
     let node = Scripted::start([results(&[done()])]).await;
     let path = file.path().display().to_string();
     let output = ended(&["instance", "register", "--file", &path], &endpoints(&[&node])).await;
     assert_eq!((output.code, output.out.as_str()), (Some(4), "1 instances were registered\n"));
-    assert!(output.error.contains("line 2: pay/b: no result in the answer"), "{output:?}");
+    assert!(output.error.contains("line 2: pay/b: no result in the response"), "{output:?}");
 }
 
 #[tokio::test]
-async fn options_that_would_have_no_effect_are_refused() {
+async fn options_that_would_have_no_effect_are_rejected() {
     let register = ["instance", "register", "--file", "-"];
     for flags in [&["--create-only"][..], &["--zone", "a"], &["--keep-alive", "--session", "4"]] {
         let output = ended(&[&register, flags].concat(), "127.0.0.1:1").await;

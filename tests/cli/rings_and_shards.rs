@@ -16,9 +16,9 @@ fn ring() -> Value {
 /// errors and requests.
 async fn run(
     arguments: &[&str],
-    answers: Vec<Action>,
+    responses: Vec<Action>,
 ) -> (Option<i32>, String, String, Vec<(String, Value)>) {
-    let node = Scripted::start(answers).await;
+    let node = Scripted::start(responses).await;
     let (code, out, error) = output(arguments, &[&node]).await;
     let received = node.received().into_iter();
     let received =
@@ -26,13 +26,13 @@ async fn run(
     (code, out, error, received.collect())
 }
 
-fn answer(body: Value) -> Vec<Action> {
-    vec![Action::Answer(200, body)]
+fn respond(body: Value) -> Vec<Action> {
+    vec![Action::ApiResponse(200, body)]
 }
 
 #[tokio::test]
 async fn a_ring_is_shown_as_a_table_or_as_json() {
-    let (code, out, error, received) = run(&["ring", "get", "fetchers"], answer(ring())).await;
+    let (code, out, error, received) = run(&["ring", "get", "fetchers"], respond(ring())).await;
     assert_eq!(code, Some(0), "{error}");
     let lines = [
         "ring fetchers: epoch 42, 2 workers, 5 slots, 1 vacant, seed 0, replicas 2",
@@ -43,7 +43,7 @@ async fn a_ring_is_shown_as_a_table_or_as_json() {
     ];
     assert_eq!(out, lines.join("\n"));
     assert_eq!(received[0].0, "GET /v1/apps/fetchers/ring");
-    let (_, out, _, _) = run(&["ring", "get", "fetchers", "-o", "json"], answer(ring())).await;
+    let (_, out, _, _) = run(&["ring", "get", "fetchers", "-o", "json"], respond(ring())).await;
     assert_eq!(out, format!("{}\n", ring()));
 }
 
@@ -52,13 +52,13 @@ async fn owners_look_the_same_whether_a_node_or_the_client_computes_them() {
     let found =
         json!({"epoch": 42, "results": [{"owners": ["f2", "f1"]}, {"owners": ["f1", "f2"]}]});
     let lookup = ["ring", "lookup", "fetchers", "disk-1", "disk-2", "--replicas", "2"];
-    let (code, out, error, received) = run(&lookup, answer(found)).await;
+    let (code, out, error, received) = run(&lookup, respond(found)).await;
     assert_eq!(code, Some(0), "{error}");
     assert_eq!(out, "epoch 42\nKEY     OWNERS\ndisk-1  f2, f1\ndisk-2  f1, f2\n");
     assert_eq!(received[0].1, json!({"keys": ["disk-1", "disk-2"], "replicas": 2}));
 
     let local = [&lookup[..], &["--local", "-o", "json"]].concat();
-    let (code, out, error, received) = run(&local, answer(ring())).await;
+    let (code, out, error, received) = run(&local, respond(ring())).await;
     assert_eq!((code, received[0].0.as_str()), (Some(0), "GET /v1/apps/fetchers/ring"), "{error}");
     let computed: Value = serde_json::from_str(&out).expect("JSON");
     assert_eq!(computed["epoch"], 42);
@@ -69,12 +69,12 @@ async fn owners_look_the_same_whether_a_node_or_the_client_computes_them() {
 async fn no_table_has_a_header_with_no_headers() {
     let found = json!({"epoch": 42, "results": [{"owners": ["f2"]}]});
     let plan = json!({"epoch": 5, "moves": [{"shard": "pay/a", "from": "f1", "to": "f2"}],
-        "moves_left_off": 0, "voluntary": 0, "fewest": 0, "loads": [{"worker": "f1", "before": 1, "after": 0}]});
+        "moves_omitted": 0, "voluntary": 0, "fewest": 0, "loads": [{"worker": "f1", "before": 1, "after": 0}]});
     for (command, body, expected) in [
         (&["ring", "lookup", "fetchers", "disk-1"][..], found, "epoch 42\ndisk-1  f2\n"),
         (&["shards", "plan", "polling", "--leave", "f1"], plan, "\n\nf1  1  0\n\npay/a  f1  f2\n"),
     ] {
-        let (_, out, error, _) = run(&[command, &["--no-headers"]].concat(), answer(body)).await;
+        let (_, out, error, _) = run(&[command, &["--no-headers"]].concat(), respond(body)).await;
         assert!(out.ends_with(expected), "{out:?} {error}");
     }
 }
@@ -83,7 +83,7 @@ async fn no_table_has_a_header_with_no_headers() {
 async fn a_simulation_shows_the_keys_that_would_move() {
     let mut simulated = json!({
         "epoch": 42, "keys": 1, "moved": 1,
-        "moves": [{"key": "k", "from": "f1", "to": "f9"}], "moves_left_off": 0,
+        "moves": [{"key": "k", "from": "f1", "to": "f9"}], "moves_omitted": 0,
         "workers": [
             {"id": "f1", "weight_before": 1, "weight_after": 0, "share_before": 1.0, "share_after": 0.0},
             {"id": "f9", "weight_before": 0, "weight_after": 2, "share_before": 0.0, "share_after": 1.0},
@@ -91,7 +91,7 @@ async fn a_simulation_shows_the_keys_that_would_move() {
     });
     let simulate =
         ["ring", "simulate", "fetchers", "--leave", "f1", "--join", "f9=2", "--key", "k"];
-    let (code, out, error, received) = run(&simulate, answer(simulated.clone())).await;
+    let (code, out, error, received) = run(&simulate, respond(simulated.clone())).await;
     assert_eq!(code, Some(0), "{error}");
     assert!(out.starts_with("epoch 42: 1 of 1 keys would move (100.00 %)\n"), "{out}");
     assert!(out.contains("KEY  FROM  TO\nk    f1    f9\n"), "{out}");
@@ -99,7 +99,7 @@ async fn a_simulation_shows_the_keys_that_would_move() {
     assert_eq!(received[0], ("POST /v1/apps/fetchers/ring/simulate".into(), body));
 
     simulated["workers"][1]["weight_after"] = 0.into();
-    let (_, out, _, _) = run(&["ring", "simulate", "fetchers"], answer(simulated)).await;
+    let (_, out, _, _) = run(&["ring", "simulate", "fetchers"], respond(simulated)).await;
     assert!(out.contains("\nnobody would own the keys"), "{out}");
 }
 
@@ -107,12 +107,12 @@ async fn a_simulation_shows_the_keys_that_would_move() {
 async fn rings_are_created_compacted_and_deleted() {
     let changed = json!({"app": "fetchers", "epoch": 50, "revision": 51});
     let create = ["ring", "create", "fetchers", "--seed", "7", "--replicas", "3"];
-    let (_, out, _, received) = run(&create, vec![Action::Answer(201, changed.clone())]).await;
+    let (_, out, _, received) = run(&create, vec![Action::ApiResponse(201, changed.clone())]).await;
     assert_eq!(out, "the ring of fetchers was created; epoch 50\n");
     assert_eq!(received[0].1, json!({"seed": 7, "replicas": 3}));
-    let (_, _, _, received) = run(&["ring", "compact", "fetchers"], answer(changed.clone())).await;
+    let (_, _, _, received) = run(&["ring", "compact", "fetchers"], respond(changed.clone())).await;
     assert_eq!(received[0].0, "POST /v1/apps/fetchers/ring/compact");
-    let (_, out, _, received) = run(&["ring", "delete", "fetchers"], answer(changed)).await;
+    let (_, out, _, received) = run(&["ring", "delete", "fetchers"], respond(changed)).await;
     assert_eq!(out, "the ring of fetchers was deleted at revision 51\n");
     assert_eq!(received[0].0, "DELETE /v1/apps/fetchers/ring");
     let no_ring = vec![problem(404, "no-ring", "none")];
@@ -122,7 +122,7 @@ async fn rings_are_created_compacted_and_deleted() {
 
 #[tokio::test]
 async fn creating_an_existing_ring_changes_only_the_given_settings() {
-    let there = || vec![problem(412, "ring-exists", "none"), Action::Answer(200, ring())];
+    let there = || vec![problem(412, "ring-exists", "none"), Action::ApiResponse(200, ring())];
     let create = ["ring", "create", "fetchers"];
     let (code, out, error, received) = run(&create, there()).await;
     assert_eq!(code, Some(0), "{error}");
@@ -133,29 +133,31 @@ async fn creating_an_existing_ring_changes_only_the_given_settings() {
     assert_eq!(printed, json!({"app": "fetchers", "epoch": 42, "revision": 42}));
 
     let changed = json!({"app": "fetchers", "epoch": 50, "revision": 50});
-    let answers = there().into_iter().chain(answer(changed)).collect();
+    let responses = there().into_iter().chain(respond(changed)).collect();
     let with = ["--replicas", "3"];
-    let (_, out, error, received) = run(&[&create[..], &with].concat(), answers).await;
+    let (_, out, error, received) = run(&[&create[..], &with].concat(), responses).await;
     assert_eq!(out, "the ring of fetchers was changed from 2 to 3 replicas; epoch 50\n", "{error}");
     assert_eq!(received[2].1, json!({"seed": 0, "replicas": 3}));
 
     let fixed = vec![problem(400, "invalid-seed", "none")];
-    let answers = there().into_iter().chain(fixed).collect();
-    let (code, _, error, received) = run(&[&create[..], &["--seed", "7"]].concat(), answers).await;
+    let responses = there().into_iter().chain(fixed).collect();
+    let (code, _, error, received) =
+        run(&[&create[..], &["--seed", "7"]].concat(), responses).await;
     assert_eq!(code, Some(2), "{error}");
     assert_eq!(received[2].1, json!({"seed": 7, "replicas": 2}));
 }
 
 #[tokio::test]
 async fn a_ring_that_changed_since_it_was_read_is_read_again_before_it_is_changed() {
-    let there = || vec![problem(412, "ring-exists", "none"), Action::Answer(200, ring())];
+    let there = || vec![problem(412, "ring-exists", "none"), Action::ApiResponse(200, ring())];
     let mut others = ring();
     (others["epoch"], others["replicas"]) = (json!(43), json!(5));
     let conflict =
         [problem(412, "precondition-failed", "none"), problem(412, "ring-exists", "none")];
-    let changed = Action::Answer(200, json!({"app": "fetchers", "epoch": 50, "revision": 50}));
-    let answers = there().into_iter().chain(conflict).chain([Action::Answer(200, others), changed]);
-    let node = Scripted::start(answers).await;
+    let changed = Action::ApiResponse(200, json!({"app": "fetchers", "epoch": 50, "revision": 50}));
+    let responses =
+        there().into_iter().chain(conflict).chain([Action::ApiResponse(200, others), changed]);
+    let node = Scripted::start(responses).await;
     let create = ["ring", "create", "fetchers", "--replicas", "3"];
     let (_, out, error) = output(&create, &[&node]).await;
     assert_eq!(out, "the ring of fetchers was changed from 5 to 3 replicas; epoch 50\n", "{error}");
@@ -168,19 +170,19 @@ async fn a_ring_that_changed_since_it_was_read_is_read_again_before_it_is_change
 async fn local_lookups_check_the_number_of_replicas() {
     for replicas in ["0", "17", "99"] {
         let lookup = ["ring", "lookup", "fetchers", "k", "--local", "--replicas", replicas];
-        let (code, out, error, _) = run(&lookup, answer(ring())).await;
+        let (code, out, error, _) = run(&lookup, respond(ring())).await;
         assert_eq!((code, out.as_str()), (Some(2), ""), "{error}");
         assert!(error.contains("must be 1 to 16"), "{error}");
     }
     let most = ["ring", "lookup", "fetchers", "k", "--local", "--replicas", "16"];
-    assert_eq!(run(&most, answer(ring())).await.0, Some(0));
+    assert_eq!(run(&most, respond(ring())).await.0, Some(0));
 }
 
 #[tokio::test]
 async fn workers_left_out_of_a_full_ring_are_shown() {
     let mut full = ring();
     full["left_out"] = json!(["f8", "f\u{1b}9"]);
-    let (_, out, error, _) = run(&["ring", "get", "fetchers"], answer(full)).await;
+    let (_, out, error, _) = run(&["ring", "get", "fetchers"], respond(full)).await;
     let last = out.lines().last().expect("a line");
     assert_eq!(last, r"not on the ring, which is full: f8, f\u{1b}9", "{error}");
 }
@@ -191,7 +193,7 @@ fn shard(name: &str, holder: Option<&str>, fencing_token: u64) -> Value {
 }
 
 fn page(shards: &[Value], next: Option<&str>) -> Action {
-    Action::Answer(200, json!({"shards": shards, "next_cursor": next, "revision": 9}))
+    Action::ApiResponse(200, json!({"shards": shards, "next_cursor": next, "revision": 9}))
 }
 
 #[tokio::test]
@@ -224,9 +226,9 @@ async fn a_release_reads_the_fencing_tokens_first_and_reports_failures() {
     ], "revision": 12});
     let held =
         [shard("pay/a", Some("f1"), 4), shard("pay/b", Some("f1"), 5), shard("pay/c", None, 0)];
-    let answers = vec![page(&held, None), Action::Answer(200, results)];
+    let responses = vec![page(&held, None), Action::ApiResponse(200, results)];
     let release = ["shards", "release", "polling", "pay/a", "pay/b", "pay/c"];
-    let (code, out, error, received) = run(&release, answers).await;
+    let (code, out, error, received) = run(&release, responses).await;
     let lines = [
         "SHARD  TOKEN  RESULT",
         "pay/a      4  released",
@@ -250,7 +252,7 @@ async fn a_release_reads_the_fencing_tokens_first_and_reports_failures() {
 
     let results = json!({"results": [{"shard": "pay/a"}], "revision": 12});
     let under = ["shards", "release", "polling", "pay/a", "--fencing-token", "4"];
-    let (code, _, error, received) = run(&under, answer(results)).await;
+    let (code, _, error, received) = run(&under, respond(results)).await;
     assert_eq!((code, received.len()), (Some(0), 1), "{error}");
 }
 
@@ -278,7 +280,8 @@ async fn shard_sets_are_created_shown_and_deleted() {
         "90s",
     ];
     let changed = json!({"set": "polling", "revision": 7});
-    let (_, out, error, received) = run(&create, vec![Action::Answer(201, changed.clone())]).await;
+    let (_, out, error, received) =
+        run(&create, vec![Action::ApiResponse(201, changed.clone())]).await;
     assert_eq!(out, "shard set polling was created at revision 7\n", "{error}");
     let scaling = json!({"shards_per_worker": 50, "max": 9, "cooldown": "1m30s"});
     let body = json!({"workers": "fetchers", "apps": ["pay", "cart"], "copies": 2,
@@ -290,29 +293,29 @@ async fn shard_sets_are_created_shown_and_deleted() {
     let set = json!({"set": "polling", "workers": "fetchers", "apps": ["*"], "copies": 1,
         "metadata": {"app_type": null, "tier": "gold"}, "counts": counts, "imbalance": 0,
         "epoch": 5, "revision": 5});
-    let (_, out, _, _) = run(&["shards", "get", "polling"], answer(set)).await;
+    let (_, out, _, _) = run(&["shards", "get", "polling"], respond(set)).await;
     assert!(out.contains("* with app_type,tier=gold"), "{out}");
 
     let scaling = json!({"desired": 2, "current": 3, "min": 1, "max": 9, "reason": "too many",
         "victims": ["f3"], "shards": 90, "history": []});
-    let (_, out, _, _) = run(&["shards", "scaling", "polling"], answer(scaling)).await;
+    let (_, out, _, _) = run(&["shards", "scaling", "polling"], respond(scaling)).await;
     assert_eq!(out, "2 workers recommended, 3 running (min 1, max 9): too many\nstop first: f3\n");
 
     let plan = json!({"epoch": 5, "moves": [{"shard": "pay/a", "from": "f1", "to": "f2"}],
-        "moves_left_off": 0, "voluntary": 0, "fewest": 0,
+        "moves_omitted": 0, "voluntary": 0, "fewest": 0,
         "loads": [{"worker": "f1", "before": 1, "after": 0}]});
     let planned = ["shards", "plan", "polling", "--leave", "f1", "--join", "f2"];
-    let (_, out, _, received) = run(&planned, answer(plan)).await;
+    let (_, out, _, received) = run(&planned, respond(plan)).await;
     assert!(out.contains("SHARD  FROM  TO\npay/a  f1    f2\n"), "{out}");
     assert_eq!(received[0].1, json!({"join": [{"id": "f2"}], "leave": ["f1"]}));
 
     let plan = json!({"epoch": 5, "moves": [{"shard": "pay/a", "from": "f1", "to": null}],
-        "moves_left_off": 0, "voluntary": 0, "fewest": 0,
+        "moves_omitted": 0, "voluntary": 0, "fewest": 0,
         "loads": [{"worker": "f1", "before": 1, "after": 0}]});
-    let (_, out, _, _) = run(&["shards", "plan", "polling", "--leave", "f1"], answer(plan)).await;
+    let (_, out, _, _) = run(&["shards", "plan", "polling", "--leave", "f1"], respond(plan)).await;
     assert!(out.contains("\nnobody would work on these shards"), "{out}");
 
-    let (_, out, _, _) = run(&["shards", "delete", "polling"], answer(changed)).await;
+    let (_, out, _, _) = run(&["shards", "delete", "polling"], respond(changed)).await;
     assert_eq!(out, "shard set polling was deleted at revision 7\n");
 }
 
@@ -321,7 +324,7 @@ async fn workers_are_shown_with_their_load() {
     let worker = json!({"id": "f1", "ip": "10.0.0.1", "port": 1, "weight": 2, "zone": "", "state": "up",
         "held": 5, "incoming": 1, "revoking": 0, "load": 6});
     let list = json!({"workers": [worker], "next_cursor": null, "revision": 9});
-    let (_, out, error, _) = run(&["shards", "workers", "polling"], answer(list)).await;
+    let (_, out, error, _) = run(&["shards", "workers", "polling"], respond(list)).await;
     let lines = [
         "WORKER  ADDRESS     STATE  ZONE  WEIGHT  HELD  INCOMING  REVOKING  LOAD",
         "f1      10.0.0.1:1  up                2     5         1         0     6",

@@ -9,14 +9,14 @@ use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, Command};
 
-use crate::answers;
+use crate::responses;
 use crate::run::{Ended, ended, roster, within};
 use scripted_node::{Action, Scripted, endpoints, problem};
 
 /// A secured cluster of one node.
 struct Secured {
     process: Child,
-    folder: TempDir,
+    dir: TempDir,
     endpoint: String,
     /// Environment variables for clients, from the `export` line that `roster dev --secure` prints.
     variables: Vec<(String, String)>,
@@ -24,8 +24,8 @@ struct Secured {
 
 impl Secured {
     async fn start() -> Self {
-        let folder = tempfile::tempdir().expect("a folder");
-        let data = folder.path().join("data");
+        let dir = tempfile::tempdir().expect("a directory");
+        let data = dir.path().join("data");
         let data = data.to_str().expect("text");
         let arguments = ["dev", "--secure", "--nodes", "1", "--data-dir", data, "--log", "error"];
         let ports = ["--api-port", "0", "--peer-port", "0"];
@@ -49,7 +49,7 @@ impl Secured {
         let endpoint = variables[0].1.clone();
         // Reads the rest of the output, since the process would block if nobody did.
         tokio::spawn(async move { while let Ok(Some(_)) = lines.next_line().await {} });
-        Self { process, folder, endpoint, variables }
+        Self { process, dir, endpoint, variables }
     }
 
     /// Returns a `roster` command with the environment variables for this cluster.
@@ -60,7 +60,7 @@ impl Secured {
     }
 
     fn data(&self) -> PathBuf {
-        self.folder.path().join("data")
+        self.dir.path().join("data")
     }
 
     async fn stop(mut self) {
@@ -108,7 +108,7 @@ async fn a_token_can_do_what_it_was_granted_until_it_is_revoked() {
     assert_exit(&end(&mut by(token, &one_more)).await, 1, "its quota objects=2");
 
     // After a rotation, the former token is invalid. Only the file's owner can read the new one.
-    let file = cluster.folder.path().join("ci.token");
+    let file = cluster.dir.path().join("ci.token");
     let out = file.to_str().expect("text");
     let rotated = end(&mut cluster.command(&["token", "rotate", "ci", "--out", out])).await;
     assert!(rotated.code == Some(0) && rotated.out.is_empty(), "{rotated:?}");
@@ -157,7 +157,7 @@ async fn errors_say_how_to_reach_a_secured_cluster() {
         "the token file /nowhere",
     );
     assert_exit(&end(&mut with("ROSTER_CA_FILE", "")).await, 1, "--ca-file");
-    let other = cluster.folder.path().join("other");
+    let other = cluster.dir.path().join("other");
     let other = other.to_str().expect("text");
     assert_exit(
         &end(&mut roster(&["cert", "create", other, "1=127.0.0.1"], "")).await,
@@ -180,7 +180,7 @@ async fn errors_say_how_to_reach_a_secured_cluster() {
 #[tokio::test]
 async fn a_login_and_the_admin_socket_replace_the_variables() {
     let cluster = Secured::start().await;
-    let config = cluster.folder.path().join("config");
+    let config = cluster.dir.path().join("config");
     let run = |arguments: &[&str]| {
         let mut command = roster(arguments, "");
         command.env("XDG_CONFIG_HOME", &config);
@@ -205,7 +205,8 @@ async fn a_login_and_the_admin_socket_replace_the_variables() {
     let without_scheme = cluster.endpoint.replace("https://", "");
     let same = ["whoami", "--endpoint", &without_scheme];
     assert_exit(&end(&mut run(&same)).await, 0, "dev may: admin *");
-    let other = Scripted::start([Action::Answer(200, json!({"name": null, "grants": []}))]).await;
+    let other =
+        Scripted::start([Action::ApiResponse(200, json!({"name": null, "grants": []}))]).await;
     let elsewhere = ["whoami", "--endpoint", &other.address.to_string()];
     assert_exit(&end(&mut run(&elsewhere)).await, 0, "the cluster is open");
     let received = other.received();
@@ -233,19 +234,19 @@ async fn a_login_and_the_admin_socket_replace_the_variables() {
 fn token(secrets: Value) -> Action {
     let token = json!({"name": "ci", "grants": [], "note": "", "secrets": secrets, "revision": 7,
         "quotas": {}, "usage": []});
-    Action::Answer(200, token)
+    Action::ApiResponse(200, token)
 }
 
 #[tokio::test]
-async fn the_socket_and_the_data_folder_of_another_user_are_refused() {
+async fn the_socket_and_the_data_directory_of_another_user_are_rejected() {
     // Only root can change the owner of a file.
     if !rustix::process::geteuid().is_root() {
         return;
     }
-    let folder = tempfile::tempdir().expect("a folder");
-    let _planted = std::os::unix::net::UnixListener::bind(folder.path().join("admin.sock"));
-    std::os::unix::fs::chown(folder.path(), Some(1), None).expect("another owner");
-    let data = folder.path().display().to_string();
+    let dir = tempfile::tempdir().expect("a directory");
+    let _planted = std::os::unix::net::UnixListener::bind(dir.path().join("admin.sock"));
+    std::os::unix::fs::chown(dir.path(), Some(1), None).expect("another owner");
+    let data = dir.path().display().to_string();
     let backups = tempfile::tempdir().expect("one");
     let backups = backups.path().display().to_string();
     let asked = end(roster(&["whoami"], "").env("ROSTER_DATA_DIR", &data)).await;
@@ -253,15 +254,15 @@ async fn the_socket_and_the_data_folder_of_another_user_are_refused() {
     let port = roster_cli::dev::free_ports(1).expect("a free port");
     let list = format!("--cluster=1=127.0.0.1:{port}");
     let serve = ["serve", "--node-id=1", &list, "--data-dir", &data];
-    assert_exit(&ended(&serve, "").await, 2, "the folder belongs to user 1");
+    assert_exit(&ended(&serve, "").await, 2, "the directory belongs to user 1");
     let backup = ended(&["backup", &backups, "--data-dir", &data], "").await;
-    assert_exit(&backup, 1, "the folder belongs to user 1");
+    assert_exit(&backup, 1, "the directory belongs to user 1");
 }
 
 #[tokio::test]
 async fn neither_the_new_nor_the_last_token_is_lost_if_the_outcome_is_unknown() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let file = folder.path().join("token");
+    let dir = tempfile::tempdir().expect("a directory");
+    let file = dir.path().join("token");
     std::fs::write(&file, "the last one").expect("written");
     let rotate = ["token", "rotate", "ci"];
     let to_file = [&rotate[..], &["--out", file.to_str().expect("text")]].concat();
@@ -273,7 +274,7 @@ async fn neither_the_new_nor_the_last_token_is_lost_if_the_outcome_is_unknown() 
         let is_printed = rotated.out.starts_with("rst_ci_");
         assert_eq!(is_printed, arguments.len() == rotate.len(), "{rotated:?}");
     }
-    let read = |name: &str| std::fs::read_to_string(folder.path().join(name)).expect("a file");
+    let read = |name: &str| std::fs::read_to_string(dir.path().join(name)).expect("a file");
     assert!(read("token").starts_with("rst_ci_"));
     assert_eq!(read("token.old"), "the last one");
 }
@@ -298,12 +299,12 @@ async fn a_token_whose_secret_has_expired_does_not_become_permanent() {
 #[tokio::test]
 async fn a_token_does_not_go_unencrypted_to_an_address_that_a_node_reports() {
     let other = Scripted::start([]).await;
-    let member = answers::member("2", json!({"api": other.address.to_string()}));
-    let cluster = answers::cluster(json!({"nodes": [member]}));
-    let folder = tempfile::tempdir().expect("a folder");
-    for arguments in [["cluster", "show"], ["backup", folder.path().to_str().expect("text")]] {
+    let member = responses::member("2", json!({"api": other.address.to_string()}));
+    let cluster = responses::cluster(json!({"nodes": [member]}));
+    let dir = tempfile::tempdir().expect("a directory");
+    for arguments in [["cluster", "show"], ["backup", dir.path().to_str().expect("text")]] {
         let node =
-            Scripted::on([("/v1/cluster", vec![Action::Answer(200, cluster.clone())])]).await;
+            Scripted::on([("/v1/cluster", vec![Action::ApiResponse(200, cluster.clone())])]).await;
         let mut command = roster(&arguments, &format!("http://{}", node.address));
         let ended = end(command.env("ROSTER_TOKEN", "rst_ci_1")).await;
         assert!(ended.error.contains("would get the token unencrypted"), "{ended:?}");
@@ -315,13 +316,13 @@ async fn a_token_does_not_go_unencrypted_to_an_address_that_a_node_reports() {
 async fn escape_sequences_in_an_answer_do_not_reach_the_terminal() {
     let scaling = json!({"desired": 1, "current": 1, "min": 1, "max": 1, "reason": "\u{1b}[2J",
         "victims": [], "shards": 0, "history": []});
-    let node = Scripted::start([Action::Answer(200, scaling)]).await;
+    let node = Scripted::start([Action::ApiResponse(200, scaling)]).await;
     let scaling = ended(&["shards", "scaling", "polling"], &endpoints(&[&node])).await;
     assert_exit(&scaling, 0, r"max 1): \u{1b}[2J");
 
-    // The error for an answer that cannot be parsed may quote it.
+    // The error for a response that cannot be parsed may quote it.
     let renewed = json!({"ttl": "\u{1b}[2J", "heartbeat_interval": "\u{1b}[2J", "revision": 9});
-    let node = Scripted::start([Action::Answer(200, renewed)]).await;
+    let node = Scripted::start([Action::ApiResponse(200, renewed)]).await;
     let renewed = ended(&["instance", "heartbeat", "pay", "a"], &endpoints(&[&node])).await;
     assert_exit(&renewed, 1, "must be a duration");
     assert!(!renewed.error.contains('\x1b') && renewed.out.is_empty(), "{renewed:?}");

@@ -14,16 +14,16 @@ const CLOSE: &str = "DELETE /v1/sessions/4";
 fn opened() -> Action {
     let session =
         json!({"session": "4", "ttl": "30ms", "heartbeat_interval": "10ms", "revision": 4});
-    Action::Answer(201, session)
+    Action::ApiResponse(201, session)
 }
 
 fn heard() -> Action {
-    Action::Answer(200, json!({"ttl": "30ms", "heartbeat_interval": "10ms", "revision": 4}))
+    Action::ApiResponse(200, json!({"ttl": "30ms", "heartbeat_interval": "10ms", "revision": 4}))
 }
 
-/// Starts a scripted node with one session. `heartbeats` has its answers to heartbeats, in order.
+/// Starts a scripted node with one session. `heartbeats` has its responses to heartbeats, in order.
 async fn node(heartbeats: Vec<Action>) -> Scripted {
-    let closed = Action::Answer(200, json!({"instances": 0, "revision": 9}));
+    let closed = Action::ApiResponse(200, json!({"instances": 0, "revision": 9}));
     Scripted::on([(HEARTBEAT, heartbeats), (OPEN, vec![opened()]), (CLOSE, vec![closed])]).await
 }
 

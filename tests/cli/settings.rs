@@ -3,11 +3,11 @@
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-struct Folder(tempfile::TempDir);
+struct Directory(tempfile::TempDir);
 
-impl Folder {
+impl Directory {
     fn new() -> Self {
-        Self(tempfile::tempdir().expect("a folder"))
+        Self(tempfile::tempdir().expect("a directory"))
     }
 
     fn file(&self, text: &str) -> PathBuf {
@@ -37,8 +37,8 @@ const WHOLE: &str = "node_id = 2\ndata_dir = \"/nowhere\"\ncluster = \"1=a:1,2=b
 
 #[test]
 fn config_check_validates_settings() {
-    let folder = Folder::new();
-    let right = config(&["check"], &folder.file(WHOLE), &[]);
+    let dir = Directory::new();
+    let right = config(&["check"], &dir.file(WHOLE), &[]);
     assert!(right.status.success(), "{}", text(&right.stderr));
     assert!(text(&right.stdout).contains("node 2 of 3"), "{}", text(&right.stdout));
     for (file, named) in [
@@ -61,7 +61,7 @@ fn config_check_validates_settings() {
         ("node_id = 2\n".to_owned(), "--data-dir: is missing"),
         ("node_id = \n".to_owned(), "\n  1 | node_id = \n"),
     ] {
-        let wrong = config(&["check"], &folder.file(&file), &[]);
+        let wrong = config(&["check"], &dir.file(&file), &[]);
         assert_eq!(wrong.status.code(), Some(2), "{file}");
         assert!(text(&wrong.stderr).contains(named), "{file}: {}", text(&wrong.stderr));
     }
@@ -72,22 +72,22 @@ fn config_check_validates_settings() {
 
 #[test]
 fn a_misspelled_variable_causes_a_warning() {
-    let folder = Folder::new();
+    let dir = Directory::new();
     let variables = [("ROSTER_LISSTEN", "1"), ("ROSTER_ENDPOINT", "a:1")];
-    let checked = config(&["check"], &folder.file(WHOLE), &variables);
+    let checked = config(&["check"], &dir.file(WHOLE), &variables);
     assert!(checked.status.success(), "{}", text(&checked.stderr));
     assert_eq!(
         text(&checked.stderr),
         "roster: ROSTER_LISSTEN is not a setting and is ignored; did you mean ROSTER_LISTEN?\n"
     );
-    let right = config(&["check"], &folder.file(WHOLE), &variables[1..]);
+    let right = config(&["check"], &dir.file(WHOLE), &variables[1..]);
     assert_eq!(text(&right.stderr), "");
 }
 
 #[test]
 fn a_boolean_variable_accepts_yes_no_and_digits() {
-    let folder = Folder::new();
-    let file = folder.file(WHOLE);
+    let dir = Directory::new();
+    let file = dir.file(WHOLE);
     for (value, expected) in
         [("1", true), ("yes", true), ("true", true), ("0", false), ("No", false)]
     {
@@ -102,8 +102,8 @@ fn a_boolean_variable_accepts_yes_no_and_digits() {
 
 #[test]
 fn config_show_names_the_origin_of_each_value() {
-    let folder = Folder::new();
-    let file = folder.file(&format!("{WHOLE}max_watchers = 2\nhistory_mib = 2\nlog = \"warn\"\n"));
+    let dir = Directory::new();
+    let file = dir.file(&format!("{WHOLE}max_watchers = 2\nhistory_mib = 2\nlog = \"warn\"\n"));
     let variables = [("ROSTER_MAX_WATCHERS", "3"), ("ROSTER_LOG", "debug")];
     let output = config(&["show", "--log", "trace"], &file, &variables);
     let output = text(&output.stdout);
@@ -130,9 +130,9 @@ fn config_show_names_the_origin_of_each_value() {
 
 #[test]
 fn the_output_of_config_show_is_a_valid_config_file() {
-    let folder = Folder::new();
-    let output = config(&["show", "--effective"], &folder.file(WHOLE), &[]);
-    let again = config(&["show", "--effective"], &folder.file(&text(&output.stdout)), &[]);
+    let dir = Directory::new();
+    let output = config(&["show", "--effective"], &dir.file(WHOLE), &[]);
+    let again = config(&["show", "--effective"], &dir.file(&text(&output.stdout)), &[]);
     let values = |output: &Output| {
         let lines = text(&output.stdout);
         let values =

@@ -1,6 +1,6 @@
 //! The results of releasing shards.
 
-use roster_registry::command::Refusal;
+use roster_registry::command::Rejection;
 use roster_registry::names::ShardId;
 use roster_wire::assignment::ReleasedView;
 use roster_wire::batch::ItemFailed;
@@ -9,17 +9,17 @@ use crate::error::ApiError;
 
 pub(crate) fn released_view(
     shard: &ShardId,
-    result: Result<Result<(), Refusal>, ItemFailed>,
+    result: Result<Result<(), Rejection>, ItemFailed>,
 ) -> ReleasedView {
     let mut view = ReleasedView { shard: shard.as_str().into(), ..ReleasedView::default() };
     let failed = match result {
         Ok(Ok(())) => return view,
-        Ok(Err(refusal)) => {
-            if let Refusal::StaleToken { current, holder } = &refusal {
+        Ok(Err(rejection)) => {
+            if let Rejection::StaleToken { current, holder } = &rejection {
                 view.holder = Some(holder.as_ref().map(ToString::to_string));
                 view.fencing_token = Some(*current);
             }
-            ItemFailed::from(&ApiError::from(refusal))
+            ItemFailed::from(&ApiError::from(rejection))
         }
         Err(failed) => failed,
     };

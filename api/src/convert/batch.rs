@@ -145,6 +145,6 @@ pub(crate) fn item_view(
         Ok(ItemReply::Deregistered(incarnation)) => {
             ItemView::Deregistered(ChangedView::new(key, incarnation, revision))
         }
-        Err(refused) => ItemView::Failed((&refused).into()),
+        Err(rejected) => ItemView::Failed((&rejected).into()),
     }
 }

@@ -38,9 +38,10 @@ pub(crate) fn cluster_view(
 ) -> ClusterView {
     let without_workers = catalog.into_iter().flat_map(shard_set::alarms);
     let preserved_scopes = catalog.into_iter().flat_map(self_preservation::alarms);
-    let answers = cluster.nodes.iter().filter_map(|node| node.answer.as_ref());
-    let commit = answers.map(|answer| answer.commit).max().unwrap_or(0);
-    let levels = cluster.nodes.iter().map(|node| node.answer.as_ref().map_or(0, |a| a.level));
+    let responses = cluster.nodes.iter().filter_map(|node| node.response.as_ref());
+    let commit = responses.map(|response| response.commit).max().unwrap_or(0);
+    let levels =
+        cluster.nodes.iter().map(|node| node.response.as_ref().map_or(0, |a| a.cluster_version));
     let lowest = levels.min().unwrap_or(0);
     let view = |node: &ClusterNode| member_view(node, commit, cluster.may_stop(node.id));
     let nodes = cluster.nodes.iter().map(view).collect();
@@ -50,8 +51,8 @@ pub(crate) fn cluster_view(
         cluster_id: cluster.cluster_id,
         leader: cluster.leader.map(|id| id.to_string()),
         term: cluster.term,
-        level: cluster.level,
-        can_upgrade: cluster.level < lowest,
+        cluster_version: cluster.cluster_version,
+        can_upgrade: cluster.cluster_version < lowest,
         voters: cluster.voters,
         nodes,
         alarms: alarms.map(AlarmView::from).collect(),
@@ -88,24 +89,24 @@ impl From<Sample> for SampleView {
 }
 
 fn member_view(node: &ClusterNode, commit: u64, may_stop: bool) -> MemberView {
-    let answer = node.answer.as_ref();
+    let response = node.response.as_ref();
     MemberView {
         id: node.id.to_string(),
         api: node.api.clone(),
         peer: node.peer.clone(),
-        role: answer.map(|answer| answer.role),
+        role: response.map(|response| response.role),
         votes: node.votes,
-        drained: answer.is_some_and(|answer| answer.is_drained),
+        drained: response.is_some_and(|response| response.is_drained),
         may_stop,
-        commit: answer.map(|answer| answer.commit),
-        applied: answer.map(|answer| answer.applied),
-        lag: answer
-            .filter(|answer| answer.applied > 0 || commit == 0)
-            .map(|answer| commit.saturating_sub(answer.applied)),
-        state_hash: answer.map(|answer| Hex(answer.state_hash)),
-        state_hash_at: answer.map(|answer| answer.applied),
-        version: answer.map(|answer| answer.version.clone()),
-        last_backup: answer.and_then(|answer| answer.backup_served_at_ms).map(Moment),
+        commit: response.map(|response| response.commit),
+        applied: response.map(|response| response.applied),
+        lag: response
+            .filter(|response| response.applied > 0 || commit == 0)
+            .map(|response| commit.saturating_sub(response.applied)),
+        state_hash: response.map(|response| Hex(response.state_hash)),
+        state_hash_at: response.map(|response| response.applied),
+        version: response.map(|response| response.version.clone()),
+        last_backup: response.and_then(|response| response.backup_served_at_ms).map(Moment),
     }
 }
 

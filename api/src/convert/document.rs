@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn documents_that_common_parsers_reject_are_refused() {
+    fn documents_that_common_parsers_reject_are_rejected() {
         let nested = |levels: usize| "[".repeat(levels) + &"]".repeat(levels);
         stored(&nested(DOCUMENT_DEPTH_MAX));
         stored(&format!("\"{}\"", "[".repeat(1000)));

@@ -142,7 +142,7 @@ pub(crate) fn patch(
     })
 }
 
-/// Creates the answer to a registration.
+/// Creates the response to a registration.
 pub(crate) fn registered_view(
     key: &InstanceKey,
     registered: Registered,

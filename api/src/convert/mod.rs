@@ -1,5 +1,5 @@
 //! Conversions between the messages of `roster_wire` and the node, one file per resource. Requests
-//! are validated and become commands, and what the node reports becomes answers. An answer that
+//! are validated and become commands, and what the node reports becomes answers. A response that
 //! needs nothing but the replicated state has its constructor in `roster_wire`.
 
 pub(crate) mod app;

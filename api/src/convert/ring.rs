@@ -120,7 +120,7 @@ pub(crate) fn simulated_view(
         epoch: before.ring.epoch(),
         keys: keys.len(),
         moved,
-        moves_left_off: moved - moves.len(),
+        moves_omitted: moved - moves.len(),
         moves,
         workers: worker_shares(keys.len(), before, after),
     }

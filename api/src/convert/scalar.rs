@@ -231,8 +231,8 @@ mod tests {
             "a\n",
             &long,
         ] {
-            let refused = address(wrong).expect_err(wrong);
-            assert_eq!(refused.field, "ip");
+            let rejected = address(wrong).expect_err(wrong);
+            assert_eq!(rejected.field, "ip");
         }
     }
 

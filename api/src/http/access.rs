@@ -19,7 +19,7 @@ use http::{Extensions, HeaderMap};
 use roster_registry::access::{
     Access, Author, Digest, Grants, LOCAL, Level, Missing, Readable, Secret, SessionKey, Token,
 };
-use roster_registry::command::{Command, LeaveQueue, Operation, Outcome, QueueExit, Refusal};
+use roster_registry::command::{Command, LeaveQueue, Operation, Outcome, QueueExit, Rejection};
 use roster_registry::events::{EventFilter, Kinds};
 use roster_registry::names::{
     AppName, InstanceKey, LockKey, NodeId, Revision, SessionId, ShardSetName, TokenName,
@@ -92,7 +92,7 @@ impl Identity {
         // With TLS, the browser checks the name itself.
         let is_tls = connection_kind(extensions) == Some(ConnectionKind::Tls);
         let host_names = options.host_names.as_deref().filter(|_| !(needs_token && is_tls));
-        refuse_foreign_pages(headers, extensions, host_names)?;
+        reject_foreign_pages(headers, extensions, host_names)?;
         Ok(if needs_token { Self::Anonymous } else { Self::Anybody })
     }
 
@@ -145,7 +145,7 @@ fn connection_kind(extensions: &Extensions) -> Option<ConnectionKind> {
 }
 
 /// Returns the text of a request's token, or `None` if the request has no token. If the
-/// `Authorization` header cannot be parsed, the text is empty, so that the request is refused like
+/// `Authorization` header cannot be parsed, the text is empty, so that the request is rejected like
 /// one with a wrong token.
 fn token_text<'a>(headers: &'a HeaderMap, extensions: &Extensions) -> Option<Cow<'a, str>> {
     if let Some(text) = Class::of(extensions).token.and_then(|token| token(headers)) {
@@ -156,11 +156,11 @@ fn token_text<'a>(headers: &'a HeaderMap, extensions: &Extensions) -> Option<Cow
     Some(if scheme.eq_ignore_ascii_case("bearer") { token.trim() } else { "" }.into())
 }
 
-/// Refuses a request without a token if a browser sent it for a page of another site (cross-site
+/// Rejects a request without a token if a browser sent it for a page of another site (cross-site
 /// request forgery). Browsers reveal the page's site in `Sec-Fetch-Site`, `Origin` or `Referer`,
 /// which other clients do not send. If the node knows its `host_names`, `Host` must also be one of
 /// them, `localhost` or an IP address, to prevent DNS rebinding.
-fn refuse_foreign_pages(
+fn reject_foreign_pages(
     headers: &HeaderMap,
     extensions: &Extensions,
     host_names: Option<&[String]>,
@@ -181,7 +181,7 @@ fn refuse_foreign_pages(
         Some(site) => ["cross-site", "same-site"].contains(&site),
         // Over plain HTTP, browsers omit `Sec-Fetch-Site`, so check the other headers.
         None => match [ORIGIN, REFERER].map(text) {
-            // A page can have both left out of a `GET`, whose answer it cannot read. That does harm
+            // A page can have both left out of a `GET`, whose response it cannot read. That does harm
             // only where a `GET` changes something.
             [None, None] => is_browser() && class().writes_on_get,
             pages => pages.into_iter().flatten().any(is_other),
@@ -537,10 +537,10 @@ impl GuardedRegistry {
         let outcome = self.registry.propose(command.clone(), Some(author)).await;
         seat.leave(&outcome);
         let outcome = outcome?;
-        if !matches!(outcome.result, Err(Refusal::TokenRestricted(_))) {
+        if !matches!(outcome.result, Err(Rejection::TokenRestricted(_))) {
             return Ok(outcome);
         }
-        // The command was refused because the token was restricted after this node checked it. The
+        // The command was rejected because the token was restricted after this node checked it. The
         // remaining grants may still permit the command, so wait until this node has applied the
         // restriction, check again and retry.
         let newest = self.registry.read(Consistency::Stale, Some(outcome.revision)).await;

@@ -1,7 +1,7 @@
 //! What the requests of each token hold on this node, and the limits for it. Their costly work counts
 //! against its allowance, see [`Work`].
 //!
-//! A request makes a `Claim` for whatever it holds for longer than a moment. A claim is refused if
+//! A request makes a `Claim` for whatever it holds for longer than a moment. A claim is rejected if
 //! the token, or the node as a whole, has reached its limit. So the last claim may exceed a limit,
 //! and no request is too large to pass alone.
 
@@ -15,7 +15,7 @@ use parking_lot::RwLock;
 use roster_probes::sometimes;
 use roster_registry::access::Token;
 use roster_registry::catalog::Catalog;
-use roster_registry::command::{Command, Refusal};
+use roster_registry::command::{Command, Rejection};
 use roster_registry::limits::{
     QUOTA_BYTES_DEFAULT, QUOTA_OBJECTS_DEFAULT, QUOTA_SHARD_SETS_DEFAULT, TOKENS_MAX,
 };
@@ -32,13 +32,13 @@ use crate::http::weak_map::WeakMap;
 const PARTS: u64 = 4;
 
 /// Bytes that the heartbeats and deregistrations of all tokens together may have in flight.
-const UPKEEP_BYTES_MAX: u64 = 64 << 20;
+const PRIORITY_BYTES_MAX: u64 = 64 << 20;
 
 /// Bytes of each kind that a token may have in flight even if others have filled the node.
 const RESERVED_BYTES: u64 = 64 << 10;
 
-/// Bytes that the answers to requests without an account may have in flight.
-const REFUSALS_BYTES_MAX: u64 = 16 << 20;
+/// Bytes that the responses to requests without an account may have in flight.
+const REJECTIONS_BYTES_MAX: u64 = 16 << 20;
 
 /// Something that requests hold on a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,7 +48,7 @@ pub(crate) enum Resource {
     /// Bytes of requests and answers.
     Traffic,
     /// Bytes of heartbeats and deregistrations, which no quota and no other request may keep out.
-    Upkeep,
+    Priority,
 }
 
 /// The amount in use of each [`Resource`].
@@ -143,9 +143,9 @@ impl Drop for Claim {
 }
 
 impl Budget {
-    /// Creates the budget for the answers to requests that need no token, or were refused.
-    pub fn for_refusals() -> Self {
-        let limits = NodeLimits { bytes_in_flight: REFUSALS_BYTES_MAX, ..NodeLimits::default() };
+    /// Creates the budget for the responses to requests that need no token, or were rejected.
+    pub fn for_rejections() -> Self {
+        let limits = NodeLimits { bytes_in_flight: REJECTIONS_BYTES_MAX, ..NodeLimits::default() };
         Self { account: Account::new(Arc::default(), limits), token: None }
     }
 
@@ -178,7 +178,7 @@ impl Budget {
         }
         let of_node = self.account.of_node.of(resource).load(Ordering::Relaxed);
         match resource {
-            Resource::Upkeep if of_node >= UPKEEP_BYTES_MAX => Err(too_many_heartbeats()),
+            Resource::Priority if of_node >= PRIORITY_BYTES_MAX => Err(too_many_heartbeats()),
             Resource::Traffic if of_node >= self.account.limits.bytes_in_flight => {
                 Err(ApiError::overloaded(
                     "the requests and answers on their way have reached this node's limit \
@@ -195,18 +195,18 @@ impl Budget {
         let quota = match resource {
             Resource::Connections => Quota::Connections,
             Resource::Watches => Quota::Watches,
-            Resource::Traffic | Resource::Upkeep => Quota::BytesInFlight,
+            Resource::Traffic | Resource::Priority => Quota::BytesInFlight,
         };
         let Some(limit) = self.quota(quota) else { return Ok(()) };
         match (resource, self.used(resource)) {
-            (Resource::Upkeep, used) if used < UPKEEP_BYTES_MAX / PARTS => Ok(()),
-            (Resource::Upkeep, _) => Err(too_many_heartbeats()),
+            (Resource::Priority, used) if used < PRIORITY_BYTES_MAX / PARTS => Ok(()),
+            (Resource::Priority, _) => Err(too_many_heartbeats()),
             (_, used) if used < limit => Ok(()),
             _ => Err(self.reached(quota)),
         }
     }
 
-    /// Refuses a command that would store more although the state has reached the node's limit.
+    /// Rejects a command that would store more although the state has reached the node's limit.
     pub fn check_state(&self, catalog: &Catalog, command: &Command) -> Result<(), ApiError> {
         let limit = self.limits().state_bytes;
         if catalog.usage().bytes >= limit && catalog.would_grow(command, self.token_name()) {
@@ -219,7 +219,7 @@ impl Budget {
         sometimes!("a token reached a quota of a node");
         match self.token.as_ref().zip(self.quota(quota)) {
             Some(((token, _), limit)) => {
-                Refusal::QuotaReached { token: token.clone(), quota, limit }.into()
+                Rejection::QuotaReached { token: token.clone(), quota, limit }.into()
             }
             None => ApiError::overloaded("this node is busy; try again later"),
         }

@@ -11,7 +11,7 @@ pub type TokenReader = fn(&HeaderMap) -> Option<String>;
 pub struct Class {
     /// The request keeps something alive or gives it up, or shows what is wrong. It passes whatever
     /// the quotas say.
-    pub is_upkeep: bool,
+    pub is_priority: bool,
     /// The route gets far more requests than most, so their log lines have the request id only at
     /// debug level.
     pub is_frequent: bool,

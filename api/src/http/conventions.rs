@@ -52,7 +52,7 @@ tokio::task_local! {
 }
 
 /// Records the revision of the state that the current request reads, and the consistency of the
-/// read. Both become headers of the answer or error, unless the handler sets others.
+/// read. Both become headers of the response or error, unless the handler sets others.
 pub(crate) fn record_read(version: &Version, consistency: Consistency) {
     let state_read = StateRead { revision: version.revision(), consistency, is_makeshift: false };
     // `try_with` fails if a watch reads the state after its response headers were sent. That is
@@ -77,7 +77,7 @@ pub(crate) struct Conventions {
     ids: RequestIds,
     retry_after: RetryAfter,
     failures: FailureLog,
-    refusals: Budget,
+    rejections: Budget,
 }
 
 impl Conventions {
@@ -91,7 +91,7 @@ impl Conventions {
             ids: RequestIds::new(id),
             retry_after: RetryAfter::new(),
             failures: FailureLog::default(),
-            refusals: Budget::for_refusals(),
+            rejections: Budget::for_rejections(),
         }
     }
 }
@@ -117,11 +117,11 @@ pub(crate) async fn apply(
     let (mut response, state_read) =
         STATE_READ.scope(Cell::new(None), handler).instrument(span(class, &request_id)).await;
 
-    let is_in_budget = in_flight.answer(&mut response);
+    let is_in_budget = in_flight.respond(&mut response);
     finish(&mut response, &request_id, &mut counted, class, state_read, conventions);
     response.headers_mut().insert(REQUEST_ID, request_id);
     if !is_in_budget {
-        in_flight.answer_otherwise(&mut response, &conventions.refusals);
+        in_flight.respond_otherwise(&mut response, &conventions.rejections);
     }
     response
 }
@@ -156,7 +156,7 @@ fn span(class: Class, request_id: &HeaderValue) -> Span {
 /// The `tracing` target of per-request log lines, by which `--log` can select them.
 const ACCESS: &str = "roster::access";
 
-/// Counts and logs an answer, adds the common headers, and writes the body of an error.
+/// Counts and logs a response, adds the common headers, and writes the body of an error.
 fn finish(
     response: &mut Response,
     request_id: &HeaderValue,
@@ -177,8 +177,8 @@ fn finish(
     }
     // A reader that knows one name for all nodes chooses among them only when it connects.
     let lacks_leader = |error: &ApiError| *error.code() == Code::NoLeader;
-    let is_refused_read = error.as_ref().is_some_and(lacks_leader) && counted.method() == "GET";
-    if is_refused_read || state_read.is_some_and(|read| read.is_makeshift) {
+    let is_rejected_read = error.as_ref().is_some_and(lacks_leader) && counted.method() == "GET";
+    if is_rejected_read || state_read.is_some_and(|read| read.is_makeshift) {
         headers.insert(CONNECTION, HeaderValue::from_static("close"));
     }
     headers.insert(NODE, conventions.node.clone());
@@ -218,8 +218,8 @@ fn finish(
     *response.body_mut() = Body::from(body);
 }
 
-/// Counts and logs a request that was refused for a missing token or grant. The middleware does so
-/// for errors. A handler must do it if it refuses only some items of a batch.
+/// Counts and logs a request that was rejected for a missing token or grant. The middleware does so
+/// for errors. A handler must do it if it rejects only some items of a batch.
 pub(crate) fn record_denial(
     traffic: &Traffic,
     denial: &ApiError,

@@ -136,7 +136,7 @@ pub enum ConnectionKind {
     /// Over TCP, on a port without TLS.
     Plaintext,
     Tls,
-    /// Over the Unix socket in the node's data folder, which only the user that runs the node can
+    /// Over the Unix socket in the node's data directory, which only the user that runs the node can
     /// open.
     AdminSocket,
 }
@@ -375,9 +375,9 @@ impl Content {
         }
     }
 
-    /// Counts the answer to a write as in flight before the write is made, since it cannot be
-    /// refused afterwards.
-    pub fn reserve_answer(&self, bytes: usize) -> Result<(), ApiError> {
+    /// Counts the response to a write as in flight before the write is made, since it cannot be
+    /// rejected afterwards.
+    pub fn reserve_response(&self, bytes: usize) -> Result<(), ApiError> {
         self.in_flight.as_ref().map_or(Ok(()), |in_flight| in_flight.grow(bytes))
     }
 

@@ -1,4 +1,4 @@
-//! The log lines about failed and refused requests.
+//! The log lines about failed and rejected requests.
 
 use std::time::Duration;
 
@@ -6,15 +6,15 @@ use crate::error::ApiError;
 use crate::log_limiter::{LogLimiter, LogLimits};
 use crate::registry::ResponseHeader;
 
-/// The target of audit log lines: requests refused for a missing token or grant, and actions of
+/// The target of audit log lines: requests rejected for a missing token or grant, and actions of
 /// operators that the event history does not record.
 pub const AUDIT: &str = "roster::audit";
 
 /// Maximum number of log lines per second about failed requests. Without a limit, a cluster that
-/// has no leader would log thousands of refused heartbeats per second.
+/// has no leader would log thousands of rejected heartbeats per second.
 const LINES_PER_SECOND_MAX: u64 = 10;
 
-/// Logs failed or refused requests, at most [`LINES_PER_SECOND_MAX`] lines per second. The next
+/// Logs failed or rejected requests, at most [`LINES_PER_SECOND_MAX`] lines per second. The next
 /// line says how many were omitted.
 pub(crate) struct FailureLog(LogLimiter<()>);
 
@@ -52,7 +52,7 @@ impl FailureLog {
         );
     }
 
-    /// Logs a request that was refused for a missing token or grant.
+    /// Logs a request that was rejected for a missing token or grant.
     pub fn log_denial(
         &self,
         error: &ApiError,
@@ -72,7 +72,7 @@ impl FailureLog {
             route,
             code,
             suppressed_lines,
-            "request refused: {}",
+            "request rejected: {}",
             error.detail()
         );
     }

@@ -1,5 +1,5 @@
 //! Counts the memory of requests, answers and watches towards the caller's [`Budget`], until it is
-//! freed: for an answer, that is when the client has taken its last byte.
+//! freed: for a response, that is when the client has taken its last byte.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
@@ -26,12 +26,12 @@ use crate::registry::{Feed, FeedItem};
 /// Memory of a request without its body, in bytes.
 const REQUEST_BYTES: usize = 4 * 1024;
 
-/// Size in bytes from which an answer, or a watch's next changes, are counted. Smaller ones are a
+/// Size in bytes from which a response, or a watch's next changes, are counted. Smaller ones are a
 /// part of what each connection and each watch may take, except with HTTP/2, where a connection has
 /// many answers at once.
 const COUNTED_BYTES_MIN: usize = 16 * 1024;
 
-/// Memory for each buffer of an answer, in bytes. Smaller buffers are not worth sharing.
+/// Memory for each buffer of a response, in bytes. Smaller buffers are not worth sharing.
 const FRAME_BYTES: usize = 64;
 
 /// Memory for each header of a request without its texts, in bytes.
@@ -63,13 +63,13 @@ impl InFlight {
                     .map(|(name, value)| HEADER_BYTES + name.as_str().len() + value.len())
                     .sum::<usize>()
         });
-        let resource = if class.is_upkeep { Resource::Upkeep } else { Resource::Traffic };
+        let resource = if class.is_priority { Resource::Priority } else { Resource::Traffic };
         let is_read = class.only_reads || (request.method().is_safe() && !class.writes_on_get);
         Self { resource, is_read, stream_bytes, admitted: Arc::default() }
     }
 
-    pub fn is_upkeep(&self) -> bool {
-        self.resource == Resource::Upkeep
+    pub fn is_priority(&self) -> bool {
+        self.resource == Resource::Priority
     }
 
     /// Begins to count the request, unless its caller has too much in flight.
@@ -95,10 +95,10 @@ impl InFlight {
         }
     }
 
-    /// Ends the request's claims, and counts its answer instead. An answer that the caller has no
+    /// Ends the request's claims, and counts its response instead. A response that the caller has no
     /// room for is replaced by an error, unless it tells the outcome of a write. Returns whether the
     /// answer is counted.
-    pub fn answer(&self, response: &mut Response) -> bool {
+    pub fn respond(&self, response: &mut Response) -> bool {
         // The body of an error is written later.
         if response.extensions().get::<ApiError>().is_some() {
             return false;
@@ -118,9 +118,9 @@ impl InFlight {
         self.admitted.lock().take().map(|(budget, _)| budget)
     }
 
-    /// Counts an error, or an answer that needs no token. If the caller is unknown or has no room,
+    /// Counts an error, or a response that needs no token. If the caller is unknown or has no room,
     /// it counts towards a budget that all callers share, and loses its body if that is full.
-    pub fn answer_otherwise(&self, response: &mut Response, shared: &Budget) {
+    pub fn respond_otherwise(&self, response: &mut Response, shared: &Budget) {
         let own = self.end().filter(|own| own.check_room(self.resource, 0).is_ok());
         let (budget, resource) =
             own.as_ref().map_or((shared, Resource::Traffic), |own| (own, self.resource));
@@ -133,7 +133,7 @@ impl InFlight {
         }
     }
 
-    /// Counts an answer until it is sent, and tells whether there was room for it.
+    /// Counts a response until it is sent, and tells whether there was room for it.
     fn count(
         &self,
         response: &mut Response,

@@ -1,7 +1,6 @@
 //! What all routes share: middleware, extractors and answers.
 
 pub mod access;
-pub mod answer;
 pub mod budget;
 pub mod class;
 pub(crate) mod conventions;
@@ -12,6 +11,7 @@ pub(crate) mod in_flight;
 pub(crate) mod in_use;
 pub(crate) mod options;
 pub mod query;
+pub mod response;
 pub(crate) mod retry_after;
 pub mod token_expiry;
 pub mod traffic;

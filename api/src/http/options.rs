@@ -26,7 +26,7 @@ pub enum Authentication {
 #[derive(Clone, Debug)]
 pub struct ApiOptions {
     pub authentication: Authentication,
-    /// The names under which clients call this node, if they are known. The node then refuses
+    /// The names under which clients call this node, if they are known. The node then rejects
     /// requests without a token unless their `Host` is one of them, `localhost` or an IP address,
     /// because a malicious web page could send such requests through a browser (DNS rebinding).
     pub host_names: Option<Vec<String>>,
@@ -73,7 +73,7 @@ pub struct NodeLimits {
     pub connections: u64,
     /// Watches, long polls and waits for locks.
     pub watches: u64,
-    /// Bytes of the requests that are being served, and of the answers that are being sent.
+    /// Bytes of the requests that are being served, and of the responses that are being sent.
     pub bytes_in_flight: u64,
     /// Size of the state in bytes, as counted for quotas, at which nothing more is stored.
     pub state_bytes: u64,

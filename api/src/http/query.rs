@@ -1,7 +1,7 @@
 //! The extractor for query parameters.
 //!
 //! `serde_html_form` reads each group of parameters. This file adds what it lacks: several groups in
-//! one query, the refusal of unknown parameters and of invalid UTF-8, and names in the errors.
+//! one query, the rejection of unknown parameters and of invalid UTF-8, and names in the errors.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -24,7 +24,7 @@ const LONG_QUERY_BYTES: usize = 256;
 const PARAMETER_BYTES: usize = 128;
 
 /// The query parameters of a request. `T` is a struct with a field for each parameter, a tuple of
-/// such structs, or `()` for an operation without parameters. Refuses all other parameters, such as
+/// such structs, or `()` for an operation without parameters. Rejects all other parameters, such as
 /// misspelt ones, and repetitions of those that are not a `Vec`.
 pub struct Query<T>(pub T);
 
@@ -111,7 +111,7 @@ impl<'a> Groups<'a> {
         Self { query, known: Vec::new() }
     }
 
-    /// Refuses the parameters that the structs have ignored, or read in spite of a limit.
+    /// Rejects the parameters that the structs have ignored, or read in spite of a limit.
     fn check_rest(&self) -> Result<(), ApiError> {
         let mut counts = BTreeMap::new();
         for (name, value) in decoded_pairs(self.query.as_bytes()) {

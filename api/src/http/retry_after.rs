@@ -1,7 +1,7 @@
-//! The `Retry-After` of refused requests.
+//! The `Retry-After` of rejected requests.
 //!
-//! With equal delays, clients that were refused at the same moment would all retry at the same
-//! moment. So the delays are spread over several seconds. The more clients were refused recently,
+//! With equal delays, clients that were rejected at the same moment would all retry at the same
+//! moment. So the delays are spread over several seconds. The more clients were rejected recently,
 //! the wider the spread, which keeps the retries per second low enough for the node to handle. The
 //! longest delay stays below the default TTL, because clients must retry before their leases
 //! expire.
@@ -11,17 +11,17 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use roster_registry::limits::TTL_MS_DEFAULT;
 use tokio::time::Instant;
 
-/// Number of retries per second that the node aims to receive from refused clients. For example, if
-/// 20,000 clients are refused at once, their `Retry-After` delays are spread over up to 4 seconds.
+/// Number of retries per second that the node aims to receive from rejected clients. For example, if
+/// 20,000 clients are rejected at once, their `Retry-After` delays are spread over up to 4 seconds.
 const PER_SECOND: u64 = 5_000;
 
 /// Minimum number of seconds over which the `Retry-After` delays are spread. Most causes of a
-/// refusal are gone within this time.
+/// rejection are gone within this time.
 const SPAN_MIN: u64 = 2;
 
 /// Maximum `Retry-After` delay in seconds. It must stay well below the default TTL, because the
-/// refused request may be a heartbeat. After an outage, the new leader gives every session one TTL
-/// from its election. If refused clients waited longer, their sessions would all expire together.
+/// rejected request may be a heartbeat. After an outage, the new leader gives every session one TTL
+/// from its election. If rejected clients waited longer, their sessions would all expire together.
 const SPAN_MAX: u64 = 12;
 
 const _: () = assert!(SPAN_MAX * 1_000 < TTL_MS_DEFAULT, "waiting this long would lose the lease");
@@ -31,11 +31,11 @@ const _: () = assert!(SPAN_MAX * 1_000 < TTL_MS_DEFAULT, "waiting this long woul
 /// without a random number generator.
 const GOLDEN_STEP: u64 = 0x9E37_79B9_7F4A_7C15;
 
-/// Chooses the `Retry-After` delays for the clients that this node refuses.
+/// Chooses the `Retry-After` delays for the clients that this node rejects.
 #[derive(Debug)]
 pub(crate) struct RetryAfter {
     since: Instant,
-    /// The time at which an imaginary queue of refused clients will be empty, if [`PER_SECOND`]
+    /// The time at which an imaginary queue of rejected clients will be empty, if [`PER_SECOND`]
     /// clients leave it per second. The delays are spread over the time until then. Counted from
     /// `since`, in units of 1 / `PER_SECOND` seconds.
     last: AtomicU64,
@@ -47,7 +47,7 @@ impl RetryAfter {
         Self { since: Instant::now(), last: AtomicU64::new(0), count: AtomicU64::new(0) }
     }
 
-    /// Returns the seconds after which the next refused client should try again.
+    /// Returns the seconds after which the next rejected client should try again.
     pub fn next(&self) -> u64 {
         let now = self.since.elapsed().as_millis() as u64 * (PER_SECOND / 1_000);
         self.next_at(now)
@@ -72,7 +72,7 @@ mod tests {
 
     use super::*;
 
-    /// Refuses `clients` clients at the same instant, and returns the number of clients for each
+    /// Rejects `clients` clients at the same instant, and returns the number of clients for each
     /// delay.
     fn count_delays(retry_after: &RetryAfter, now: u64, clients: u64) -> BTreeMap<u64, u64> {
         (0..clients).fold(BTreeMap::new(), |mut counts, _| {

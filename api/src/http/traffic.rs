@@ -57,7 +57,7 @@ const METHODS: [Method; 7] = [
 const OTHER_METHOD: &str = "other";
 
 /// All outcomes, in the order of [`RequestOutcome`].
-const ANSWERS: [RequestOutcome; 6] = [
+const RESPONSES: [RequestOutcome; 6] = [
     RequestOutcome::Informational,
     RequestOutcome::Success,
     RequestOutcome::Redirection,
@@ -74,7 +74,7 @@ pub enum RequestOutcome {
     Redirection,
     ClientError,
     ServerError,
-    /// The client closed the connection before the answer.
+    /// The client closed the connection before the response.
     ClientClosed,
 }
 
@@ -117,17 +117,17 @@ struct Shared {
     backup_served_at_ms: AtomicU64,
 }
 
-/// A security issue of a request, counted for metrics: the request was refused for a missing token
-/// or grant, or would be refused if the node required TLS and tokens.
+/// A security issue of a request, counted for metrics: the request was rejected for a missing token
+/// or grant, or would be rejected if the node required TLS and tokens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AccessIssue {
     /// Served although the connection did not use TLS.
     Plain,
     /// Served although it had no token.
     NoToken,
-    /// Refused because it had no valid token.
+    /// Rejected because it had no valid token.
     Unauthenticated,
-    /// Refused because its token lacks a grant.
+    /// Rejected because its token lacks a grant.
     Forbidden,
 }
 
@@ -145,7 +145,7 @@ impl AccessIssue {
     }
 
     /// Returns true if the node still serves a request that has this security issue, and false if
-    /// it refuses the request.
+    /// it rejects the request.
     pub fn is_served(self) -> bool {
         matches!(self, Self::Plain | Self::NoToken)
     }
@@ -159,7 +159,7 @@ pub struct Requests {
     /// The HTTP method, such as `GET`, or `other` for a method that is not in `METHODS`.
     pub method: &'static str,
     /// Number of requests per outcome; outcomes that did not occur are left out.
-    pub answered: Vec<(RequestOutcome, u64)>,
+    pub responded: Vec<(RequestOutcome, u64)>,
     /// Latencies in nanoseconds, measured until the response headers were ready.
     pub times: Distribution,
 }
@@ -242,9 +242,9 @@ pub(crate) struct CountedRequest {
 
 impl CountedRequest {
     /// Ends the request and returns how long it took.
-    pub fn end(&mut self, answered: RequestOutcome) -> Duration {
+    pub fn end(&mut self, responded: RequestOutcome) -> Duration {
         let took = self.since.elapsed();
-        self.route.count(self.method, answered, took);
+        self.route.count(self.method, responded, took);
         self.has_ended = true;
         took
     }
@@ -284,9 +284,9 @@ impl Route {
         Self { template: template.to_owned(), methods: Default::default() }
     }
 
-    fn count(&self, method: usize, answered: RequestOutcome, took: Duration) {
+    fn count(&self, method: usize, responded: RequestOutcome, took: Duration) {
         let counters = self.methods[method].get_or_init(|| Box::new(MethodCounters::new(method)));
-        counters.answers[answered as usize].fetch_add(1, Ordering::Relaxed);
+        counters.responses[responded as usize].fetch_add(1, Ordering::Relaxed);
         counters.times.add_time(took);
     }
 
@@ -298,25 +298,25 @@ impl Route {
 /// The counters of one method of a route.
 struct MethodCounters {
     method: usize,
-    answers: [AtomicU64; ANSWERS.len()],
+    responses: [AtomicU64; RESPONSES.len()],
     times: Histogram,
 }
 
 impl MethodCounters {
     fn new(method: usize) -> Self {
-        Self { method, answers: Default::default(), times: Histogram::new(BOUNDS) }
+        Self { method, responses: Default::default(), times: Histogram::new(BOUNDS) }
     }
 
     fn count(&self) -> u64 {
-        self.answers.iter().map(|count| count.load(Ordering::Relaxed)).sum()
+        self.responses.iter().map(|count| count.load(Ordering::Relaxed)).sum()
     }
 
     fn read(&self, route: &Route) -> Requests {
-        let counts = self.answers.iter().map(|count| count.load(Ordering::Relaxed));
+        let counts = self.responses.iter().map(|count| count.load(Ordering::Relaxed));
         Requests {
             route: route.template.clone(),
             method: method_name(self.method),
-            answered: ANSWERS.into_iter().zip(counts).filter(|(_, count)| *count > 0).collect(),
+            responded: RESPONSES.into_iter().zip(counts).filter(|(_, count)| *count > 0).collect(),
             times: self.times.read(),
         }
     }
@@ -335,7 +335,7 @@ mod tests {
         }
         traffic.begin(&Method::GET, None).end(RequestOutcome::of(StatusCode::NOT_FOUND));
         let seen: Vec<_> =
-            traffic.requests().into_iter().map(|r| (r.route, r.method, r.answered)).collect();
+            traffic.requests().into_iter().map(|r| (r.route, r.method, r.responded)).collect();
         let apps = "/v1/apps/{app}".to_owned();
         assert_eq!(
             seen,
@@ -357,14 +357,14 @@ mod tests {
     #[test]
     fn a_request_is_in_flight_until_it_has_ended() {
         let traffic = Traffic::default();
-        let [mut answered, abandoned] = [(); 2].map(|()| traffic.begin(&Method::GET, Some("/")));
+        let [mut responded, abandoned] = [(); 2].map(|()| traffic.begin(&Method::GET, Some("/")));
         assert_eq!(traffic.in_flight(), 2);
-        answered.end(RequestOutcome::Success);
-        drop(answered);
+        responded.end(RequestOutcome::Success);
+        drop(responded);
         assert_eq!(traffic.in_flight(), 1);
         drop(abandoned);
         assert_eq!(traffic.in_flight(), 0);
         let counts = vec![(RequestOutcome::Success, 1), (RequestOutcome::ClientClosed, 1)];
-        assert_eq!(traffic.requests()[0].answered, counts);
+        assert_eq!(traffic.requests()[0].responded, counts);
     }
 }

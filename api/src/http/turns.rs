@@ -1,6 +1,6 @@
 //! Turns of connections on the client threads, which run their tasks in the order in which these become
-//! ready. Without turns, a flood of requests would be ahead of each step of every other request. Refusing
-//! the flood does not help, since a refusal takes as long as a heartbeat.
+//! ready. Without turns, a flood of requests would be ahead of each step of every other request. Rejecting
+//! the flood does not help, since a rejection takes as long as a heartbeat.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::{Map, Value, json};
 use utoipa::openapi::OpenApi;
 
-use super::refusals::codes_of;
+use super::rejections::codes_of;
 use crate::error::Code;
 
 /// The HTTP methods of operations in the OpenAPI document. A route that accepts several methods has
@@ -19,7 +19,7 @@ pub(super) fn finished(description: OpenApi) -> Value {
     plain_paths(&mut document);
     distinct_operation_ids(&mut document);
     alternatives(&mut document);
-    refusals(&mut document);
+    rejections(&mut document);
     headers(&mut document);
     limits_of_http(&mut document);
     share_parameters(&mut document);
@@ -78,13 +78,13 @@ fn capital(word: &str) -> String {
 /// Adds a definition to `components.responses` for each error response that an operation refers to.
 /// The definition is built from the name in the `$ref`, which lists the error codes, as in
 /// `no-leader.not-ready`.
-fn refusals(document: &mut Value) {
+fn rejections(document: &mut Value) {
     let mut named = BTreeMap::new();
     each_response(document, |_, response| {
         let name =
             response.get("$ref").and_then(Value::as_str).and_then(|to| to.rsplit('/').next());
         if let Some(name) = name {
-            named.insert(name.to_owned(), refusal(name));
+            named.insert(name.to_owned(), rejection(name));
         }
     });
     let responses: Map<_, _> = named.into_iter().collect();
@@ -93,7 +93,7 @@ fn refusals(document: &mut Value) {
 }
 
 /// Builds the definition of an error response from its name, which lists its error codes.
-fn refusal(name: &str) -> Value {
+fn rejection(name: &str) -> Value {
     let codes: Vec<_> = codes_of(name).collect();
     let meanings: Vec<_> =
         codes.iter().map(|code| format!("`{}`: {}", code.as_str(), code.meaning())).collect();
@@ -195,8 +195,8 @@ fn limits_of_http(document: &mut Value) {
     ];
     for (status, name, description) in limits {
         document["components"]["responses"][name] = json!({"description": description});
-        let answer = json!({"$ref": format!("#/components/responses/{name}")});
-        each_operation(document, |_, operation| operation["responses"][status] = answer.clone());
+        let response = json!({"$ref": format!("#/components/responses/{name}")});
+        each_operation(document, |_, operation| operation["responses"][status] = response.clone());
     }
 }
 

@@ -58,7 +58,7 @@ params_of! {
 parameters! {
     /// Idempotent retries.
     Idempotent [
-        header("Idempotency-Key", reference::<Name>(), "Makes retries safe: for 10 minutes every node answers a repeated request with the first answer."),
+        header("Idempotency-Key", reference::<Name>(), "Makes retries safe: for 10 minutes every node answers a repeated request with the first response."),
     ]
     /// The revision at which a browser resumes a watch.
     LastEventId [

@@ -32,8 +32,8 @@ pub(crate) struct EventLine {
     more: Option<bool>,
 }
 
-/// The answer to a heartbeat. A heartbeat that carries the instance's record registers the instance
-/// if it is unknown, and then gets the answer of a registration.
+/// The response to a heartbeat. A heartbeat that carries the instance's record registers the instance
+/// if it is unknown, and then gets the response of a registration.
 #[derive(Serialize, ToSchema)]
 #[serde(untagged)]
 pub(crate) enum RenewedOrRegistered {

@@ -54,7 +54,7 @@ impl Api {
                  try again",
             )),
         };
-        run_on(&*self.registry, work, IfBusy::Refuse).await
+        run_on(&*self.registry, work, IfBusy::Reject).await
     }
 
     /// Waits until as much has been replaced or removed as the state may have. Work that waits keeps
@@ -118,7 +118,7 @@ async fn outcome<T>(
 }
 
 /// The error returned when a computation exceeds its time limit.
-pub struct TimeLimitExceeded;
+pub struct TimedOut;
 
 /// Measures the time a computation uses. Time spent waiting while other tasks run is not counted.
 pub struct YieldTimer {
@@ -141,10 +141,10 @@ impl YieldTimer {
 
     /// Yields to other tasks if `STEP` has passed since the last yield, and fails once the total
     /// time limit is exceeded. Call this between small pieces of work.
-    pub async fn maybe_yield(&mut self) -> Result<(), TimeLimitExceeded> {
+    pub async fn maybe_yield(&mut self) -> Result<(), TimedOut> {
         let step = self.step.elapsed();
         if self.used + step > self.total_max {
-            return Err(TimeLimitExceeded);
+            return Err(TimedOut);
         }
         if step >= STEP {
             self.used += step;

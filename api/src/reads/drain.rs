@@ -26,7 +26,7 @@ const PAUSE_MAX: Duration = Duration::from_millis(40);
 /// Time that the first round gets, however short the wait is.
 const FIRST_ROUND_MIN: Duration = Duration::from_secs(1);
 
-/// Maximum number of subscribers that the answer names.
+/// Maximum number of subscribers that the response names.
 const NAMED_MAX: usize = 100;
 
 /// A request's wait for subscribers. It counts as a watch of its token.
@@ -68,7 +68,7 @@ impl Drain {
         let ask = |last: &Round| {
             let elsewhere = last.named.keys().cloned().collect();
             let moved = last.acknowledged.iter().cloned().collect();
-            api.ask_in_turn(Question::Lacking { apps: apps.clone(), revision, elsewhere, moved })
+            api.ask_in_turn(Question::Lagging { apps: apps.clone(), revision, elsewhere, moved })
         };
         let unknown = Round { has_unknown: true, ..Round::default() };
         let first = timeout_at(self.deadline.max(Instant::now() + FIRST_ROUND_MIN), ask(&unknown));
@@ -101,15 +101,15 @@ impl Drain {
             "a drain was complete after an acknowledgement"
         );
         sometimes!(
-            complete && !round.unanswered_nodes.is_empty(),
+            complete && !round.unresponsive_nodes.is_empty(),
             "a drain was complete without a node"
         );
-        let (lacking, left_off, unanswered_nodes) = round.first(NAMED_MAX, api);
+        let (lagging, omitted, unresponsive_nodes) = round.first(NAMED_MAX, api);
         DrainView {
             complete,
-            lacking,
-            left_off,
-            unanswered_nodes,
+            lagging,
+            omitted,
+            unresponsive_nodes,
             settling: settling.map(Millis::from),
         }
     }
@@ -159,9 +159,9 @@ pub(crate) struct Round {
     acknowledged: BTreeSet<Name>,
     settles_in: Option<Duration>,
     relays_in: Option<Duration>,
-    unanswered_nodes: Vec<String>,
+    unresponsive_nodes: Vec<String>,
     /// The number of subscribers that the nodes have not named.
-    left_off: usize,
+    omitted: usize,
     /// True if one of them is to be waited for, or if one of those nodes may have subscribers that no
     /// other node knows yet.
     has_unknown: bool,
@@ -169,14 +169,14 @@ pub(crate) struct Round {
 
 impl From<Vec<(NodeId, Asked)>> for Round {
     fn from(nodes: Vec<(NodeId, Asked)>) -> Self {
-        let mut round = Self { unanswered_nodes: unanswered(&nodes), ..Self::default() };
+        let mut round = Self { unresponsive_nodes: unanswered(&nodes), ..Self::default() };
         for (_, asked) in nodes {
-            let Asked::Answered(report) = asked else {
+            let Asked::Responded(report) = asked else {
                 round.has_unknown |= matches!(asked, Asked::Silent);
                 continue;
             };
             round.has_unknown |= report.is_new || report.has_more_to_wait_for;
-            round.left_off += report.left_off;
+            round.omitted += report.omitted;
             round.settles_in = round.settles_in.max(report.settles_in);
             round.relays_in = round.relays_in.max(report.relays_in);
             round.acknowledged.extend(report.acknowledged);
@@ -210,20 +210,20 @@ impl Round {
     pub fn first(self, limit: usize, to: &Api) -> (Vec<SubscriberView>, usize, Vec<String>) {
         let reads_all = to.registry.readable().is_ok_and(|it| it.is_all());
         let own = to.registry.caller_name().map(|name| name.to_string());
-        let count = self.left_off + self.named.len() + self.unnamed.len();
+        let count = self.omitted + self.named.len() + self.unnamed.len();
         let all = self.named.into_values().chain(self.unnamed);
         let shown = all.filter(|it| !it.follows_all || reads_all || it.view.token == own);
         let mut all = Vec::from_iter(shown.map(|it| it.view));
         all.sort_unstable();
         all.truncate(limit);
-        let left_off = count - all.len();
-        (all, left_off, self.unanswered_nodes)
+        let omitted = count - all.len();
+        (all, omitted, self.unresponsive_nodes)
     }
 }
 
 /// Returns the nodes whose subscribers are unknown.
 pub(crate) fn unanswered(nodes: &[(NodeId, Asked)]) -> Vec<String> {
-    let is_known = |asked: &Asked| matches!(asked, Asked::Answered(report) if !report.is_new);
+    let is_known = |asked: &Asked| matches!(asked, Asked::Responded(report) if !report.is_new);
     let unknown = nodes.iter().filter(|(_, asked)| !is_known(asked));
     unknown.map(|(node, _)| node.to_string()).collect()
 }

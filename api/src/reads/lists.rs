@@ -28,12 +28,12 @@ use tokio::time::Instant;
 
 use crate::error::{ApiError, Invalid};
 use crate::http::access::Subject;
-use crate::http::answer::Answer;
 use crate::http::conventions::record_read;
 use crate::http::frames::Frames;
+use crate::http::response::ApiResponse;
 use crate::reads::background::YieldTimer;
 use crate::reads::filter::Wanted;
-use crate::reads::kept_versions::{KeptVersion, KeptVersions};
+use crate::reads::pinned_versions::{PinnedVersion, PinnedVersions};
 use crate::registry::Consistency;
 use crate::state::Api;
 
@@ -212,13 +212,17 @@ impl Page {
 
     /// Builds the JSON response. `list` creates the body from the items, the cursor for the next
     /// page and the revision.
-    pub fn answer<I: IntoIterator, L: Serialize>(
+    pub fn respond<I: IntoIterator, L: Serialize>(
         &self,
         list: impl FnOnce(Streamed<I>, Option<String>, Revision) -> L,
         items: I,
         next_cursor: Option<String>,
-    ) -> Answer {
-        Answer::json(&list(Streamed(Cell::new(Some(items))), next_cursor, self.version.revision()))
+    ) -> ApiResponse {
+        ApiResponse::json(&list(
+            Streamed(Cell::new(Some(items))),
+            next_cursor,
+            self.version.revision(),
+        ))
     }
 }
 
@@ -238,7 +242,7 @@ pub(crate) struct Pins {
     /// cursors that another node issued or that date from before a restart.
     run: String,
     pins: Mutex<PinTable>,
-    versions: Arc<KeptVersions>,
+    versions: Arc<PinnedVersions>,
 }
 
 #[derive(Default)]
@@ -261,13 +265,13 @@ impl PinTable {
 struct Pinned {
     number: u64,
     listed: ListId,
-    version: Arc<KeptVersion>,
+    version: Arc<PinnedVersion>,
     consistency: Consistency,
     used: Instant,
 }
 
 impl Pins {
-    pub fn new(node: NodeId, versions: Arc<KeptVersions>) -> Self {
+    pub fn new(node: NodeId, versions: Arc<PinnedVersions>) -> Self {
         Self { run: format!("{node:x}-{:x}", wall_ms()), pins: Mutex::default(), versions }
     }
 
@@ -565,7 +569,7 @@ impl Api {
     }
 
     fn pins(&self) -> Arc<Pins> {
-        let versions = self.kept_versions();
+        let versions = self.pinned_versions();
         self.cache_with(|| Pins::new(self.registry.response_header().node, versions))
     }
 
@@ -601,7 +605,7 @@ mod tests {
         }
         let paging = Paging { limit, cursor: None, after: None };
         let listed = ListId::new("instances", None);
-        let pins = Arc::new(Pins::new(1, Arc::new(KeptVersions::new(u64::MAX))));
+        let pins = Arc::new(Pins::new(1, Arc::new(PinnedVersions::new(u64::MAX))));
         Page::new(listed, Arc::new(version), Consistency::Stale, paging, pins)
     }
 

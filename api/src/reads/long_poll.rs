@@ -72,7 +72,7 @@ impl Poll {
         match (index, wait.map(scalar::wait).transpose()?) {
             (None, None) => Ok(None),
             (None, Some(_)) => {
-                Err(Invalid::new("wait", "needs index=, the revision of the answer you have"))
+                Err(Invalid::new("wait", "needs index=, the revision of the response you have"))
             }
             (Some(index), wait) => {
                 Ok(Some(Self::new(index, wait.unwrap_or(WAIT), reading.consistency)))
@@ -181,7 +181,7 @@ impl Api {
         };
         let consistency = poll.consistency;
         let waiting = self.await_changes(poll, &interest, &any_matters, Box::new(known));
-        self.while_in_touch(consistency, waiting.boxed()).await
+        self.while_lease_held(consistency, waiting.boxed()).await
     }
 
     /// Like [`Self::await_change`], for a change of the list of the instances that are `wanted`.
@@ -200,7 +200,7 @@ impl Api {
         };
         let consistency = poll.consistency;
         let waiting = self.await_changes(poll, &interest, &any_matters, Box::new(known));
-        self.while_in_touch(consistency, waiting.boxed()).await
+        self.while_lease_held(consistency, waiting.boxed()).await
     }
 
     /// Takes its functions without their types, so that it is compiled only once.

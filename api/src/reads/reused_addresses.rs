@@ -1,6 +1,6 @@
 //! Finds addresses that instances of several apps share. A client that has just reached an instance
 //! at its address may send a heartbeat on its behalf (`observed=true`). At a shared address the
-//! client cannot tell which instance answered, so such heartbeats are refused there.
+//! client cannot tell which instance answered, so such heartbeats are rejected there.
 //!
 //! The search scans all instances in the background, and only runs when heartbeats with
 //! `observed=true` arrive. An index by address would instead cost memory and time on every
@@ -18,7 +18,7 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use crate::error::ApiError;
-use crate::reads::background::{self, TimeLimitExceeded, YieldTimer};
+use crate::reads::background::{self, TimedOut, YieldTimer};
 use crate::registry::IfBusy;
 use crate::state::Api;
 
@@ -60,12 +60,12 @@ impl Api {
         let mut last = cache.0.lock().await;
         let version = self.registry.newest();
         if !last.as_ref().is_some_and(|last| last.is_recent(version.revision())) {
-            match background::run(&*self.registry, search(version), IfBusy::Refuse).await {
+            match background::run(&*self.registry, search(version), IfBusy::Reject).await {
                 Ok(Ok(search)) => *last = Some(search),
-                // If the search fails, use the last result. An error would refuse the heartbeat,
+                // If the search fails, use the last result. An error would reject the heartbeat,
                 // and a live instance could expire.
                 Ok(Err(_)) | Err(_) if last.is_some() => {}
-                Ok(Err(TimeLimitExceeded)) => {
+                Ok(Err(TimedOut)) => {
                     let detail = "comparing the addresses of all instances takes too long";
                     return Err(ApiError::overloaded(detail));
                 }
@@ -77,7 +77,7 @@ impl Api {
     }
 }
 
-async fn search(version: Arc<Version>) -> Result<Search, TimeLimitExceeded> {
+async fn search(version: Arc<Version>) -> Result<Search, TimedOut> {
     let begun = Instant::now();
     let mut timer = YieldTimer::default();
     let mut first = HashMap::new();

@@ -22,7 +22,7 @@ const SELECTOR_BYTES_MAX: usize = 1024;
 /// Maximum number of requirements, each of which may go through all metadata of an instance.
 const REQUIREMENTS_MAX: usize = 16;
 
-/// The characters that end a key or a value. Those that the grammar does not use are refused, so
+/// The characters that end a key or a value. Those that the grammar does not use are rejected, so
 /// that an expression of another language is an error rather than a value that nothing has.
 const RESERVED: &str = ",()[]=!<>&|*~\"'";
 

@@ -31,7 +31,7 @@ use crate::http::in_flight::holding;
 use crate::reads::background::{INLINE_ITEMS_MAX, YieldTimer};
 use crate::reads::event_filter::filter_event;
 use crate::reads::filter::Wanted;
-use crate::reads::kept_versions::KeptVersion;
+use crate::reads::pinned_versions::PinnedVersion;
 use crate::registry::{Feed, FeedItem, SubscribeError};
 use crate::state::Api;
 use crate::subscribers::{Protocol, Subscription};
@@ -96,13 +96,13 @@ pub(crate) struct WatchStream {
     bookmark_every: Duration,
     bookmark_due: Instant,
     /// Ends when this node gets out of touch with the leader, unless the watch is for stale data.
-    out_of_touch: BoxFuture<'static, ()>,
+    lease_lost: BoxFuture<'static, ()>,
     subscription: Option<Subscription>,
 }
 
 enum Phase {
     Snapshot {
-        version: Arc<KeptVersion>,
+        version: Arc<PinnedVersion>,
         revision: Revision,
         position: Box<Position>,
         feed: Box<dyn Feed>,
@@ -195,10 +195,10 @@ impl WatchStream {
         let (phase, revision) = if is_event_source {
             first.await
         } else {
-            api.while_in_touch(consistency, first).await
+            api.while_lease_held(consistency, first).await
         }?;
-        let out_of_touch = match consistency {
-            Consistency::Linearizable => api.options.subscribers.until_in_touch(false).boxed(),
+        let lease_lost = match consistency {
+            Consistency::Linearizable => api.options.subscribers.wait_for_lease(false).boxed(),
             Consistency::Stale => pending().boxed(),
         };
         let is_named = options.subscriber.is_some();
@@ -215,7 +215,7 @@ impl WatchStream {
             phase,
             bookmark_every,
             bookmark_due,
-            out_of_touch,
+            lease_lost,
             subscription,
         };
         Ok((stream, revision))
@@ -321,7 +321,7 @@ impl WatchStream {
         };
         let next = tokio::select! {
             biased;
-            () = &mut self.out_of_touch => {
+            () = &mut self.lease_lost => {
                 sometimes!("a node that was out of touch sent a watcher away");
                 FeedItem::Stopping(following.written)
             }
@@ -416,7 +416,7 @@ async fn begin_initial_state(
     let feed = feed.map_err(|why| ApiError::not_followed(why, revision))?;
     may_stall!("a watch stood still before its initial state");
     frames.mark(&Mark::InitialStateBegin(revision));
-    let version = api.kept_versions().keep(&version);
+    let version = api.pinned_versions().keep(&version);
     Ok((Phase::Snapshot { version, revision, position: Box::default(), feed }, revision))
 }
 

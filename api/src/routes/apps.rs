@@ -3,22 +3,22 @@
 use std::collections::BTreeMap;
 
 use roster_registry::catalog::{Catalog, State};
-use roster_registry::command::{DeleteApp, Put, PutApp, Refusal, Removed};
+use roster_registry::command::{DeleteApp, Put, PutApp, Rejection, Removed};
 use roster_registry::events::Kind;
 use roster_registry::names::AppName;
 use roster_registry::version::Version;
-use roster_wire::app::{AppDeleted, AppLine, AppView, PolicyBody, SpellingList};
+use roster_wire::app::{AppDeleted, AppLine, AppLookup, AppView, PolicyBody};
 use roster_wire::list::AppList;
 use roster_wire::query::{
-    DeleteAppParams, ListAppsParams, PageParams, PollParams, ReadParams, SpellingParams,
+    AppLookupParams, DeleteAppParams, ListAppsParams, PageParams, PollParams, ReadParams,
 };
 
 use crate::convert::app::policy;
 use crate::error::Invalid;
 use crate::http::access::Subject;
-use crate::http::answer::{Answer, HandlerResult};
 use crate::http::extract::{App, Content, When};
 use crate::http::query::Query;
+use crate::http::response::{ApiResponse, HandlerResult};
 use crate::reads::background::INLINE_ITEMS_MAX;
 use crate::reads::filter::states;
 use crate::reads::lists::{ListId, Page, Paging};
@@ -28,8 +28,8 @@ use crate::state::Api;
 
 #[cfg(feature = "openapi")]
 use {
-    crate::openapi::refusals::{
-        APP_EXISTS, APP_IN_USE, APP_NOT_EMPTY, BODY, LIST, PRECONDITION_FAILED, READ, Refused,
+    crate::openapi::rejections::{
+        APP_EXISTS, APP_IN_USE, APP_NOT_EMPTY, BODY, LIST, PRECONDITION_FAILED, READ, Rejected,
         UNKNOWN_APP, WRITE,
     },
     roster_wire::schemas::Tag,
@@ -41,25 +41,25 @@ pub(super) fn routes() -> Routes {
         GET "/v1/apps/{app}" => read [is_frequent];
         PUT "/v1/apps/{app}" => put [is_frequent];
         DELETE "/v1/apps/{app}" => delete [is_frequent];
-        GET "/v1/spellings" => spellings;
+        GET "/v1/app-lookup" => look_up_apps;
     }
 }
 
 /// Finds the apps that have some names in any case, as DNS needs it.
 #[cfg_attr(feature = "openapi", utoipa::path(
     get,
-    path = "/v1/spellings",
-    operation_id = "listSpellings",
+    path = "/v1/app-lookup",
+    operation_id = "lookUpApps",
     tag = "apps",
-    params(ReadParams, SpellingParams),
+    params(ReadParams, AppLookupParams),
     responses(
-        (status = 200, description = "The apps.", body = SpellingList),
-        Refused::<{ READ }>,
+        (status = 200, description = "The apps.", body = AppLookup),
+        Rejected::<{ READ }>,
     ),
 ))]
-async fn spellings(
+async fn look_up_apps(
     api: Api,
-    Query((reading, params)): Query<(ReadParams, SpellingParams)>,
+    Query((reading, params)): Query<(ReadParams, AppLookupParams)>,
 ) -> HandlerResult {
     let readable = api.registry.readable()?;
     let version = api.read(Subject::Readable(&readable), reading).await?;
@@ -67,7 +67,7 @@ async fn spellings(
     let mut names = BTreeMap::new();
     for name in params.app {
         api.registry.budget.take_turn().await;
-        let mut apps = catalog.spellings(&name);
+        let mut apps = catalog.case_variants(&name);
         apps.retain(|app| readable.covers(app.as_str()));
         let changed =
             |app| Some((ToString::to_string(app), catalog.app(app)?.record.members_changed));
@@ -76,8 +76,8 @@ async fn spellings(
         }
     }
     let datacenter = api.options.datacenter.clone();
-    let list = SpellingList { names, began_after: catalog.clock().began_after, datacenter };
-    Ok(Answer::json(&list).at(version.revision()))
+    let list = AppLookup { names, began_after: catalog.clock().began_after, datacenter };
+    Ok(ApiResponse::json(&list).at(version.revision()))
 }
 
 /// Lists apps in the order of their names.
@@ -89,7 +89,7 @@ async fn spellings(
     params(ReadParams, PageParams, ListAppsParams),
     responses(
         (status = 200, description = "A page of apps.", body = AppList),
-        Refused::<{ LIST }>,
+        Rejected::<{ LIST }>,
     ),
 ))]
 async fn list(
@@ -147,7 +147,7 @@ fn render(page: &Page, wanted: &Wanted) -> HandlerResult {
     let apps = apps.filter(|(name, _)| page.shows(name.as_str()) && wanted.matches(catalog, name));
     let (apps, next_cursor) = page.take(apps, |(name, _)| name.as_str());
     let apps = apps.into_iter().map(|(name, app)| AppLine::of(catalog, name, app));
-    Ok(page.answer(AppList::new, apps, next_cursor))
+    Ok(page.respond(AppList::new, apps, next_cursor))
 }
 
 /// Reads an app: its policy and the number of its instances by state.
@@ -159,7 +159,7 @@ fn render(page: &Page, wanted: &Wanted) -> HandlerResult {
     params(App, ReadParams, PollParams),
     responses(
         (status = 200, description = "The app.", body = AppView, headers(("ETag" = Tag))),
-        Refused::<{ READ | UNKNOWN_APP }>,
+        Rejected::<{ READ | UNKNOWN_APP }>,
     ),
 ))]
 async fn read(
@@ -178,11 +178,11 @@ async fn read(
         .await?;
     }
     let version = api.read(&name, reading).await?;
-    let app = version.catalog.app(&name).ok_or_else(|| Refusal::UnknownApp(name.clone()))?;
+    let app = version.catalog.app(&name).ok_or_else(|| Rejection::UnknownApp(name.clone()))?;
     let counts = version.catalog.counts(&name);
     let own = app.record.revision;
     let view = AppView::new(&name, &app.record.policy, Some(counts), own);
-    Ok(Answer::json(&view).etag(own))
+    Ok(ApiResponse::json(&view).etag(own))
 }
 
 /// Creates an app or replaces its policy. Fields that are left out get their default values.
@@ -201,7 +201,7 @@ async fn read(
             headers(("ETag" = Tag)),
         ),
         (status = 201, description = "The app was created.", body = AppView, headers(("ETag" = Tag))),
-        Refused::<{ WRITE | BODY | APP_EXISTS | PRECONDITION_FAILED }>,
+        Rejected::<{ WRITE | BODY | APP_EXISTS | PRECONDITION_FAILED }>,
     ),
 ))]
 async fn put(
@@ -215,7 +215,7 @@ async fn put(
     let command = PutApp { app: app.clone(), policy: policy.clone(), condition };
     let (revision, Put { created }) = api.propose(command).await?;
     let view = AppView::new(&app, &policy, None, revision);
-    Ok(Answer::json(&view).created(created).at(revision).etag(revision))
+    Ok(ApiResponse::json(&view).created(created).at(revision).etag(revision))
 }
 
 /// Deletes an app.
@@ -227,7 +227,7 @@ async fn put(
     params(App, When, DeleteAppParams),
     responses(
         (status = 200, description = "The app was deleted.", body = AppDeleted),
-        Refused::<{
+        Rejected::<{
             WRITE | UNKNOWN_APP | APP_NOT_EMPTY | APP_IN_USE | APP_EXISTS
             | PRECONDITION_FAILED
         }>,
@@ -242,5 +242,5 @@ async fn delete(
     let command = DeleteApp { app: app.clone(), cascade, condition };
     let (revision, Removed { instances }) = api.propose(command).await?;
     let view = AppDeleted { app: app.to_string(), instances, revision };
-    Ok(Answer::json(&view).at(revision))
+    Ok(ApiResponse::json(&view).at(revision))
 }

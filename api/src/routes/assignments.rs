@@ -3,7 +3,7 @@
 
 use roster_probes::limit;
 use roster_registry::catalog::{App, Catalog, ShardSet};
-use roster_registry::command::{CoveredApps, Refusal, Release, ReleasedBy};
+use roster_registry::command::{CoveredApps, Rejection, Release, ReleasedBy};
 use roster_registry::events::Kind;
 use roster_registry::limits::{COMMAND_BYTES_MAX, RELEASES_MAX};
 use roster_registry::names::{
@@ -21,9 +21,9 @@ use super::batch::propose_sequentially;
 use super::shard_sets::known;
 use crate::convert::assignment::released_view;
 use crate::error::{ApiError, Code};
-use crate::http::answer::{Answer, HandlerResult};
 use crate::http::extract::{Content, Set, SetWorker};
 use crate::http::query::Query;
+use crate::http::response::{ApiResponse, HandlerResult};
 use crate::reads::background::YieldTimer;
 use crate::reads::lists::{ListId, Page, Paging};
 use crate::reads::long_poll::{Poll, changes_worker, in_app, worker_changed};
@@ -31,8 +31,8 @@ use crate::route::{Routes, routes};
 use crate::state::Api;
 
 #[cfg(feature = "openapi")]
-use crate::openapi::refusals::{
-    BODY, LIST, READ, Refused, STALE_INCARNATION, TOO_LARGE, UNKNOWN_INSTANCE, UNKNOWN_SHARD_SET,
+use crate::openapi::rejections::{
+    BODY, LIST, READ, Rejected, STALE_INCARNATION, TOO_LARGE, UNKNOWN_INSTANCE, UNKNOWN_SHARD_SET,
     WRITE,
 };
 
@@ -45,7 +45,7 @@ pub(super) fn routes() -> Routes {
         GET "/v1/shard-sets/{set}/shards" => shards;
         GET "/v1/shard-sets/{set}/workers" => workers;
         GET "/v1/shard-sets/{set}/workers/{id}" => worker;
-        POST "/v1/shard-sets/{set}/workers/{id}/release" => release_by_worker [is_upkeep];
+        POST "/v1/shard-sets/{set}/workers/{id}/release" => release_by_worker [is_priority];
         POST "/v1/shard-sets/{set}/release" => release_by_operator;
     }
 }
@@ -59,7 +59,7 @@ pub(super) fn routes() -> Routes {
     params(Set, ReadParams, PageParams, ListAssignmentsParams),
     responses(
         (status = 200, description = "A page of shards.", body = SetShardList),
-        Refused::<{ LIST | TOO_LARGE | UNKNOWN_SHARD_SET | UNKNOWN_INSTANCE }>,
+        Rejected::<{ LIST | TOO_LARGE | UNKNOWN_SHARD_SET | UNKNOWN_INSTANCE }>,
     ),
 ))]
 async fn shards(
@@ -100,7 +100,7 @@ async fn render_shards(page: &Page, name: &ShardSetName, with_standbys: bool) ->
             view.standbys = Some(standbys);
         }
     }
-    Ok(page.answer(SetShardList::new, views, next_cursor))
+    Ok(page.respond(SetShardList::new, views, next_cursor))
 }
 
 /// Returns the sorted ids of the set's shards that match the filters in `listed`, starting after
@@ -243,7 +243,7 @@ async fn standbys(
     params(Set, ReadParams, LongPageParams),
     responses(
         (status = 200, description = "A page of workers.", body = WorkerList),
-        Refused::<{ LIST | UNKNOWN_SHARD_SET }>,
+        Rejected::<{ LIST | UNKNOWN_SHARD_SET }>,
     ),
 ))]
 async fn workers(
@@ -264,7 +264,7 @@ fn render_workers(page: &Page, name: &ShardSetName) -> HandlerResult {
     let ids = ids.filter(|id| after.as_ref().is_none_or(|after| *id > after));
     let (ids, next_cursor) = page.take(ids, |id| id.as_str());
     let workers = ids.into_iter().filter_map(|id| worker_line(page.catalog(), set, id));
-    Ok(page.answer(WorkerList::new, workers, next_cursor))
+    Ok(page.respond(WorkerList::new, workers, next_cursor))
 }
 
 fn worker_line(catalog: &Catalog, set: &ShardSet, id: &InstanceId) -> Option<WorkerLine> {
@@ -276,7 +276,7 @@ fn worker_line(catalog: &Catalog, set: &ShardSet, id: &InstanceId) -> Option<Wor
 
 /// Reads the shards assigned to a worker, including those that it has to release.
 ///
-/// To wait for the next change (a long poll), pass the answer's `epoch` as the parameter `index`.
+/// To wait for the next change (a long poll), pass the response's `epoch` as the parameter `index`.
 ///
 /// A worker should send the `incarnation` of its registration. If another process has taken over
 /// its id, the worker then gets an error instead of that process's shards.
@@ -288,7 +288,7 @@ fn worker_line(catalog: &Catalog, set: &ShardSet, id: &InstanceId) -> Option<Wor
     params(SetWorker, ReadParams, PollParams, IncarnationParams),
     responses(
         (status = 200, description = "The worker's shards.", body = WorkerView),
-        Refused::<{ READ | UNKNOWN_SHARD_SET | UNKNOWN_INSTANCE | STALE_INCARNATION }>,
+        Rejected::<{ READ | UNKNOWN_SHARD_SET | UNKNOWN_INSTANCE | STALE_INCARNATION }>,
     ),
 ))]
 async fn worker(
@@ -318,14 +318,14 @@ async fn worker(
     let set = known(&version, &name)?;
     is_current(&version.catalog, set, &worker, incarnation)?;
     is_worker(&version.catalog, set, &worker)?;
-    Ok(Answer::json(&WorkerView::new(&worker, &set.table, &version.catalog)))
+    Ok(ApiResponse::json(&WorkerView::new(&worker, &set.table, &version.catalog)))
 }
 
 fn is_worker(catalog: &Catalog, set: &ShardSet, id: &InstanceId) -> Result<(), ApiError> {
     let key = InstanceKey::new(set.record.config.workers.clone(), id.clone());
     match (set.table.worker(id), catalog.instance(&key)) {
         (Some(_), _) => Ok(()),
-        (None, None) => Err(Refusal::UnknownInstance { app: key.app, id: key.id }.into()),
+        (None, None) => Err(Rejection::UnknownInstance { app: key.app, id: key.id }.into()),
         (None, Some(_)) => {
             let why = "a persistent instance is no worker; register it with a TTL";
             Err(ApiError::new(Code::UnknownInstance, why))
@@ -348,10 +348,11 @@ fn is_current(
             // not mean that another process took over. `stale-incarnation` would make the worker
             // stop. Return `unknown-instance` instead, which makes it register again.
             if catalog.is_restored(live) {
-                return Err(Refusal::UnknownInstance { app: key.app, id: key.id }.into());
+                return Err(Rejection::UnknownInstance { app: key.app, id: key.id }.into());
             }
-            let refused = ApiError::from(Refusal::StaleIncarnation { current: live.incarnation });
-            Err(refused.with_current_owner(catalog, &key))
+            let rejected =
+                ApiError::from(Rejection::StaleIncarnation { current: live.incarnation });
+            Err(rejected.with_current_owner(catalog, &key))
         }
         _ => Ok(()),
     }
@@ -371,7 +372,7 @@ fn is_current(
             description = "The result for each shard, in order.",
             body = ReleaseView,
         ),
-        Refused::<{ WRITE | BODY | UNKNOWN_SHARD_SET }>,
+        Rejected::<{ WRITE | BODY | UNKNOWN_SHARD_SET }>,
     ),
 ))]
 async fn release_by_worker(
@@ -397,7 +398,7 @@ async fn release_by_worker(
             description = "The result for each shard, in order.",
             body = ReleaseView,
         ),
-        Refused::<{ WRITE | BODY | UNKNOWN_SHARD_SET }>,
+        Rejected::<{ WRITE | BODY | UNKNOWN_SHARD_SET }>,
     ),
 ))]
 async fn release_by_operator(
@@ -427,7 +428,7 @@ async fn release(api: &Api, set: ShardSetName, by: ReleasedBy, body: ReleaseBody
     let results =
         results.map(|(shard, result)| released_view(shard, result.map(|(_, released)| released)));
     let view = ReleaseView { results: results.collect(), revision };
-    Ok(Answer::json(&view).at(revision))
+    Ok(ApiResponse::json(&view).at(revision))
 }
 
 /// Splits the shards to release into groups that each fit into one log entry. Always returns at

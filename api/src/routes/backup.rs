@@ -13,13 +13,13 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::error::ApiError;
 use crate::http::access::Subject;
-use crate::http::answer::{Answer, HandlerResult};
 use crate::http::query::Query;
+use crate::http::response::{ApiResponse, HandlerResult};
 use crate::route::{Routes, routes};
 use crate::state::Api;
 
 #[cfg(feature = "openapi")]
-use crate::openapi::refusals::{READ, Refused};
+use crate::openapi::rejections::{READ, Rejected};
 
 /// The maximum number of pieces of the response body, each of about 100 KiB, that are buffered for
 /// a slow client.
@@ -62,7 +62,7 @@ pub(super) fn routes() -> Routes {
             body = String,
             content_type = "application/octet-stream",
         ),
-        Refused::<{ READ }>,
+        Rejected::<{ READ }>,
     ),
 ))]
 async fn read(api: Api, Query(reading): Query<ReadParams>) -> HandlerResult {
@@ -89,7 +89,7 @@ async fn read(api: Api, Query(reading): Query<ReadParams>) -> HandlerResult {
         let piece = pieces.recv().await?;
         Some((Ok::<_, Infallible>(piece), pieces))
     });
-    Ok(Answer::file(Body::from_stream(pieces)).at(revision))
+    Ok(ApiResponse::file(Body::from_stream(pieces)).at(revision))
 }
 
 /// Passes on the pieces that this thread encodes, and sleeps before each to limit the thread's CPU

@@ -12,17 +12,17 @@ use roster_wire::batch::{BatchView, ItemFailed, ItemView};
 
 use crate::convert::batch::{item_view, items};
 use crate::error::ApiError;
-use crate::http::answer::{Answer, HandlerResult};
 use crate::http::conventions::record_denial;
 use crate::http::extract::Content;
 use crate::http::query::Query;
+use crate::http::response::{ApiResponse, HandlerResult};
 use crate::route::{Routes, routes};
 use crate::state::Api;
 
 #[cfg(feature = "openapi")]
 use {
     crate::openapi::parameters::Idempotent,
-    crate::openapi::refusals::{BODY, ONCE, Refused, WRITE},
+    crate::openapi::rejections::{BODY, ONCE, Rejected, WRITE},
     roster_wire::batch::BatchBody,
 };
 
@@ -53,14 +53,14 @@ pub(super) fn routes() -> Routes {
             description = "The result of each item, in order.",
             body = BatchView,
         ),
-        Refused::<{ WRITE | BODY | ONCE }>,
+        Rejected::<{ WRITE | BODY | ONCE }>,
     ),
 ))]
 async fn batch(api: Api, _: Query<()>, content: Content) -> HandlerResult {
     let mut request = content.idempotency_key(api.registry.caller_name())?;
     let session_ids = api.registry.session_ids();
     let read = items(&content, session_ids)?;
-    content.reserve_answer(read.len() * RESULT_BYTES)?;
+    content.reserve_response(read.len() * RESULT_BYTES)?;
     let mut good = Vec::with_capacity(read.len());
     let mut keys = Vec::with_capacity(read.len());
     let mut denial = None;
@@ -99,7 +99,7 @@ async fn batch(api: Api, _: Query<()>, content: Content) -> HandlerResult {
         Err(failed) => ItemView::Failed(failed.clone()),
         Ok(key) => match results.next() {
             Some(Ok((revision, result))) => {
-                let result = result.map_err(|why| ApiError::refused(why, &newest.catalog));
+                let result = result.map_err(|why| ApiError::rejected(why, &newest.catalog));
                 item_view(key, revision, result, session_ids, &newest.catalog)
             }
             Some(Err(failed)) => ItemView::Failed(failed),
@@ -107,7 +107,7 @@ async fn batch(api: Api, _: Query<()>, content: Content) -> HandlerResult {
         },
     });
     let view = BatchView { results: results.collect(), revision };
-    Ok(Answer::json(&view).at(revision))
+    Ok(ApiResponse::json(&view).at(revision))
 }
 
 fn key_of(item: &BatchItem) -> &InstanceKey {

@@ -15,9 +15,9 @@ use crate::convert::event::{changed, changed_bytes};
 use crate::convert::scalar;
 use crate::error::{ApiError, Invalid};
 use crate::http::access::Subject;
-use crate::http::answer::{Answer, HandlerResult};
 use crate::http::budget::Resource;
 use crate::http::query::Query;
+use crate::http::response::{ApiResponse, HandlerResult};
 use crate::reads::event_filter::event_filter;
 use crate::reads::long_poll::Poll;
 use crate::registry::FeedItem;
@@ -26,9 +26,9 @@ use crate::state::Api;
 use crate::subscribers::Protocol;
 
 #[cfg(feature = "openapi")]
-use crate::openapi::refusals::{LIST, Refused};
+use crate::openapi::rejections::{LIST, Rejected};
 
-/// Maximum number of changed objects in an answer. If more have changed, the request fails, and the
+/// Maximum number of changed objects in a response. If more have changed, the request fails, and the
 /// client has to fetch the full lists again.
 const CHANGED_MAX: usize = 10_000;
 
@@ -55,7 +55,7 @@ pub(super) fn routes() -> Routes {
     params(ReadParams, EventFilterParams, ChangesParams, SubscriberParams),
     responses(
         (status = 200, description = "The changed objects.", body = ChangesView),
-        Refused::<{ LIST }>,
+        Rejected::<{ LIST }>,
     ),
 ))]
 async fn changes(
@@ -86,12 +86,12 @@ async fn changes(
     reading.min_revision = reading.min_revision.max(Some(index));
     let upto = api.read(&interest, reading).await?.revision();
     let collecting = Box::pin(collect(&api, interest.clone(), index, upto, wait));
-    let (changed, revision) = api.while_in_touch(reading.consistency, collecting).await?;
+    let (changed, revision) = api.while_lease_held(reading.consistency, collecting).await?;
     // The caller's token may have been revoked during the wait.
     api.registry.authorize(Subject::from(&interest))?;
-    subscription.into_iter().for_each(|it| it.answered(revision));
+    subscription.into_iter().for_each(|it| it.responded(revision));
     let view = ChangesView { revision, changed };
-    Ok(Answer::json(&view).at(revision))
+    Ok(ApiResponse::json(&view).at(revision))
 }
 
 async fn collect(

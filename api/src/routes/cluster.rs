@@ -7,7 +7,7 @@ use axum::extract::State;
 use axum::response::{IntoResponse, Response};
 use roster_registry::access::Level;
 use roster_registry::binary::Binary;
-use roster_registry::command::RaiseLevel;
+use roster_registry::command::RaiseClusterVersion;
 use roster_registry::names::Revision;
 use roster_wire::cluster::{DiagnosticsView, NodeView, SampleView, SamplesView, UpgradedView};
 use roster_wire::query::{ReadParams, ReadinessParams};
@@ -17,8 +17,8 @@ use roster_world::wall_ms;
 use crate::convert::cluster::{cluster_view, hide_names};
 use crate::error::ApiError;
 use crate::http::access::Subject;
-use crate::http::answer::{Answer, HandlerResult};
 use crate::http::query::Query;
+use crate::http::response::{ApiResponse, HandlerResult};
 use crate::http::token_expiry;
 use crate::registry::{Check, CheckName, ClusterNode, Consistency};
 use crate::route::{Routes, routes};
@@ -27,8 +27,8 @@ use crate::state::{Api, ApiState};
 #[cfg(feature = "openapi")]
 use {
     crate::error::ProblemDocument,
-    crate::openapi::refusals::{
-        ANY, INVALID, NEEDS_UPGRADE, OVERLOADED, Refused, UNKNOWN_FIELD, WRITE,
+    crate::openapi::rejections::{
+        ANY, INVALID, NEEDS_UPGRADE, OVERLOADED, Rejected, UNKNOWN_FIELD, WRITE,
     },
     roster_wire::cluster::ClusterView,
 };
@@ -58,7 +58,7 @@ pub(super) fn routes() -> Routes {
             body = ClusterView,
             headers(("Roster-Consistency" = String)),
         ),
-        Refused::<{ ANY }>,
+        Rejected::<{ ANY }>,
     ),
 ))]
 async fn cluster(api: Api, _: Query<()>) -> HandlerResult {
@@ -74,7 +74,7 @@ async fn cluster(api: Api, _: Query<()>) -> HandlerResult {
     if api.registry.authorize(Subject::Everything).is_err() {
         hide_names(&mut view);
     }
-    Ok(Answer::json(&view).read(Consistency::Stale))
+    Ok(ApiResponse::json(&view).read(Consistency::Stale))
 }
 
 /// Reads the cluster's load over the last 24 hours, for charts. Each node takes its own samples and
@@ -91,12 +91,12 @@ async fn cluster(api: Api, _: Query<()>) -> HandlerResult {
             body = SamplesView,
             headers(("Roster-Consistency" = String)),
         ),
-        Refused::<{ ANY }>,
+        Rejected::<{ ANY }>,
     ),
 ))]
 async fn samples(api: Api, _: Query<()>) -> HandlerResult {
     let samples = api.registry.samples().into_iter().map(SampleView::from).collect();
-    Ok(Answer::json(&SamplesView { samples }).read(Consistency::Stale))
+    Ok(ApiResponse::json(&SamplesView { samples }).read(Consistency::Stale))
 }
 
 /// Raises the cluster's level (the version of its commands and records) to the highest one that
@@ -108,36 +108,40 @@ async fn samples(api: Api, _: Query<()>) -> HandlerResult {
     tag = "cluster",
     responses(
         (status = 200, description = "The cluster has this level.", body = UpgradedView),
-        Refused::<{ WRITE | NEEDS_UPGRADE }>,
+        Rejected::<{ WRITE | NEEDS_UPGRADE }>,
     ),
 ))]
 async fn upgrade(api: Api, _: Query<()>) -> HandlerResult {
     api.registry.check_grants(|grants| grants.require_for_all(Level::Admin))?;
     let status = api.current_cluster().await?;
     // This node may itself be among those that are not upgraded yet.
-    let answers = status.nodes.iter().filter_map(|node| node.answer.as_ref());
-    let level = answers.map(|answer| answer.level).fold(Binary::this().level, u32::max);
-    let outdated: Vec<_> = status.nodes.iter().filter_map(|node| outdated(node, level)).collect();
+    let responses = status.nodes.iter().filter_map(|node| node.response.as_ref());
+    let cluster_version = responses
+        .map(|response| response.cluster_version)
+        .fold(Binary::this().cluster_version, u32::max);
+    let outdated: Vec<_> =
+        status.nodes.iter().filter_map(|node| outdated(node, cluster_version)).collect();
     if !outdated.is_empty() {
         let detail = format!(
-            "the cluster stays at level {}, because {}; start a version of level {level} there",
-            status.level,
+            "the cluster stays at level {}, because {}; start a version of level {cluster_version} there",
+            status.cluster_version,
             outdated.join(" and "),
         );
         return Err(ApiError::needs_upgrade(detail));
     }
-    let (revision, level) = api.propose(RaiseLevel { level }).await?;
-    Ok(Answer::json(&UpgradedView { level, revision }).at(revision))
+    let (revision, cluster_version) = api.propose(RaiseClusterVersion { cluster_version }).await?;
+    Ok(ApiResponse::json(&UpgradedView { cluster_version, revision }).at(revision))
 }
 
-/// Returns why `node` blocks an upgrade of the cluster to `level`, or `None` if it supports that.
-fn outdated(node: &ClusterNode, level: u32) -> Option<String> {
-    let ClusterNode { id, answer, .. } = node;
-    match answer {
+/// Returns why `node` blocks an upgrade of the cluster to `cluster_version`, or `None` if it supports that.
+fn outdated(node: &ClusterNode, cluster_version: u32) -> Option<String> {
+    let ClusterNode { id, response, .. } = node;
+    match response {
         None => Some(format!("node {id} does not answer")),
-        Some(answer) if answer.level < level => {
-            Some(format!("node {id} runs version {} of level {}", answer.version, answer.level))
-        }
+        Some(response) if response.cluster_version < cluster_version => Some(format!(
+            "node {id} runs version {} of level {}",
+            response.version, response.cluster_version
+        )),
         Some(_) => None,
     }
 }
@@ -155,13 +159,13 @@ fn outdated(node: &ClusterNode, level: u32) -> Option<String> {
             body = NodeView,
             headers(("Roster-Consistency" = String)),
         ),
-        Refused::<{ ANY }>,
+        Rejected::<{ ANY }>,
     ),
 ))]
 async fn node(api: Api, _: Query<()>) -> HandlerResult {
     let status = api.registry.node();
     let applied = Revision(status.applied);
-    Ok(Answer::json(&NodeView::from(status)).at(applied).read(Consistency::Stale))
+    Ok(ApiResponse::json(&NodeView::from(status)).at(applied).read(Consistency::Stale))
 }
 
 /// Returns this node's settings and the last lines of its log, for troubleshooting. Works without a
@@ -173,14 +177,14 @@ async fn node(api: Api, _: Query<()>) -> HandlerResult {
     tag = "cluster",
     responses(
         (status = 200, description = "Settings and log lines.", body = DiagnosticsView),
-        Refused::<{ ANY }>,
+        Rejected::<{ ANY }>,
     ),
 ))]
 async fn diagnostics(api: Api, _: Query<()>) -> HandlerResult {
     api.registry.check_grants(|grants| grants.require_for_all(Level::Admin))?;
     let settings = api.options.settings.clone();
     let log = (api.options.log)();
-    Ok(Answer::json(&DiagnosticsView { time: Moment(wall_ms()), settings, log }))
+    Ok(ApiResponse::json(&DiagnosticsView { time: Moment(wall_ms()), settings, log }))
 }
 
 /// Liveness check: answers as long as the process runs.
@@ -196,11 +200,11 @@ async fn diagnostics(api: Api, _: Query<()>) -> HandlerResult {
             body = String,
             content_type = "text/plain",
         ),
-        Refused::<{ OVERLOADED }>,
+        Rejected::<{ OVERLOADED }>,
     ),
 ))]
-async fn livez(_counted_as_unsecured: Result<Api, ApiError>) -> Answer {
-    Answer::text("ok\n")
+async fn livez(_counted_as_unsecured: Result<Api, ApiError>) -> ApiResponse {
+    ApiResponse::text("ok\n")
 }
 
 /// Readiness check: succeeds if this node can serve requests.
@@ -217,7 +221,7 @@ async fn livez(_counted_as_unsecured: Result<Api, ApiError>) -> Answer {
             description = "The node is not ready, or has too many connections. With `verbose`, the list of checks as text.",
             content((ProblemDocument = "application/problem+json"), (String = "text/plain")),
         ),
-        Refused::<{ UNKNOWN_FIELD | INVALID }>,
+        Rejected::<{ UNKNOWN_FIELD | INVALID }>,
     ),
 ))]
 async fn readyz(
@@ -238,11 +242,11 @@ async fn readyz(
     }
     let listing = listing(&status.checks);
     match (status.is_ready(), verbose) {
-        (true, true) => Ok(Answer::text(listing).into_response()),
-        (true, false) => Ok(Answer::text("ok\n").into_response()),
+        (true, true) => Ok(ApiResponse::text(listing).into_response()),
+        (true, false) => Ok(ApiResponse::text("ok\n").into_response()),
         (false, true) => {
             let not_ready = ApiError::not_ready("").status();
-            Ok((not_ready, Answer::text(listing)).into_response())
+            Ok((not_ready, ApiResponse::text(listing)).into_response())
         }
         (false, false) => Err(ApiError::failed(&status.checks)),
     }

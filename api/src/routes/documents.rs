@@ -1,7 +1,7 @@
 //! `/v1/apps/{app}/documents`
 
 use roster_registry::catalog::Document;
-use roster_registry::command::{DeleteDocument, Put, PutDocument, Refusal};
+use roster_registry::command::{DeleteDocument, Put, PutDocument, Rejection};
 use roster_registry::events::{Event, Kind};
 use roster_registry::names::{DocumentName, TokenName};
 use roster_registry::version::Version;
@@ -13,9 +13,9 @@ use smol_str::{SmolStr, ToSmolStr, format_smolstr};
 use crate::convert::document::DocumentBody;
 use crate::convert::scalar::short_text;
 use crate::error::Invalid;
-use crate::http::answer::{Answer, HandlerResult};
 use crate::http::extract::{App, Content, DocumentKey, Origin, When};
 use crate::http::query::Query;
+use crate::http::response::{ApiResponse, HandlerResult};
 use crate::reads::filter::Wanted;
 use crate::reads::lists::{ListId, Paging};
 use crate::reads::long_poll::{Poll, changes_list, document_changed, in_app};
@@ -24,8 +24,8 @@ use crate::state::Api;
 
 #[cfg(feature = "openapi")]
 use {
-    crate::openapi::refusals::{
-        BODY, DOCUMENT_EXISTS, LIST, PRECONDITION_FAILED, READ, Refused, UNKNOWN_APP,
+    crate::openapi::rejections::{
+        BODY, DOCUMENT_EXISTS, LIST, PRECONDITION_FAILED, READ, Rejected, UNKNOWN_APP,
         UNKNOWN_DOCUMENT, WRITE,
     },
     crate::openapi::shapes::AnyDocument,
@@ -50,7 +50,7 @@ pub(super) fn routes() -> Routes {
     params(App, ReadParams, PollParams, PageParams),
     responses(
         (status = 200, description = "A page of documents.", body = DocumentList),
-        Refused::<{ LIST | UNKNOWN_APP }>,
+        Rejected::<{ LIST | UNKNOWN_APP }>,
     ),
 ))]
 async fn list(
@@ -69,11 +69,11 @@ async fn list(
     }
     let page = api.page(ListId::new("documents", Some(name.clone())), reading, paging).await?;
     let after = page.after(DocumentName::new)?;
-    let app = page.catalog().app(&name).ok_or_else(|| Refusal::UnknownApp(name.clone()))?;
+    let app = page.catalog().app(&name).ok_or_else(|| Rejection::UnknownApp(name.clone()))?;
     let (documents, next_cursor) =
         page.take(app.documents_after(after.as_ref()), |(name, _)| name.as_str());
     let documents = documents.into_iter().map(|(id, value)| DocumentView::new(&name, id, value));
-    Ok(page.answer(DocumentList::new, documents, next_cursor))
+    Ok(page.respond(DocumentList::new, documents, next_cursor))
 }
 
 /// Reads a document.
@@ -90,7 +90,7 @@ async fn list(
             body = DocumentView,
             headers(("ETag" = Tag)),
         ),
-        Refused::<{ READ | UNKNOWN_APP | UNKNOWN_DOCUMENT }>,
+        Rejected::<{ READ | UNKNOWN_APP | UNKNOWN_DOCUMENT }>,
     ),
 ))]
 async fn read(
@@ -107,13 +107,13 @@ async fn read(
     let version = api.read(&key, reading).await?;
     let document = known(&version, &key)?;
     let view = DocumentView::new(&key.app, &key.name, document);
-    Ok(Answer::json(&view).etag(document.revision))
+    Ok(ApiResponse::json(&view).etag(document.revision))
 }
 
-fn known<'a>(version: &'a Version, key: &DocumentKey) -> Result<&'a Document, Refusal> {
+fn known<'a>(version: &'a Version, key: &DocumentKey) -> Result<&'a Document, Rejection> {
     let DocumentKey { app, name } = key;
-    let known = version.catalog.app(app).ok_or_else(|| Refusal::UnknownApp(app.clone()))?;
-    let unknown = || Refusal::UnknownDocument { app: app.clone(), name: name.clone() };
+    let known = version.catalog.app(app).ok_or_else(|| Rejection::UnknownApp(app.clone()))?;
+    let unknown = || Rejection::UnknownDocument { app: app.clone(), name: name.clone() };
     known.documents.get(name).map(|document| &**document).ok_or_else(unknown)
 }
 
@@ -140,7 +140,7 @@ fn known<'a>(version: &'a Version, key: &DocumentKey) -> Result<&'a Document, Re
             body = DocumentChanged,
             headers(("ETag" = Tag)),
         ),
-        Refused::<{ WRITE | BODY | UNKNOWN_APP | DOCUMENT_EXISTS | PRECONDITION_FAILED }>,
+        Rejected::<{ WRITE | BODY | UNKNOWN_APP | DOCUMENT_EXISTS | PRECONDITION_FAILED }>,
     ),
 ))]
 async fn put(
@@ -158,7 +158,7 @@ async fn put(
     let command = PutDocument { app, name, value, by, create_app, condition };
     let (revision, Put { created }) = api.propose(command).await?;
     let view = DocumentChanged::new(&key.app, &key.name, revision);
-    Ok(Answer::json(&view).created(created).at(revision).etag(revision))
+    Ok(ApiResponse::json(&view).created(created).at(revision).etag(revision))
 }
 
 /// Deletes a document.
@@ -170,7 +170,7 @@ async fn put(
     params(DocumentKey, When, AuthorParams),
     responses(
         (status = 200, description = "The document was deleted.", body = DocumentChanged),
-        Refused::<{
+        Rejected::<{
             WRITE | UNKNOWN_APP | UNKNOWN_DOCUMENT | DOCUMENT_EXISTS | PRECONDITION_FAILED
         }>,
     ),
@@ -187,7 +187,7 @@ async fn delete(
     let command = DeleteDocument { app, name, by, condition };
     let (revision, ()) = api.propose(command).await?;
     let view = DocumentChanged::new(&key.app, &key.name, revision);
-    Ok(Answer::json(&view).at(revision))
+    Ok(ApiResponse::json(&view).at(revision))
 }
 
 /// Returns the author of a change for the history: the name of the caller's token, followed by the

@@ -15,8 +15,8 @@ use tokio::time::Instant;
 use crate::convert::event::{HistoryView, reason_code};
 use crate::convert::scalar::parse_time;
 use crate::error::{ApiError, Invalid};
-use crate::http::answer::{Answer, HandlerResult};
 use crate::http::query::Query;
+use crate::http::response::{ApiResponse, HandlerResult};
 use crate::reads::event_filter::event_filter;
 use crate::reads::lists::Paging;
 use crate::registry::{HistoryPage, HistoryQuery};
@@ -25,7 +25,7 @@ use crate::state::Api;
 
 #[cfg(feature = "openapi")]
 use {
-    crate::openapi::refusals::{READ, Refused},
+    crate::openapi::rejections::{READ, Rejected},
     roster_wire::event::EventList,
 };
 
@@ -55,7 +55,7 @@ pub(super) fn routes() -> Routes {
     params(ReadParams, PageParams, EventFilterParams, HistoryParams),
     responses(
         (status = 200, description = "A page of events.", body = EventList),
-        Refused::<{ READ }>,
+        Rejected::<{ READ }>,
     ),
 ))]
 async fn events(
@@ -80,7 +80,7 @@ async fn events(
     let here = api.clone();
     let asked = EventsRequest { interest, by, reasons, newest_first, since, until, paging };
     let read = async move { read(&here, asked, began_after, newest).await };
-    Ok(Answer::json_body(api.run_in_background(read).await??))
+    Ok(ApiResponse::json_body(api.run_in_background(read).await??))
 }
 
 /// The parameters of the request.
@@ -96,7 +96,7 @@ struct EventsRequest {
     paging: Paging,
 }
 
-/// Reads one page and renders the answer's body.
+/// Reads one page and renders the response's body.
 async fn read(
     api: &Api,
     asked: EventsRequest,

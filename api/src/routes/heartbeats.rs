@@ -13,17 +13,17 @@ use super::instances;
 use crate::convert::instance::RegisterHow;
 use crate::error::{ApiError, Invalid};
 use crate::http::access::Subject;
-use crate::http::answer::{Answer, HandlerResult};
 use crate::http::extract::{Content, Key, Session};
 use crate::http::query::Query;
+use crate::http::response::{ApiResponse, HandlerResult};
 use crate::registry::{Heartbeat, HeartbeatError, HeartbeatTarget, Renewal};
 use crate::route::{Routes, routes};
 use crate::state::Api;
 
 #[cfg(feature = "openapi")]
 use {
-    crate::openapi::refusals::{
-        ADDRESS_REUSED, BODY, Refused, STALE_INCARNATION, UNKNOWN_APP, UNKNOWN_INSTANCE,
+    crate::openapi::rejections::{
+        ADDRESS_REUSED, BODY, Rejected, STALE_INCARNATION, UNKNOWN_APP, UNKNOWN_INSTANCE,
         UNKNOWN_SESSION, WRITE,
     },
     crate::openapi::shapes::RenewedOrRegistered,
@@ -33,8 +33,8 @@ use {
 
 pub(super) fn routes() -> Routes {
     routes! {
-        PUT "/v1/apps/{app}/instances/{id}/heartbeat" => one [is_upkeep, is_frequent];
-        PUT "/v1/sessions/{session}/heartbeat" => session [is_upkeep, is_frequent];
+        PUT "/v1/apps/{app}/instances/{id}/heartbeat" => one [is_priority, is_frequent];
+        PUT "/v1/sessions/{session}/heartbeat" => session [is_priority, is_frequent];
     }
 }
 
@@ -61,7 +61,7 @@ pub(super) fn routes() -> Routes {
             body = RegisteredView,
             headers(("ETag" = Tag)),
         ),
-        Refused::<{
+        Rejected::<{
             WRITE | BODY | UNKNOWN_APP | UNKNOWN_INSTANCE | UNKNOWN_SESSION
             | STALE_INCARNATION | ADDRESS_REUSED
         }>,
@@ -90,7 +90,7 @@ async fn one(
             let how = RegisterHow { create_app, takeover: false, condition: Condition::Any };
             instances::propose(&api, key, record, how).await
         }
-        _ => answered(&api, Some(&key), renewal),
+        _ => responded(&api, Some(&key), renewal),
     }
 }
 
@@ -122,7 +122,7 @@ async fn observe(api: &Api, key: InstanceKey, incarnation: Option<Incarnation>) 
     params(Session),
     responses(
         (status = 200, description = "The session was renewed.", body = RenewedView),
-        Refused::<{ WRITE | UNKNOWN_SESSION }>,
+        Rejected::<{ WRITE | UNKNOWN_SESSION }>,
     ),
 ))]
 async fn session(api: Api, Session(session): Session, _: Query<()>) -> HandlerResult {
@@ -130,14 +130,14 @@ async fn session(api: Api, Session(session): Session, _: Query<()>) -> HandlerRe
     renew(&api, Heartbeat::of(HeartbeatTarget::Session(session))).await
 }
 
-/// Sends a heartbeat to the leader and renders the answer. Never registers a missing instance.
+/// Sends a heartbeat to the leader and renders the response. Never registers a missing instance.
 async fn renew(api: &Api, heartbeat: Heartbeat) -> HandlerResult {
     let key = heartbeat.target.instance().cloned();
-    answered(api, key.as_ref(), api.registry.heartbeat(heartbeat).await?)
+    responded(api, key.as_ref(), api.registry.heartbeat(heartbeat).await?)
 }
 
-/// Renders the answer to a heartbeat of an instance, or of a session if `key` is `None`.
-fn answered(api: &Api, key: Option<&InstanceKey>, renewal: Renewal) -> HandlerResult {
+/// Renders the response to a heartbeat of an instance, or of a session if `key` is `None`.
+fn responded(api: &Api, key: Option<&InstanceKey>, renewal: Renewal) -> HandlerResult {
     let Renewal { revision, result } = renewal;
     let newest = api.registry.newest();
     match (result, key) {
@@ -148,11 +148,11 @@ fn answered(api: &Api, key: Option<&InstanceKey>, renewal: Renewal) -> HandlerRe
                 revision,
                 record_revision: key.and_then(|key| Some(newest.catalog.instance(key)?.revision)),
             };
-            Ok(Answer::json(&view).at(revision))
+            Ok(ApiResponse::json(&view).at(revision))
         }
-        (Err(refused), Some(key)) => {
-            Err(ApiError::from(refused).at(revision).with_current_owner(&newest.catalog, key))
+        (Err(rejected), Some(key)) => {
+            Err(ApiError::from(rejected).at(revision).with_current_owner(&newest.catalog, key))
         }
-        (Err(refused), None) => Err(ApiError::from(refused).at(revision)),
+        (Err(rejected), None) => Err(ApiError::from(rejected).at(revision)),
     }
 }

@@ -13,9 +13,9 @@ use roster_wire::query::{DrainWaitParams, PageParams, ReadParams};
 use crate::convert::scalar::reason;
 use crate::error::Invalid;
 use crate::http::access::Subject;
-use crate::http::answer::{Answer, HandlerResult};
 use crate::http::extract::{Content, Host, Unconditional};
 use crate::http::query::Query;
+use crate::http::response::{ApiResponse, HandlerResult};
 use crate::reads::background::YieldTimer;
 use crate::reads::drain::Drain;
 use crate::reads::lists::{ListId, Paging};
@@ -23,7 +23,7 @@ use crate::route::{Routes, routes};
 use crate::state::Api;
 
 #[cfg(feature = "openapi")]
-use crate::openapi::refusals::{BODY, LIST, READ, Refused, UNKNOWN_HOST, WRITE};
+use crate::openapi::rejections::{BODY, LIST, READ, Rejected, UNKNOWN_HOST, WRITE};
 
 pub(super) fn routes() -> Routes {
     routes! {
@@ -43,7 +43,7 @@ pub(super) fn routes() -> Routes {
     params(ReadParams, PageParams),
     responses(
         (status = 200, description = "A page of hosts.", body = HostList),
-        Refused::<{ LIST }>,
+        Rejected::<{ LIST }>,
     ),
 ))]
 async fn list(
@@ -56,7 +56,7 @@ async fn list(
     }
     let after = page.after.as_deref().map(HostName::new).transpose();
     let after = after.map_err(|_| Invalid::new("cursor", "is not a cursor returned by Roster"))?;
-    let answer = async move {
+    let response = async move {
         let names = page.catalog().hosts_after(after.as_ref());
         let (names, next_cursor) = page.take(names, |name| name.as_str());
         let mut timer = YieldTimer::within(Duration::MAX);
@@ -66,9 +66,9 @@ async fn list(
             drop(timer.maybe_yield().await);
             hosts.push(HostLine::new(page.catalog(), name));
         }
-        page.answer(HostList::new, hosts, next_cursor)
+        page.respond(HostList::new, hosts, next_cursor)
     };
-    api.run_in_background(answer).await
+    api.run_in_background(response).await
 }
 
 /// Reads a host with its agents and instances.
@@ -80,19 +80,19 @@ async fn list(
     params(Host, ReadParams),
     responses(
         (status = 200, description = "The host.", body = HostView),
-        Refused::<{ READ | UNKNOWN_HOST }>,
+        Rejected::<{ READ | UNKNOWN_HOST }>,
     ),
 ))]
 async fn read(api: Api, Host(host): Host, Query(reading): Query<ReadParams>) -> HandlerResult {
     let version = api.read(Subject::Everything, reading).await?;
     version.catalog.known_host(&host)?;
-    let answer = async move { Answer::json(&HostView::new(&version.catalog, &host)) };
-    api.run_in_background(answer).await
+    let response = async move { ApiResponse::json(&HostView::new(&version.catalog, &host)) };
+    api.run_in_background(response).await
 }
 
 /// Drains all instances on a host, and those that register there until it is resumed.
 ///
-/// The drain outlasts the host's agents, and so a reboot. With `wait`, the answer comes when every
+/// The drain outlasts the host's agents, and so a reboot. With `wait`, the response comes when every
 /// subscriber of the host's apps has the change.
 #[cfg_attr(feature = "openapi", utoipa::path(
     put,
@@ -103,7 +103,7 @@ async fn read(api: Api, Host(host): Host, Query(reading): Query<ReadParams>) -> 
     request_body = Option<HostDrainBody>,
     responses(
         (status = 200, description = "The host is draining.", body = HostChanged),
-        Refused::<{ WRITE | BODY | UNKNOWN_HOST }>,
+        Rejected::<{ WRITE | BODY | UNKNOWN_HOST }>,
     ),
 ))]
 async fn drain(
@@ -123,7 +123,7 @@ async fn drain(
         drop(version);
         view.drain = Some(drain.wait_for_all(&api, apps, revision).await);
     }
-    Ok(Answer::json(&view).at(revision))
+    Ok(ApiResponse::json(&view).at(revision))
 }
 
 /// Ends the drain of a host. Instances that have an override of their own keep it.
@@ -135,10 +135,11 @@ async fn drain(
     params(Host),
     responses(
         (status = 200, description = "The host is not drained.", body = HostChanged),
-        Refused::<{ WRITE | UNKNOWN_HOST }>,
+        Rejected::<{ WRITE | UNKNOWN_HOST }>,
     ),
 ))]
 async fn resume(api: Api, Host(host): Host, _: Unconditional, _: Query<()>) -> HandlerResult {
     let (revision, ()) = api.propose(ResumeHost { host: host.clone() }).await?;
-    Ok(Answer::json(&HostChanged { host: host.to_string(), revision, drain: None }).at(revision))
+    Ok(ApiResponse::json(&HostChanged { host: host.to_string(), revision, drain: None })
+        .at(revision))
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use roster_probes::limit;
 use roster_registry::access::Level;
 use roster_registry::catalog::{App as AppEntry, Catalog, Instance};
-use roster_registry::command::{Condition, Deregister, MetadataPatch, Patch, Refusal};
+use roster_registry::command::{Condition, Deregister, MetadataPatch, Patch, Rejection};
 use roster_registry::events::Kind;
 use roster_registry::health::Health;
 use roster_registry::names::{AppName, Incarnation, InstanceKey, Revision};
@@ -20,15 +20,15 @@ use roster_wire::query::{
 use crate::convert::instance::{self, RegisterHow, registered_view, with_last_heartbeat};
 use crate::convert::scalar::reason;
 use crate::error::{ApiError, decided_with_session};
-use crate::http::answer::{Answer, HandlerResult};
 use crate::http::extract::{App, Content, Key, LINEARIZABLE_READ, Unconditional, When};
 use crate::http::query::Query;
+use crate::http::response::{ApiResponse, HandlerResult};
 use crate::reads::background::{INLINE_BYTES_MAX, INLINE_ITEMS_MAX};
 use crate::reads::drain::Drain;
 use crate::reads::filter::Wanted;
 use crate::reads::lists::{ListId, Matches, Page, Paging, cursor_of_key, list_body};
 use crate::reads::long_poll::{Poll, in_app, instance_changed, members_changed};
-use crate::reads::shared_answers::{Compression, Question};
+use crate::reads::shared_responses::{Compression, Question};
 use crate::registry::{Consistency, LastHeartbeat};
 use crate::route::{Routes, routes};
 use crate::state::Api;
@@ -36,8 +36,8 @@ use crate::subscribers::Protocol;
 
 #[cfg(feature = "openapi")]
 use {
-    crate::openapi::refusals::{
-        BODY, INSTANCE_EXISTS, LIST, PRECONDITION_FAILED, READ, Refused, STALE_INCARNATION,
+    crate::openapi::rejections::{
+        BODY, INSTANCE_EXISTS, LIST, PRECONDITION_FAILED, READ, Rejected, STALE_INCARNATION,
         UNKNOWN_APP, UNKNOWN_INSTANCE, UNKNOWN_SESSION, WRITE,
     },
     roster_wire::instance::{HealthBody, RegisteredView},
@@ -50,7 +50,7 @@ pub(super) fn routes() -> Routes {
         PUT "/v1/apps/{app}/instances/{id}" => register [is_frequent];
         GET "/v1/apps/{app}/instances/{id}" => read [is_frequent];
         PATCH "/v1/apps/{app}/instances/{id}" => patch [is_frequent];
-        DELETE "/v1/apps/{app}/instances/{id}" => deregister [is_upkeep, is_frequent];
+        DELETE "/v1/apps/{app}/instances/{id}" => deregister [is_priority, is_frequent];
         PUT "/v1/apps/{app}/instances/{id}/health" => put_health [is_frequent];
         GET "/v1/instances" => search;
     }
@@ -85,7 +85,7 @@ pub(super) fn routes() -> Routes {
             body = RegisteredView,
             headers(("ETag" = Tag)),
         ),
-        Refused::<{
+        Rejected::<{
             WRITE | BODY | UNKNOWN_APP | UNKNOWN_SESSION | INSTANCE_EXISTS
             | PRECONDITION_FAILED
         }>,
@@ -115,11 +115,11 @@ pub(super) async fn propose(
     let newest = api.registry.newest();
     let decided = decided_with_session(outcome, &newest.catalog);
     let (revision, registered) =
-        decided.map_err(|refused| refused.with_current_owner(&newest.catalog, &key))?;
+        decided.map_err(|rejected| rejected.with_current_owner(&newest.catalog, &key))?;
     let session_ids = api.registry.session_ids();
     let catalog = &newest.catalog;
     let view = registered_view(&key, registered, revision, session_ids, catalog);
-    Ok(Answer::json(&view).created(registered.created).at(revision).etag(revision))
+    Ok(ApiResponse::json(&view).created(registered.created).at(revision).etag(revision))
 }
 
 /// Reads an instance.
@@ -136,7 +136,7 @@ pub(super) async fn propose(
             body = InstanceView,
             headers(("ETag" = Tag)),
         ),
-        Refused::<{ READ | UNKNOWN_APP | UNKNOWN_INSTANCE }>,
+        Rejected::<{ READ | UNKNOWN_APP | UNKNOWN_INSTANCE }>,
     ),
 ))]
 async fn read(
@@ -160,13 +160,13 @@ async fn read(
         }
     };
     let view = InstanceView::new(&version.catalog, &key.app, &key.id, instance);
-    Ok(Answer::json(&with_last_heartbeat(view, heard)).etag(instance.revision))
+    Ok(ApiResponse::json(&with_last_heartbeat(view, heard)).etag(instance.revision))
 }
 
-fn live<'a>(catalog: &'a Catalog, key: &InstanceKey) -> Result<&'a Arc<Instance>, Refusal> {
+fn live<'a>(catalog: &'a Catalog, key: &InstanceKey) -> Result<&'a Arc<Instance>, Rejection> {
     let InstanceKey { app, id } = key;
-    let known = catalog.app(app).ok_or_else(|| Refusal::UnknownApp(app.clone()))?;
-    let unknown = || Refusal::UnknownInstance { app: app.clone(), id: id.clone() };
+    let known = catalog.app(app).ok_or_else(|| Rejection::UnknownApp(app.clone()))?;
+    let unknown = || Rejection::UnknownInstance { app: app.clone(), id: id.clone() };
     known.instances.get(id).ok_or_else(unknown)
 }
 
@@ -194,7 +194,7 @@ async fn fetch_last_heartbeats(
             body = ChangedView,
             headers(("ETag" = Tag)),
         ),
-        Refused::<{
+        Rejected::<{
             WRITE | BODY | UNKNOWN_APP | UNKNOWN_INSTANCE | STALE_INCARNATION
             | INSTANCE_EXISTS | PRECONDITION_FAILED
         }>,
@@ -211,13 +211,13 @@ async fn patch(
     let command = instance::patch(body, key.clone(), incarnation, condition)?;
     let (revision, incarnation) = api.propose(command).await?;
     let view = ChangedView::new(&key, incarnation, revision);
-    Ok(Answer::json(&view).at(revision).etag(revision))
+    Ok(ApiResponse::json(&view).at(revision).etag(revision))
 }
 
 /// Sets the health of an instance, or drains it. Does not count as a heartbeat.
 ///
 /// Only a change is written, so a health check may report every result. The health ends with the
-/// instance's incarnation, and needs only the grant `join`. With `wait`, the answer comes when every
+/// instance's incarnation, and needs only the grant `join`. With `wait`, the response comes when every
 /// subscriber of the app has the change.
 #[cfg_attr(feature = "openapi", utoipa::path(
     put,
@@ -228,7 +228,7 @@ async fn patch(
     request_body = HealthBody,
     responses(
         (status = 200, description = "The instance has this health.", body = ChangedView),
-        Refused::<{ READ | WRITE | BODY | UNKNOWN_APP | UNKNOWN_INSTANCE | STALE_INCARNATION }>,
+        Rejected::<{ READ | WRITE | BODY | UNKNOWN_APP | UNKNOWN_INSTANCE | STALE_INCARNATION }>,
     ),
 ))]
 async fn put_health(
@@ -245,10 +245,10 @@ async fn put_health(
     if let Some(drain) = drain {
         view.drain = Some(drain.wait(&api, &key.app, revision).await);
     }
-    Ok(Answer::json(&view).at(revision))
+    Ok(ApiResponse::json(&view).at(revision))
 }
 
-/// Returns the answer, and a revision at which the instance has this health.
+/// Returns the response, and a revision at which the instance has this health.
 async fn set_health(
     api: &Api,
     key: &InstanceKey,
@@ -286,7 +286,7 @@ async fn set_health(
     params(Key, When, DeregisterParams),
     responses(
         (status = 200, description = "The instance was deregistered.", body = ChangedView),
-        Refused::<{
+        Rejected::<{
             WRITE | UNKNOWN_APP | UNKNOWN_INSTANCE | STALE_INCARNATION | INSTANCE_EXISTS
             | PRECONDITION_FAILED
         }>,
@@ -305,7 +305,7 @@ async fn deregister(
     let reason = given_reason.unwrap_or_default();
     let command = Deregister { key: key.clone(), incarnation, by_operator, reason, condition };
     let (revision, incarnation) = api.propose(command).await?;
-    Ok(Answer::json(&ChangedView::new(&key, incarnation, revision)).at(revision))
+    Ok(ApiResponse::json(&ChangedView::new(&key, incarnation, revision)).at(revision))
 }
 
 /// The parameters of a list of instances.
@@ -338,7 +338,7 @@ fn query(
     params(App, ReadParams, PollParams, PageParams, AfterParams, SearchParams, SubscriberParams),
     responses(
         (status = 200, description = "A page of instances.", body = InstanceList),
-        Refused::<{ LIST | UNKNOWN_APP }>,
+        Rejected::<{ LIST | UNKNOWN_APP }>,
     ),
 ))]
 async fn list(
@@ -369,9 +369,9 @@ async fn list(
     let ListQuery { paging, heartbeats, listed, wanted } = query;
     let page = api.page(listed, reading, paging).await?;
     let revision = page.version.revision();
-    let answer = render_app(api, name, page, wanted, heartbeats).await?;
-    subscription.into_iter().for_each(|it| it.answered(revision));
-    Ok(answer)
+    let response = render_app(api, name, page, wanted, heartbeats).await?;
+    subscription.into_iter().for_each(|it| it.responded(revision));
+    Ok(response)
 }
 
 async fn render_app(
@@ -381,7 +381,7 @@ async fn render_app(
     wanted: Arc<Wanted>,
     heartbeats: bool,
 ) -> HandlerResult {
-    let app = page.catalog().app(&name).ok_or_else(|| Refusal::UnknownApp(name.clone()))?;
+    let app = page.catalog().app(&name).ok_or_else(|| Rejection::UnknownApp(name.clone()))?;
     let count = app.instances.len();
     let all = wanted.is_all();
     if page.after.is_none() && count <= page.limit && all && !heartbeats {
@@ -404,7 +404,7 @@ fn is_small(app: &AppEntry) -> bool {
 /// Answers with all instances of an app, using the cache of encoded lists.
 async fn whole(api: &Api, name: AppName, page: Page) -> HandlerResult {
     let revision = page.version.revision();
-    let app = page.catalog().app(&name).ok_or_else(|| Refusal::UnknownApp(name.clone()))?;
+    let app = page.catalog().app(&name).ok_or_else(|| Rejection::UnknownApp(name.clone()))?;
     let encoded = match api.lists().known(&name, app) {
         Some(known) => known,
         None if is_small(app) => api.lists().encoded(page.catalog(), &name, app),
@@ -413,19 +413,19 @@ async fn whole(api: &Api, name: AppName, page: Page) -> HandlerResult {
             let read = page.version.clone();
             drop(page);
             let question = Question::long(format!("instances {name:?} {limit}"), Compression::None);
-            let answer = move |api: Api, version: Arc<Version>| async move {
+            let response = move |api: Api, version: Arc<Version>| async move {
                 let app = version.catalog.app(&name);
-                let app = app.ok_or_else(|| Refusal::UnknownApp(name.clone()))?;
+                let app = app.ok_or_else(|| Rejection::UnknownApp(name.clone()))?;
                 if app.instances.len() > limit {
                     return Err(ApiError::overloaded("the list grew while it waited; ask again"));
                 }
                 let encoded = api.lists().encoded(&version.catalog, &name, app);
-                Ok(Answer::json_body(list_body(encoded, version.revision())))
+                Ok(ApiResponse::json_body(list_body(encoded, version.revision())))
             };
-            return api.shared_answer(question, read, answer).await;
+            return api.shared_response(question, read, response).await;
         }
     };
-    Ok(Answer::json_body(list_body(encoded, revision)))
+    Ok(ApiResponse::json_body(list_body(encoded, revision)))
 }
 
 /// Searches the instances of all apps. The search for one page stops after a second, so a page may
@@ -438,7 +438,7 @@ async fn whole(api: &Api, name: AppName, page: Page) -> HandlerResult {
     params(ReadParams, PageParams, SearchParams),
     responses(
         (status = 200, description = "A page of instances.", body = InstanceList),
-        Refused::<{ LIST }>,
+        Rejected::<{ LIST }>,
     ),
 ))]
 async fn search(
@@ -475,7 +475,11 @@ async fn render_in_background(
 
 /// Renders a page of instances. `heard` is given if the client asked for heartbeats. It has the
 /// last heartbeat of each instance, in the order in which [`found`] returns the instances.
-fn render(page: &Page, matches: &Matches, heard: Option<Vec<Option<LastHeartbeat>>>) -> Answer {
+fn render(
+    page: &Page,
+    matches: &Matches,
+    heard: Option<Vec<Option<LastHeartbeat>>>,
+) -> ApiResponse {
     let mut heard = heard.into_iter().flatten();
     let instances = found(page, matches).map(|(key, instance)| {
         let view = InstanceView::new(page.catalog(), &key.app, &key.id, instance);
@@ -484,7 +488,7 @@ fn render(page: &Page, matches: &Matches, heard: Option<Vec<Option<LastHeartbeat
             None => view,
         }
     });
-    page.answer(InstanceList::new, instances, page.cursor_after(matches))
+    page.respond(InstanceList::new, instances, page.cursor_after(matches))
 }
 
 fn found<'a>(

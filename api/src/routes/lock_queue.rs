@@ -7,7 +7,7 @@ use http::StatusCode;
 use roster_probes::sometimes;
 use roster_registry::access::Level;
 use roster_registry::command::{
-    AcquireLock, Acquisition, BreakLock, LeaveQueue, Outcome, QueueExit, Refusal,
+    AcquireLock, Acquisition, BreakLock, LeaveQueue, Outcome, QueueExit, Rejection,
 };
 use roster_registry::events::{Change, Event, Reason};
 use roster_registry::lock::{LockOwner, LockQueue, LockRequest};
@@ -21,8 +21,8 @@ use tokio::time::{Instant, sleep};
 use crate::convert::lock::{AcquireRequest, Releasing, lock_owner_if_named};
 use crate::convert::scalar::reason;
 use crate::error::{ApiError, decided, decided_with_session};
-use crate::http::answer::{Answer, HandlerResult};
 use crate::http::extract::LINEARIZABLE_READ;
+use crate::http::response::{ApiResponse, HandlerResult};
 use crate::reads::long_poll::{Poll, of_lock, of_lock_request};
 use crate::registry::{Consistency, FeedItem, SubscribeError};
 use crate::state::Api;
@@ -84,7 +84,7 @@ impl Api {
             (asked, Acquisition::Waits) if !wait.is_zero() => {
                 let outcome = entry.wait(asked, deadline).await?;
                 // The caller's token may have been revoked at the very end of the wait.
-                entry.check_grants().map_err(|why| entry.refuse(why))?;
+                entry.check_grants().map_err(|why| entry.reject(why))?;
                 Ok(outcome)
             }
             (asked, Acquisition::Waits) => Ok(entry.known(AcquireOutcome::Waits { at: asked })),
@@ -104,7 +104,7 @@ impl Api {
                 (revision, _) => return Err(ApiError::neither_holder_nor_waiter(lock).at(revision)),
             },
         };
-        Ok(Answer::json(&LockChanged { name: lock.name.to_string(), revision }).at(revision))
+        Ok(ApiResponse::json(&LockChanged { name: lock.name.to_string(), revision }).at(revision))
     }
 
     /// Takes a lock away from its holders (`DELETE`). With `?fencing_token=`, only from the holder
@@ -115,7 +115,8 @@ impl Api {
         let command = BreakLock { lock: lock.clone(), fencing_token, reason };
         let (revision, holders) = self.propose(command).await?;
         let broken = holders.iter().map(|holder| LockRequestView::new(lock.kind, holder)).collect();
-        Ok(Answer::json(&BrokenView { name: lock.name.to_string(), broken, revision }).at(revision))
+        Ok(ApiResponse::json(&BrokenView { name: lock.name.to_string(), broken, revision })
+            .at(revision))
     }
 
     /// Checks whether `?fencing_token=` is current. Several holders of a lock in shared mode can
@@ -137,7 +138,7 @@ impl Api {
             version.catalog.lock(lock).into_iter().flat_map(|lock| lock.held_under(fencing_token));
         let holds = !is_unknown
             && held.any(|lock_request| by.as_ref().is_none_or(|by| *by == lock_request.by));
-        Ok(Answer::json(&CheckView { holds, revision: version.revision() }))
+        Ok(ApiResponse::json(&CheckView { holds, revision: version.revision() }))
     }
 
     /// Reads a lock. A long poll first waits for the lock to change. Returns the error
@@ -154,7 +155,7 @@ impl Api {
         }
         let version = self.read(lock, reading).await?;
         let known = version.catalog.lock(lock).cloned();
-        Ok(known.ok_or_else(|| Refusal::UnknownLock { lock: lock.clone() })?)
+        Ok(known.ok_or_else(|| Rejection::UnknownLock { lock: lock.clone() })?)
     }
 }
 
@@ -209,7 +210,7 @@ impl QueueEntry {
                 Left::Gone { at } => Err(self.still_held(at).await),
             },
             Err(Interrupted::Ended(why)) => Err(self.known(why)),
-            Err(Interrupted::Refused(why)) => Err(self.refuse(why)),
+            Err(Interrupted::Rejected(why)) => Err(self.reject(why)),
             // This node can no longer watch the election. The candidate stays in the queue and may
             // still win, so the error tells the client that the outcome is unknown.
             Err(Interrupted::Unfollowed(why)) if stays => Err(self.known(why.unknown())),
@@ -227,7 +228,7 @@ impl QueueEntry {
 
     /// Returns `why`, and withdraws the lock request after [`RESUMES_WITHIN`]. Until then, an owner
     /// whose access token was rotated can repeat the request with the new one and keep its place.
-    fn refuse(&mut self, why: ApiError) -> ApiError {
+    fn reject(&mut self, why: ApiError) -> ApiError {
         let api = self.api.clone();
         let withdrawal = self.withdrawal(true);
         tokio::spawn(async move {
@@ -237,11 +238,11 @@ impl QueueEntry {
         self.known(why)
     }
 
-    /// Passes `answer` through, and records that the client will learn the result, so that `drop`
+    /// Passes `response` through, and records that the client will learn the result, so that `drop`
     /// does not remove the owner from the queue.
-    fn known<T>(&mut self, answer: T) -> T {
+    fn known<T>(&mut self, response: T) -> T {
         self.stage = Stage::Known;
-        answer
+        response
     }
 
     /// Waits until the owner gets the lock. Returns `None` if `deadline` passes first.
@@ -255,7 +256,7 @@ impl QueueEntry {
             let left = || deadline.saturating_duration_since(Instant::now());
             let interest = of_lock_request(&self.lock, &self.by);
             let followed = self.api.registry.follow(interest, after, left()).await;
-            let mut feed = match followed.map_err(Interrupted::Refused)? {
+            let mut feed = match followed.map_err(Interrupted::Rejected)? {
                 Ok(feed) => feed,
                 Err(SubscribeError::Ahead { .. }) => return Ok(None),
                 Err(SubscribeError::Unavailable(why)) => {
@@ -279,7 +280,9 @@ impl QueueEntry {
                     }
                     FeedItem::UpTo(_) if left().is_zero() => return Ok(None),
                     FeedItem::UpTo(_) => {}
-                    FeedItem::TokensChanged => self.check_grants().map_err(Interrupted::Refused)?,
+                    FeedItem::TokensChanged => {
+                        self.check_grants().map_err(Interrupted::Rejected)?
+                    }
                     FeedItem::Lagging(upto) => {
                         after = upto;
                         break;
@@ -360,7 +363,7 @@ impl QueueEntry {
     }
 
     fn unknown_session(&self) -> ApiError {
-        Refusal::UnknownSession(self.by.session).into()
+        Rejection::UnknownSession(self.by.session).into()
     }
 
     /// Leaves the queue at the end of the wait, unless the owner has acquired the lock meanwhile.
@@ -409,7 +412,7 @@ enum Interrupted {
     /// The request was removed from the queue, or the client has to repeat it on another node.
     Ended(ApiError),
     /// The caller's access token no longer permits the lock request.
-    Refused(ApiError),
+    Rejected(ApiError),
     /// This node can no longer watch the lock, so it would not learn whether the owner gets it.
     Unfollowed(ApiError),
 }
@@ -435,7 +438,7 @@ async fn withdraw(api: &Api, withdrawal: LeaveQueue, late: bool) {
 }
 
 impl Drop for QueueEntry {
-    /// Removes the owner from the queue if the client closed the connection before the answer. If
+    /// Removes the owner from the queue if the client closed the connection before the response. If
     /// the owner has got the lock meanwhile, and by this request alone, the lock is released.
     fn drop(&mut self) {
         if self.afterwards == AfterWait::Stays || self.stage == Stage::Known {
@@ -444,7 +447,7 @@ impl Drop for QueueEntry {
         let Ok(runtime) = Handle::try_current() else { return };
         let api = self.api.clone();
         let withdrawal = self.withdrawal(true);
-        sometimes!("a client left without the answer to its lock request");
+        sometimes!("a client left without the response to its lock request");
         let late = self.stage == Stage::Proposed;
         runtime.spawn(async move {
             sleep(RESUMES_WITHIN).await;

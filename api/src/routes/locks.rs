@@ -12,9 +12,9 @@ use roster_wire::query::{BreakParams, CheckParams, PageParams, PollParams, ReadP
 use super::lock_queue::{AcquireOutcome, AfterWait, REPEATABLE};
 use crate::convert::lock::{self, acquire_request, campaign_request};
 use crate::error::ApiError;
-use crate::http::answer::{Answer, HandlerResult};
 use crate::http::extract::{Content, Lock, Unconditional};
 use crate::http::query::Query;
+use crate::http::response::{ApiResponse, HandlerResult};
 use crate::reads::lists::{ListId, Paging};
 use crate::route::{Routes, routes};
 use crate::state::Api;
@@ -22,8 +22,8 @@ use crate::state::Api;
 #[cfg(feature = "openapi")]
 use {
     crate::openapi::parameters::Idempotent,
-    crate::openapi::refusals::{
-        BODY, LIST, LOCK_HELD, ONCE, READ, Refused, STALE_TOKEN, UNKNOWN_ELECTION, UNKNOWN_LOCK,
+    crate::openapi::rejections::{
+        BODY, LIST, LOCK_HELD, ONCE, READ, Rejected, STALE_TOKEN, UNKNOWN_ELECTION, UNKNOWN_LOCK,
         UNKNOWN_SESSION, WRITE,
     },
     roster_wire::lock::{BrokenView, CheckView, LockChanged},
@@ -39,13 +39,13 @@ pub(super) fn routes() -> Routes {
         GET "/v1/locks/{name}" => read_lock;
         DELETE "/v1/locks/{name}" => break_lock;
         POST "/v1/locks/{name}/acquire" => acquire;
-        POST "/v1/locks/{name}/release" => release [is_upkeep];
+        POST "/v1/locks/{name}/release" => release [is_priority];
         GET "/v1/locks/{name}/check" => check_lock;
         GET "/v1/elections" => list_elections;
         GET "/v1/elections/{name}" => read_election;
         DELETE "/v1/elections/{name}" => step_down;
         POST "/v1/elections/{name}/campaign" => campaign;
-        POST "/v1/elections/{name}/resign" => resign [is_upkeep];
+        POST "/v1/elections/{name}/resign" => resign [is_priority];
         GET "/v1/elections/{name}/check" => check_election;
     }
 }
@@ -71,7 +71,7 @@ macro_rules! common_routes {
             params(ReadParams, PageParams),
             responses(
                 (status = 200, description = concat!("A page of ", $tag, "."), body = $page),
-                Refused::<{ LIST }>,
+                Rejected::<{ LIST }>,
             ),
         ))]
         async fn $list(
@@ -87,7 +87,7 @@ macro_rules! common_routes {
                 let locks = locks.filter(|(name, _)| page.shows(name.as_str()));
                 let (locks, next_cursor) = page.take(locks, |(name, _)| name.as_str());
                 let locks = locks.into_iter().map(|(name, lock)| $line(name, lock));
-                Ok(page.answer($page::new, locks, next_cursor))
+                Ok(page.respond($page::new, locks, next_cursor))
             };
             if skips_none { render.await } else { api.run_in_background(render).await? }
         }
@@ -101,7 +101,7 @@ macro_rules! common_routes {
             params(Lock, ReadParams, PollParams),
             responses(
                 (status = 200, description = "The state of the lock or election.", body = $view, headers(("ETag" = Tag))),
-                Refused::<{ READ | $unknown }>,
+                Rejected::<{ READ | $unknown }>,
             ),
         ))]
         async fn $read(
@@ -112,8 +112,8 @@ macro_rules! common_routes {
             let key = LockKey::new(LockKind::$kind, name);
             let lock = api.read_lock(&key, reading, poll).await?;
             let is_short = lock.len() <= limit!(INLINE_REQUESTS_MAX);
-            let answer = async move { Answer::json(&$view::new(&key.name, &lock)).etag(lock.revision) };
-            if is_short { Ok(answer.await) } else { api.run_when_free(answer).await }
+            let response = async move { ApiResponse::json(&$view::new(&key.name, &lock)).etag(lock.revision) };
+            if is_short { Ok(response.await) } else { api.run_when_free(response).await }
         }
 
         $(#[$release_doc])+
@@ -130,7 +130,7 @@ macro_rules! common_routes {
                     description = "The owner neither holds the lock or election nor waits for it any more.",
                     body = LockChanged,
                 ),
-                Refused::<{ WRITE | BODY | ONCE | UNKNOWN_SESSION | STALE_TOKEN }>,
+                Rejected::<{ WRITE | BODY | ONCE | UNKNOWN_SESSION | STALE_TOKEN }>,
             ),
         ))]
         async fn $release(
@@ -155,7 +155,7 @@ macro_rules! common_routes {
             params(Lock, ReadParams, CheckParams),
             responses(
                 (status = 200, description = "The result of the check.", body = CheckView),
-                Refused::<{ READ }>,
+                Rejected::<{ READ }>,
             ),
         ))]
         async fn $check(
@@ -175,7 +175,7 @@ macro_rules! common_routes {
             params(Lock, BreakParams),
             responses(
                 (status = 200, description = "The former holders.", body = BrokenView),
-                Refused::<{ WRITE | $unknown | STALE_TOKEN }>,
+                Rejected::<{ WRITE | $unknown | STALE_TOKEN }>,
             ),
         ))]
         async fn $break(
@@ -229,7 +229,7 @@ common_routes! {
     request_body = AcquireBody,
     responses(
         (status = 200, description = "The lock is held.", body = AcquiredView),
-        Refused::<{ WRITE | BODY | UNKNOWN_SESSION | LOCK_HELD }>,
+        Rejected::<{ WRITE | BODY | UNKNOWN_SESSION | LOCK_HELD }>,
     ),
 ))]
 async fn acquire(api: Api, Lock(name): Lock, _: Query<()>, content: Content) -> HandlerResult {
@@ -241,7 +241,7 @@ async fn acquire(api: Api, Lock(name): Lock, _: Query<()>, content: Content) -> 
     match api.lock_request(acquire_request, AfterWait::Leaves).await? {
         AcquireOutcome::Won { fencing_token, at } => {
             let view = AcquiredView { name: name.to_string(), fencing_token, mode, revision: at };
-            Ok(Answer::json(&view).at(at))
+            Ok(ApiResponse::json(&view).at(at))
         }
         // Should not happen: a request without a wait is never queued, and one with a wait leaves
         // the queue when it times out.
@@ -264,7 +264,7 @@ async fn acquire(api: Api, Lock(name): Lock, _: Query<()>, content: Content) -> 
     request_body = CampaignBody,
     responses(
         (status = 200, description = "The state of the candidacy.", body = CampaignView),
-        Refused::<{ WRITE | BODY | UNKNOWN_SESSION | LOCK_HELD }>,
+        Rejected::<{ WRITE | BODY | UNKNOWN_SESSION | LOCK_HELD }>,
     ),
 ))]
 async fn campaign(api: Api, Lock(name): Lock, _: Query<()>, content: Content) -> HandlerResult {
@@ -278,5 +278,5 @@ async fn campaign(api: Api, Lock(name): Lock, _: Query<()>, content: Content) ->
     };
     let leader = fencing_token.is_some();
     let view = CampaignView { name: name.to_string(), leader, fencing_token, revision: at };
-    Ok(Answer::json(&view).at(at))
+    Ok(ApiResponse::json(&view).at(at))
 }

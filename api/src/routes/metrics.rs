@@ -11,11 +11,11 @@ use crate::route::{Routes, routes};
 use crate::state::Api;
 
 #[cfg(feature = "openapi")]
-use crate::openapi::refusals::{ANY, NOT_READY, Refused, TIMEOUT};
+use crate::openapi::rejections::{ANY, NOT_READY, Rejected, TIMEOUT};
 
 pub(super) fn routes() -> Routes {
     routes! {
-        GET "/metrics" => metrics [is_upkeep];
+        GET "/metrics" => metrics [is_priority];
     }
 }
 
@@ -35,7 +35,7 @@ pub(super) fn routes() -> Routes {
                 (String = "text/plain; version=0.0.4; charset=utf-8"),
             ),
         ),
-        Refused::<{ ANY | NOT_READY | TIMEOUT }>,
+        Rejected::<{ ANY | NOT_READY | TIMEOUT }>,
     ),
 ))]
 // Renders the metrics on a background thread, since that is expensive.

@@ -1,4 +1,4 @@
-//! Handlers, one file per resource. Each parses a request, calls the node and renders the answer.
+//! Handlers, one file per resource. Each parses a request, calls the node and renders the response.
 
 mod apps;
 mod assignments;

@@ -8,16 +8,16 @@ use roster_wire::query::{DrainParams, ShrinkParams};
 use roster_wire::scalar::Integer;
 
 use crate::error::Invalid;
-use crate::http::answer::{Answer, HandlerResult};
 use crate::http::extract::{Content, NodeNumber};
 use crate::http::query::Query;
-use crate::registry::{NodeChange, NodeRefusal};
+use crate::http::response::{ApiResponse, HandlerResult};
+use crate::registry::{NodeChange, NodeRejection};
 use crate::route::{Routes, routes};
 use crate::state::Api;
 
 #[cfg(feature = "openapi")]
-use crate::openapi::refusals::{
-    BODY, CANNOT_LEAD, NEEDS_UPGRADE, QUORUM_AT_RISK, Refused, UNKNOWN_NODE, WRITE,
+use crate::openapi::rejections::{
+    BODY, CANNOT_LEAD, NEEDS_UPGRADE, QUORUM_AT_RISK, Rejected, UNKNOWN_NODE, WRITE,
 };
 
 pub(super) fn routes() -> Routes {
@@ -41,7 +41,7 @@ pub(super) fn routes() -> Routes {
     request_body = VotersBody,
     responses(
         (status = 200, description = "The number of nodes that will vote.", body = VotersChanged),
-        Refused::<{ WRITE | BODY | QUORUM_AT_RISK | NEEDS_UPGRADE }>,
+        Rejected::<{ WRITE | BODY | QUORUM_AT_RISK | NEEDS_UPGRADE }>,
     ),
 ))]
 async fn set_voters(
@@ -58,10 +58,10 @@ async fn set_voters(
     if count == 1 && !shrink && api.current_cluster().await?.voters > 1 {
         let why = "with one voter, the cluster stops when that node fails; allow this with \
                    --shrink (shrink=true in the API)";
-        return Err(NodeRefusal::QuorumAtRisk(why.into()).into());
+        return Err(NodeRejection::QuorumAtRisk(why.into()).into());
     }
     let (revision, ()) = api.propose(SetVoters { count }).await?;
-    Ok(Answer::json(&VotersChanged { count, revision }).at(revision))
+    Ok(ApiResponse::json(&VotersChanged { count, revision }).at(revision))
 }
 
 /// Makes a node the leader.
@@ -73,7 +73,7 @@ async fn set_voters(
     params(NodeNumber),
     responses(
         (status = 200, description = "The node leads.", body = NodeChanged),
-        Refused::<{ WRITE | UNKNOWN_NODE | CANNOT_LEAD }>,
+        Rejected::<{ WRITE | UNKNOWN_NODE | CANNOT_LEAD }>,
     ),
 ))]
 async fn lead(api: Api, NodeNumber(node): NodeNumber, _: Query<()>) -> HandlerResult {
@@ -92,7 +92,7 @@ async fn lead(api: Api, NodeNumber(node): NodeNumber, _: Query<()>) -> HandlerRe
     params(NodeNumber, DrainParams),
     responses(
         (status = 200, description = "The node is drained.", body = NodeChanged),
-        Refused::<{ WRITE | UNKNOWN_NODE | QUORUM_AT_RISK }>,
+        Rejected::<{ WRITE | UNKNOWN_NODE | QUORUM_AT_RISK }>,
     ),
 ))]
 async fn drain(
@@ -101,7 +101,7 @@ async fn drain(
     Query(DrainParams { force }): Query<DrainParams>,
 ) -> HandlerResult {
     if !force && !api.registry.cluster().await.may_stop(node) {
-        return Err(NodeRefusal::QuorumAtRisk(format!(
+        return Err(NodeRejection::QuorumAtRisk(format!(
             "without node {node}, no majority of the nodes that vote is available; start or resume the \
              others first, or use --force (force=true in the API)"
         ))
@@ -120,7 +120,7 @@ async fn drain(
     params(NodeNumber),
     responses(
         (status = 200, description = "The node is not drained.", body = NodeChanged),
-        Refused::<{ WRITE | UNKNOWN_NODE }>,
+        Rejected::<{ WRITE | UNKNOWN_NODE }>,
     ),
 ))]
 async fn resume(api: Api, NodeNumber(node): NodeNumber, _: Query<()>) -> HandlerResult {
@@ -129,7 +129,7 @@ async fn resume(api: Api, NodeNumber(node): NodeNumber, _: Query<()>) -> Handler
 }
 
 /// Removes a node from the cluster permanently. If it was a voter, a non-voting node (a standby)
-/// takes its place. The removed node stops, and can only rejoin with an empty data folder.
+/// takes its place. The removed node stops, and can only rejoin with an empty data directory.
 #[cfg_attr(feature = "openapi", utoipa::path(
     delete,
     path = "/v1/cluster/nodes/{node}",
@@ -138,7 +138,7 @@ async fn resume(api: Api, NodeNumber(node): NodeNumber, _: Query<()>) -> Handler
     params(NodeNumber, ShrinkParams),
     responses(
         (status = 200, description = "The node is removed.", body = NodeChanged),
-        Refused::<{ WRITE | UNKNOWN_NODE | QUORUM_AT_RISK }>,
+        Rejected::<{ WRITE | UNKNOWN_NODE | QUORUM_AT_RISK }>,
     ),
 ))]
 async fn remove(
@@ -150,10 +150,10 @@ async fn remove(
     changed(&api, node, "removed")
 }
 
-/// Writes an audit log line and renders the answer. The line is needed because the event history
+/// Writes an audit log line and renders the response. The line is needed because the event history
 /// does not record operations on nodes.
 fn changed(api: &Api, node: NodeId, what: &str) -> HandlerResult {
     api.registry.log_audit(&format!("node {node}: {what}"));
     let leader = api.registry.leader().map(|leader| leader.to_string());
-    Ok(Answer::json(&NodeChanged { node: node.to_string(), leader }))
+    Ok(ApiResponse::json(&NodeChanged { node: node.to_string(), leader }))
 }

@@ -7,13 +7,13 @@ use bytes::Bytes;
 use http::HeaderMap;
 use twox_hash::XxHash64;
 
-use crate::http::answer::cacheable;
+use crate::http::response::cacheable;
 use crate::route::{Routes, routes};
 
 #[cfg(feature = "openapi")]
 use {
     crate::openapi::parameters::Cached,
-    crate::openapi::refusals::{OVERLOADED, Refused},
+    crate::openapi::rejections::{OVERLOADED, Rejected},
 };
 
 /// The document, which `crate::openapi` generates and a test keeps current.
@@ -35,7 +35,7 @@ pub(super) fn routes() -> Routes {
     responses(
         (status = 200, description = "The document.", body = Value, headers(("ETag" = String))),
         (status = 304, description = "The client's copy is current.", headers(("ETag" = String))),
-        Refused::<{ OVERLOADED }>,
+        Rejected::<{ OVERLOADED }>,
     ),
 ))]
 async fn document(headers: HeaderMap) -> Response {

@@ -1,6 +1,6 @@
 //! `/v1/overrides` and `/v1/apps/{app}/instances/{id}/override`
 
-use roster_registry::command::{ClearOverride, Refusal};
+use roster_registry::command::{ClearOverride, Rejection};
 use roster_wire::instance::{OverrideBody, OverrideChanged, OverrideView};
 use roster_wire::list::OverrideList;
 use roster_wire::query::{ClearOverrideParams, DrainWaitParams, PageParams, ReadParams};
@@ -8,9 +8,9 @@ use roster_wire::query::{ClearOverrideParams, DrainWaitParams, PageParams, ReadP
 use crate::convert::instance::put_override;
 use crate::convert::scalar::reason;
 use crate::error::ApiError;
-use crate::http::answer::{Answer, HandlerResult};
 use crate::http::extract::{Content, Key, Unconditional};
 use crate::http::query::Query;
+use crate::http::response::{ApiResponse, HandlerResult};
 use crate::reads::drain::Drain;
 use crate::reads::lists::{ListId, Paging, cursor_of_key, key_of_cursor};
 use crate::route::{Routes, routes};
@@ -18,8 +18,8 @@ use crate::state::Api;
 
 #[cfg(feature = "openapi")]
 use {
-    crate::openapi::refusals::{
-        BODY, LIST, READ, Refused, UNKNOWN_APP, UNKNOWN_INSTANCE, UNKNOWN_OVERRIDE, WRITE,
+    crate::openapi::rejections::{
+        BODY, LIST, READ, Rejected, UNKNOWN_APP, UNKNOWN_INSTANCE, UNKNOWN_OVERRIDE, WRITE,
     },
     roster_wire::schemas::Tag,
 };
@@ -42,7 +42,7 @@ pub(super) fn routes() -> Routes {
     params(ReadParams, PageParams),
     responses(
         (status = 200, description = "A page of overrides.", body = OverrideList),
-        Refused::<{ LIST }>,
+        Rejected::<{ LIST }>,
     ),
 ))]
 async fn list(
@@ -51,14 +51,14 @@ async fn list(
 ) -> HandlerResult {
     let page = api.page(ListId::new("overrides", None), reading, Paging::new(paging)?).await?;
     let after = page.after.as_deref().map(key_of_cursor).transpose()?;
-    let answer = async move {
+    let response = async move {
         let shown = page.catalog().overrides_after(after.as_ref());
         let shown = shown.filter(|(key, _)| page.shows(key.app.as_str()));
         let shown = shown.map(|(key, value)| (cursor_of_key(key), OverrideView::new(key, value)));
         let (overrides, next_cursor) = page.take(shown, |(cursor, _)| cursor);
-        page.answer(OverrideList::new, overrides.into_iter().map(|(_, view)| view), next_cursor)
+        page.respond(OverrideList::new, overrides.into_iter().map(|(_, view)| view), next_cursor)
     };
-    api.run_in_background(answer).await
+    api.run_in_background(response).await
 }
 
 /// Reads the override of an instance's state.
@@ -70,22 +70,22 @@ async fn list(
     params(Key, ReadParams),
     responses(
         (status = 200, description = "The override.", body = OverrideView, headers(("ETag" = Tag))),
-        Refused::<{ READ | UNKNOWN_APP | UNKNOWN_OVERRIDE }>,
+        Rejected::<{ READ | UNKNOWN_APP | UNKNOWN_OVERRIDE }>,
     ),
 ))]
 async fn read(api: Api, Key(key): Key, Query(reading): Query<ReadParams>) -> HandlerResult {
     let version = api.read(&key, reading).await?;
     if version.catalog.app(&key.app).is_none() {
-        return Err(Refusal::UnknownApp(key.app).into());
+        return Err(Rejection::UnknownApp(key.app).into());
     }
     let current = version.catalog.override_of(&key).ok_or_else(ApiError::unknown_override)?;
-    Ok(Answer::json(&OverrideView::new(&key, current)).etag(current.revision))
+    Ok(ApiResponse::json(&OverrideView::new(&key, current)).etag(current.revision))
 }
 
 /// Overrides the state of an instance, for example to drain it.
 ///
 /// A drain needs a registered instance, and ends with its incarnation. Maintenance outlasts that.
-/// With `wait`, the answer comes when every subscriber of the app has the change.
+/// With `wait`, the response comes when every subscriber of the app has the change.
 #[cfg_attr(feature = "openapi", utoipa::path(
     put,
     path = "/v1/apps/{app}/instances/{id}/override",
@@ -100,7 +100,7 @@ async fn read(api: Api, Key(key): Key, Query(reading): Query<ReadParams>) -> Han
             body = OverrideChanged,
             headers(("ETag" = Tag)),
         ),
-        Refused::<{ WRITE | BODY | UNKNOWN_APP | UNKNOWN_INSTANCE }>,
+        Rejected::<{ WRITE | BODY | UNKNOWN_APP | UNKNOWN_INSTANCE }>,
     ),
 ))]
 async fn put(
@@ -120,7 +120,7 @@ async fn put(
     if let Some(drain) = drain {
         view.drain = Some(drain.wait(&api, &key.app, revision).await);
     }
-    Ok(Answer::json(&view).at(revision).etag(revision))
+    Ok(ApiResponse::json(&view).at(revision).etag(revision))
 }
 
 /// Removes the override of an instance's state.
@@ -132,7 +132,7 @@ async fn put(
     params(Key, ClearOverrideParams),
     responses(
         (status = 200, description = "The override was removed.", body = OverrideChanged),
-        Refused::<{ WRITE | UNKNOWN_APP }>,
+        Rejected::<{ WRITE | UNKNOWN_APP }>,
     ),
 ))]
 async fn clear(
@@ -148,5 +148,5 @@ async fn clear(
     let app = key.app.to_string();
     let id = key.id.to_string();
     let view = OverrideChanged { app, id, state: None, revision, drain: None };
-    Ok(Answer::json(&view).at(revision))
+    Ok(ApiResponse::json(&view).at(revision))
 }

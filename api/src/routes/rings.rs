@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use http::Uri;
 use roster_registry::catalog::{Catalog, State as Seen};
-use roster_registry::command::{CompactRing, DeleteRing, Refusal, RingPut};
+use roster_registry::command::{CompactRing, DeleteRing, Rejection, RingPut};
 use roster_registry::events::Kind;
 use roster_registry::names::{AppName, InstanceId, InstanceKey, Revision};
 use roster_registry::ring::Ring;
@@ -21,20 +21,20 @@ use crate::convert::ring::{
     Side, key_within_limit, keys_within_limits, put_ring, replicas, ring_after, simulated_view,
 };
 use crate::error::{ApiError, Invalid};
-use crate::http::answer::{Answer, HandlerResult};
 use crate::http::extract::{App, Content, When};
 use crate::http::query::{Query, binary_parameter};
+use crate::http::response::{ApiResponse, HandlerResult};
 use crate::reads::background::{INLINE_ITEMS_MAX, YieldTimer};
 use crate::reads::long_poll::{Poll, in_app};
-use crate::reads::shared_answers::{Compression, Question};
+use crate::reads::shared_responses::{Compression, Question};
 use crate::registry::Encoding;
 use crate::route::{Routes, routes};
 use crate::state::Api;
 
 #[cfg(feature = "openapi")]
 use {
-    crate::openapi::refusals::{
-        BODY, NO_RING, PRECONDITION_FAILED, READ, RING_EXISTS, Refused, STALE_EPOCH, UNKNOWN_APP,
+    crate::openapi::rejections::{
+        BODY, NO_RING, PRECONDITION_FAILED, READ, RING_EXISTS, Rejected, STALE_EPOCH, UNKNOWN_APP,
         WRITE,
     },
     roster_wire::ring::SimulatedView,
@@ -48,7 +48,7 @@ const PROBES: usize = 10_000;
 /// or one that hits only vacant slots, is compared with all slots.
 const INLINE_STEPS_MAX: usize = 1 << 18;
 
-/// Maximum size of the ids in the answer to a look-up, in bytes.
+/// Maximum size of the ids in the response to a look-up, in bytes.
 const OWNERS_BYTES_MAX: usize = 8 << 20;
 
 /// Number of keys to look up between two checks of whether the task should yield or has run out of
@@ -90,7 +90,7 @@ pub(super) fn routes() -> Routes {
             body = RingChanged,
             headers(("ETag" = Tag)),
         ),
-        Refused::<{ WRITE | BODY | UNKNOWN_APP | RING_EXISTS | PRECONDITION_FAILED }>,
+        Rejected::<{ WRITE | BODY | UNKNOWN_APP | RING_EXISTS | PRECONDITION_FAILED }>,
     ),
 ))]
 async fn put(
@@ -115,7 +115,7 @@ async fn put(
     params(App, When),
     responses(
         (status = 200, description = "The ring was deleted.", body = RingChanged),
-        Refused::<{ WRITE | UNKNOWN_APP | NO_RING | RING_EXISTS | PRECONDITION_FAILED }>,
+        Rejected::<{ WRITE | UNKNOWN_APP | NO_RING | RING_EXISTS | PRECONDITION_FAILED }>,
     ),
 ))]
 async fn delete(api: Api, App(app): App, When(condition): When, _: Query<()>) -> HandlerResult {
@@ -139,7 +139,7 @@ async fn delete(api: Api, App(app): App, When(condition): When, _: Query<()>) ->
             body = RingChanged,
             headers(("ETag" = Tag)),
         ),
-        Refused::<{ WRITE | UNKNOWN_APP | NO_RING | RING_EXISTS | PRECONDITION_FAILED }>,
+        Rejected::<{ WRITE | UNKNOWN_APP | NO_RING | RING_EXISTS | PRECONDITION_FAILED }>,
     ),
 ))]
 async fn compact(api: Api, App(app): App, When(condition): When, _: Query<()>) -> HandlerResult {
@@ -148,18 +148,18 @@ async fn compact(api: Api, App(app): App, When(condition): When, _: Query<()>) -
     Ok(changed(&app, Some(epoch), revision))
 }
 
-fn changed(app: &AppName, epoch: Option<Revision>, revision: Revision) -> Answer {
+fn changed(app: &AppName, epoch: Option<Revision>, revision: Revision) -> ApiResponse {
     let view = RingChanged { app: app.to_string(), epoch, revision };
-    let answer = Answer::json(&view).at(revision);
+    let response = ApiResponse::json(&view).at(revision);
     match epoch {
-        Some(epoch) => answer.etag(epoch),
-        None => answer,
+        Some(epoch) => response.etag(epoch),
+        None => response,
     }
 }
 
 /// Reads the ring of an app, from which clients compute the owners of keys.
 ///
-/// The `epoch` in the answer is the revision of the ring's last change. Pass it as `index` to wait
+/// The `epoch` in the response is the revision of the ring's last change. Pass it as `index` to wait
 /// for the next change (a long poll).
 #[cfg_attr(feature = "openapi", utoipa::path(
     get,
@@ -174,7 +174,7 @@ fn changed(app: &AppName, epoch: Option<Revision>, revision: Revision) -> Answer
             content((RingView = "application/json"), (RingView = "application/msgpack")),
             headers(("ETag" = Tag)),
         ),
-        Refused::<{ READ | UNKNOWN_APP | NO_RING }>,
+        Rejected::<{ READ | UNKNOWN_APP | NO_RING }>,
     ),
 ))]
 async fn read(
@@ -192,7 +192,7 @@ async fn read(
         return describe(&version, &app, encoding);
     }
     let question = Question::long(format!("ring {app:?} {encoding:?}"), Compression::None);
-    api.shared_answer(question, version, move |_, version| async move {
+    api.shared_response(question, version, move |_, version| async move {
         describe(&version, &app, encoding)
     })
     .await
@@ -204,12 +204,12 @@ fn describe(version: &Version, app: &AppName, encoding: Encoding) -> HandlerResu
         description: ring.description(app.as_str()),
         left_out: left_out(&version.catalog, app, ring),
     };
-    Ok(Answer::encoded(encoding, &view).etag(ring.epoch()))
+    Ok(ApiResponse::encoded(encoding, &view).etag(ring.epoch()))
 }
 
-fn known<'a>(version: &'a Version, app: &AppName) -> Result<&'a Arc<Ring>, Refusal> {
-    let known = version.catalog.app(app).ok_or_else(|| Refusal::UnknownApp(app.clone()))?;
-    known.ring.as_ref().ok_or_else(|| Refusal::NoRing(app.clone()))
+fn known<'a>(version: &'a Version, app: &AppName) -> Result<&'a Arc<Ring>, Rejection> {
+    let known = version.catalog.app(app).ok_or_else(|| Rejection::UnknownApp(app.clone()))?;
+    known.ring.as_ref().ok_or_else(|| Rejection::NoRing(app.clone()))
 }
 
 /// Returns the instances that are up but not on the ring, because adding them would exceed the
@@ -241,7 +241,7 @@ fn left_out(catalog: &Catalog, app: &AppName, ring: &Ring) -> Vec<String> {
             description = "The owners.",
             content((OwnersView = "application/json"), (OwnersView = "application/msgpack")),
         ),
-        Refused::<{ READ | UNKNOWN_APP | NO_RING | STALE_EPOCH }>,
+        Rejected::<{ READ | UNKNOWN_APP | NO_RING | STALE_EPOCH }>,
     ),
 ))]
 async fn owners(
@@ -263,7 +263,7 @@ async fn owners(
     let instances = version.catalog.app(&app).map(|app| &app.instances);
     let view = |id| Some(OwnerView::new(id, instances?.get(id)?));
     let view = OwnersView::new(ring.epoch(), &key, owners.into_iter().filter_map(view).collect());
-    Ok(Answer::encoded(encoding, &view))
+    Ok(ApiResponse::encoded(encoding, &view))
 }
 
 /// Looks up the owners of up to 10,000 keys, in the order of the keys.
@@ -280,7 +280,7 @@ async fn owners(
             description = "The owners of each key.",
             content((OwnersList = "application/json"), (OwnersList = "application/msgpack")),
         ),
-        Refused::<{ READ | BODY | UNKNOWN_APP | NO_RING | STALE_EPOCH }>,
+        Rejected::<{ READ | BODY | UNKNOWN_APP | NO_RING | STALE_EPOCH }>,
     ),
 ))]
 async fn owners_of_many(
@@ -300,16 +300,16 @@ async fn owners_of_many(
     let count = body.keys.len();
     let replicas = usize::from(named.unwrap_or(ring.replicas()));
     let is_short = count * replicas <= INLINE_ITEMS_MAX && count * ring.slots() <= INLINE_STEPS_MAX;
-    let answer = async move {
+    let response = async move {
         let results = look_up(&ring, &body.keys, replicas).await?;
         let ids = results.iter().flat_map(|of_key| &of_key.owners);
         if ids.map(|id| id.as_str().len()).sum::<usize>() > OWNERS_BYTES_MAX {
             let detail = "the owners' ids take more than 8 MiB; use fewer keys or fewer replicas";
             return Err(ApiError::too_large(detail));
         }
-        Ok(Answer::encoded(encoding, &OwnersList { epoch: ring.epoch(), results }))
+        Ok(ApiResponse::encoded(encoding, &OwnersList { epoch: ring.epoch(), results }))
     };
-    if is_short { answer.await } else { api.run_in_background(answer).await? }
+    if is_short { response.await } else { api.run_in_background(response).await? }
 }
 
 fn epoch_is(ring: &Ring, asked: Option<u64>) -> Result<(), ApiError> {
@@ -354,7 +354,7 @@ async fn look_up(ring: &Ring, keys: &Keys, replicas: usize) -> Result<Vec<Owners
             description = "The keys that would move.",
             content((SimulatedView = "application/json"), (SimulatedView = "application/msgpack")),
         ),
-        Refused::<{ READ | BODY | UNKNOWN_APP | NO_RING }>,
+        Rejected::<{ READ | BODY | UNKNOWN_APP | NO_RING }>,
     ),
 ))]
 async fn simulate(
@@ -370,13 +370,13 @@ async fn simulate(
     let keys = named.unwrap_or_else(|| Keys::probes(PROBES));
     keys_within_limits(&keys)?;
     let version = api.read(&app, reading).await?;
-    let answer = async move {
+    let response = async move {
         let ring = known(&version, &app)?;
         let after = ring_after(&body, ring)?;
         let before = Side { ring, owners: look_up(ring, &keys, 1).await? };
         let after = Side { ring: &after, owners: look_up(&after, &keys, 1).await? };
         let view = simulated_view(&keys, listed, &before, &after);
-        Ok(Answer::encoded(encoding, &view))
+        Ok(ApiResponse::encoded(encoding, &view))
     };
-    api.run_in_background(answer).await?
+    api.run_in_background(response).await?
 }

@@ -7,15 +7,15 @@ use roster_wire::self_preservation::{EvictionOverrideBody, EvictionOverrideChang
 
 use crate::convert::self_preservation::{put_eviction_override, scope_named, status};
 use crate::http::access::Subject;
-use crate::http::answer::{Answer, HandlerResult};
 use crate::http::extract::{Content, Unconditional};
 use crate::http::query::Query;
+use crate::http::response::{ApiResponse, HandlerResult};
 use crate::route::{Routes, routes};
 use crate::state::Api;
 
 #[cfg(feature = "openapi")]
 use {
-    crate::openapi::refusals::{BODY, READ, Refused, UNKNOWN_APP, WRITE},
+    crate::openapi::rejections::{BODY, READ, Rejected, UNKNOWN_APP, WRITE},
     roster_wire::self_preservation::SelfPreservationStatus,
 };
 
@@ -36,14 +36,14 @@ pub(super) fn routes() -> Routes {
     params(ReadParams),
     responses(
         (status = 200, description = "The state and its thresholds.", body = SelfPreservationStatus),
-        Refused::<{ READ }>,
+        Rejected::<{ READ }>,
     ),
 ))]
 async fn read(api: Api, Query(reading): Query<ReadParams>) -> HandlerResult {
     let version = api.read(Subject::Everything, reading).await?;
     let settings = api.registry.self_preservation_settings();
     let status = status(&version.catalog, settings, version.revision());
-    Ok(Answer::json(&status))
+    Ok(ApiResponse::json(&status))
 }
 
 /// Overrides self-preservation for all apps or for one.
@@ -57,7 +57,7 @@ async fn read(api: Api, Query(reading): Query<ReadParams>) -> HandlerResult {
     request_body = EvictionOverrideBody,
     responses(
         (status = 200, description = "The override is set.", body = EvictionOverrideChanged),
-        Refused::<{ WRITE | BODY | UNKNOWN_APP }>,
+        Rejected::<{ WRITE | BODY | UNKNOWN_APP }>,
     ),
 ))]
 async fn put(api: Api, _: Unconditional, _: Query<()>, content: Content) -> HandlerResult {
@@ -66,7 +66,7 @@ async fn put(api: Api, _: Unconditional, _: Query<()>, content: Content) -> Hand
     let mode = command.mode;
     let (revision, ()) = api.propose(command).await?;
     let view = EvictionOverrideChanged::new(&scope, Some(mode), revision);
-    Ok(Answer::json(&view).at(revision))
+    Ok(ApiResponse::json(&view).at(revision))
 }
 
 /// Removes an override of self-preservation. Succeeds if there is none.
@@ -78,7 +78,7 @@ async fn put(api: Api, _: Unconditional, _: Query<()>, content: Content) -> Hand
     params(ScopeParams),
     responses(
         (status = 200, description = "There is no override any more.", body = EvictionOverrideChanged),
-        Refused::<{ WRITE | UNKNOWN_APP }>,
+        Rejected::<{ WRITE | UNKNOWN_APP }>,
     ),
 ))]
 async fn clear(api: Api, _: Unconditional, Query(params): Query<ScopeParams>) -> HandlerResult {
@@ -86,5 +86,5 @@ async fn clear(api: Api, _: Unconditional, Query(params): Query<ScopeParams>) ->
     let command = ClearEvictionOverride { scope: scope.clone() };
     let (revision, _) = api.propose(command).await?;
     let view = EvictionOverrideChanged::new(&scope, None, revision);
-    Ok(Answer::json(&view).at(revision))
+    Ok(ApiResponse::json(&view).at(revision))
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use roster_registry::access::{Level, Missing};
 use roster_registry::catalog::Catalog;
-use roster_registry::command::{CloseSession, Refusal, Removed};
+use roster_registry::command::{CloseSession, Rejection, Removed};
 use roster_registry::names::{Revision, SessionId};
 use roster_registry::version::Version;
 use roster_wire::list::SessionList;
@@ -15,9 +15,9 @@ use roster_wire::session::{SessionBody, SessionClosed, SessionOpened, SessionVie
 
 use crate::convert::session::open_session;
 use crate::error::Invalid;
-use crate::http::answer::{Answer, HandlerResult};
 use crate::http::extract::{Content, Session};
 use crate::http::query::Query;
+use crate::http::response::{ApiResponse, HandlerResult};
 use crate::reads::background::{INLINE_ITEMS_MAX, YieldTimer};
 use crate::reads::lists::{ListId, Page, Paging};
 use crate::reads::long_poll::{Poll, of_session};
@@ -27,7 +27,7 @@ use crate::state::Api;
 #[cfg(feature = "openapi")]
 use {
     crate::openapi::parameters::Idempotent,
-    crate::openapi::refusals::{BODY, LIST, ONCE, READ, Refused, UNKNOWN_SESSION, WRITE},
+    crate::openapi::rejections::{BODY, LIST, ONCE, READ, Rejected, UNKNOWN_SESSION, WRITE},
     roster_wire::schemas::Tag,
 };
 
@@ -36,7 +36,7 @@ pub(super) fn routes() -> Routes {
         GET "/v1/sessions" => list;
         POST "/v1/sessions" => open;
         GET "/v1/sessions/{session}" => read;
-        DELETE "/v1/sessions/{session}" => close [is_upkeep];
+        DELETE "/v1/sessions/{session}" => close [is_priority];
     }
 }
 
@@ -53,7 +53,7 @@ pub(super) fn routes() -> Routes {
     request_body = Option<SessionBody>,
     responses(
         (status = 201, description = "The session is open.", body = SessionOpened),
-        Refused::<{ WRITE | BODY | ONCE }>,
+        Rejected::<{ WRITE | BODY | ONCE }>,
     ),
 ))]
 async fn open(api: Api, _: Query<()>, content: Content) -> HandlerResult {
@@ -68,7 +68,7 @@ async fn open(api: Api, _: Query<()>, content: Content) -> HandlerResult {
         opened.ttl_ms,
         revision,
     );
-    Ok(Answer::json(&view).created(true).at(revision))
+    Ok(ApiResponse::json(&view).created(true).at(revision))
 }
 
 /// Lists sessions in the order in which they were opened.
@@ -82,7 +82,7 @@ async fn open(api: Api, _: Query<()>, content: Content) -> HandlerResult {
     params(ReadParams, PageParams),
     responses(
         (status = 200, description = "A page of sessions.", body = SessionList),
-        Refused::<{ LIST }>,
+        Rejected::<{ LIST }>,
     ),
 ))]
 async fn list(
@@ -124,7 +124,7 @@ async fn list_page(page: &Page) -> HandlerResult {
         sessions.push(SessionView::in_list(page.catalog(), id, session));
         last = Some(id);
     }
-    Ok(page.answer(SessionList::new, sessions, next_cursor))
+    Ok(page.respond(SessionList::new, sessions, next_cursor))
 }
 
 /// Reads a session with its instances, locks and candidacies.
@@ -141,7 +141,7 @@ async fn list_page(page: &Page) -> HandlerResult {
             body = SessionView,
             headers(("ETag" = Tag)),
         ),
-        Refused::<{ READ | UNKNOWN_SESSION }>,
+        Rejected::<{ READ | UNKNOWN_SESSION }>,
     ),
 ))]
 async fn read(
@@ -170,9 +170,9 @@ async fn read(
 }
 
 fn show(catalog: &Catalog, id: SessionId) -> HandlerResult {
-    let session = catalog.session(id).ok_or(Refusal::UnknownSession(id))?;
+    let session = catalog.session(id).ok_or(Rejection::UnknownSession(id))?;
     let view = SessionView::new(id, session, instances(catalog, id), catalog.lock_requests_of(id));
-    Ok(Answer::json(&view).etag(session.touched))
+    Ok(ApiResponse::json(&view).etag(session.touched))
 }
 
 /// Closes a session, and removes its instances, locks and candidacies in the same revision.
@@ -184,7 +184,7 @@ fn show(catalog: &Catalog, id: SessionId) -> HandlerResult {
     params(Session),
     responses(
         (status = 200, description = "The session is closed.", body = SessionClosed),
-        Refused::<{ WRITE | UNKNOWN_SESSION }>,
+        Rejected::<{ WRITE | UNKNOWN_SESSION }>,
     ),
 ))]
 async fn close(api: Api, Session(session): Session, _: Query<()>) -> HandlerResult {
@@ -192,5 +192,5 @@ async fn close(api: Api, Session(session): Session, _: Query<()>) -> HandlerResu
     let command = CloseSession { session };
     let (revision, Removed { instances }) = api.propose(command).await?;
     let view = SessionClosed { session: Text(session), instances, revision };
-    Ok(Answer::json(&view).at(revision))
+    Ok(ApiResponse::json(&view).at(revision))
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use roster_registry::catalog::ShardSet;
-use roster_registry::command::{DeleteShardSet, Put, Refusal};
+use roster_registry::command::{DeleteShardSet, Put, Rejection};
 use roster_registry::names::{Revision, ShardSetName};
 use roster_registry::shards::scaling;
 use roster_registry::version::Version;
@@ -13,17 +13,17 @@ use roster_wire::shard_set::{PlanBody, PlanView, ShardSetBody, ShardSetChanged, 
 
 use crate::convert::shard_set::{put_shard_set, scaling_view, simulate};
 use crate::error::ApiError;
-use crate::http::answer::{Answer, HandlerResult};
 use crate::http::extract::{Content, Set, When};
 use crate::http::query::Query;
+use crate::http::response::{ApiResponse, HandlerResult};
 use crate::reads::lists::{ListId, Paging};
 use crate::route::{Routes, routes};
 use crate::state::Api;
 
 #[cfg(feature = "openapi")]
 use {
-    crate::openapi::refusals::{
-        BODY, LIST, NO_SCALING, PRECONDITION_FAILED, READ, Refused, SHARD_SET_EXISTS, UNKNOWN_APP,
+    crate::openapi::rejections::{
+        BODY, LIST, NO_SCALING, PRECONDITION_FAILED, READ, Rejected, SHARD_SET_EXISTS, UNKNOWN_APP,
         UNKNOWN_SHARD_SET, WRITE,
     },
     roster_wire::schemas::Tag,
@@ -50,7 +50,7 @@ pub(super) fn routes() -> Routes {
     params(ReadParams, PageParams),
     responses(
         (status = 200, description = "A page of shard sets.", body = ShardSetList),
-        Refused::<{ LIST }>,
+        Rejected::<{ LIST }>,
     ),
 ))]
 async fn list(
@@ -65,7 +65,7 @@ async fn list(
     let sets = sets.filter(|(name, _)| page.shows(name.as_str()));
     let (sets, next_cursor) = page.take(sets, |(name, _)| name.as_str());
     let sets = sets.into_iter().map(|(name, set)| ShardSetView::new(name, set));
-    Ok(page.answer(ShardSetList::new, sets, next_cursor))
+    Ok(page.respond(ShardSetList::new, sets, next_cursor))
 }
 
 /// Reads a shard set with the distribution of its shards.
@@ -82,20 +82,20 @@ async fn list(
             body = ShardSetView,
             headers(("ETag" = Tag)),
         ),
-        Refused::<{ READ | UNKNOWN_SHARD_SET }>,
+        Rejected::<{ READ | UNKNOWN_SHARD_SET }>,
     ),
 ))]
 async fn read(api: Api, Set(name): Set, Query(reading): Query<ReadParams>) -> HandlerResult {
     let version = api.read(&name, reading).await?;
     let set = known(&version, &name)?;
-    Ok(Answer::json(&ShardSetView::new(&name, set)).etag(set.record.revision))
+    Ok(ApiResponse::json(&ShardSetView::new(&name, set)).etag(set.record.revision))
 }
 
 pub(super) fn known<'a>(
     version: &'a Version,
     name: &ShardSetName,
-) -> Result<&'a Arc<ShardSet>, Refusal> {
-    version.catalog.shard_set(name).ok_or_else(|| Refusal::UnknownShardSet(name.clone()))
+) -> Result<&'a Arc<ShardSet>, Rejection> {
+    version.catalog.shard_set(name).ok_or_else(|| Rejection::UnknownShardSet(name.clone()))
 }
 
 /// Creates a shard set or replaces its configuration. Fields that are left out get their default
@@ -120,7 +120,7 @@ pub(super) fn known<'a>(
             body = ShardSetChanged,
             headers(("ETag" = Tag)),
         ),
-        Refused::<{
+        Rejected::<{
             WRITE | BODY | UNKNOWN_APP | SHARD_SET_EXISTS | PRECONDITION_FAILED
         }>,
     ),
@@ -147,7 +147,7 @@ async fn put(
     params(Set, When),
     responses(
         (status = 200, description = "The shard set was deleted.", body = ShardSetChanged),
-        Refused::<{ WRITE | UNKNOWN_SHARD_SET | SHARD_SET_EXISTS | PRECONDITION_FAILED }>,
+        Rejected::<{ WRITE | UNKNOWN_SHARD_SET | SHARD_SET_EXISTS | PRECONDITION_FAILED }>,
     ),
 ))]
 async fn delete(api: Api, Set(set): Set, When(condition): When, _: Query<()>) -> HandlerResult {
@@ -156,8 +156,8 @@ async fn delete(api: Api, Set(set): Set, When(condition): When, _: Query<()>) ->
     Ok(changed(&set, revision))
 }
 
-fn changed(set: &ShardSetName, revision: Revision) -> Answer {
-    Answer::json(&ShardSetChanged { set: set.to_string(), revision }).at(revision)
+fn changed(set: &ShardSetName, revision: Revision) -> ApiResponse {
+    ApiResponse::json(&ShardSetChanged { set: set.to_string(), revision }).at(revision)
 }
 
 /// Reads the desired number of workers, for autoscalers.
@@ -169,7 +169,7 @@ fn changed(set: &ShardSetName, revision: Revision) -> Answer {
     params(Set, ReadParams),
     responses(
         (status = 200, description = "The desired number and its reason.", body = ScalingView),
-        Refused::<{ READ | UNKNOWN_SHARD_SET | NO_SCALING }>,
+        Rejected::<{ READ | UNKNOWN_SHARD_SET | NO_SCALING }>,
     ),
 ))]
 async fn scaling(api: Api, Set(name): Set, Query(reading): Query<ReadParams>) -> HandlerResult {
@@ -180,7 +180,7 @@ async fn scaling(api: Api, Set(name): Set, Query(reading): Query<ReadParams>) ->
     let shards = table.counts().shards as u64;
     let state = record.scaling.unwrap_or_else(|| scaling::next(policy, None, shards, now_ms));
     let history = api.registry.desired_workers(&name);
-    Ok(Answer::json(&scaling_view(table, policy, &state, now_ms, history)))
+    Ok(ApiResponse::json(&scaling_view(table, policy, &state, now_ms, history)))
 }
 
 /// Simulates workers joining and leaving, and lists the shards that would move. Changes nothing.
@@ -193,7 +193,7 @@ async fn scaling(api: Api, Set(name): Set, Query(reading): Query<ReadParams>) ->
     request_body = Option<PlanBody>,
     responses(
         (status = 200, description = "The shards that would move.", body = PlanView),
-        Refused::<{ READ | BODY | UNKNOWN_SHARD_SET }>,
+        Rejected::<{ READ | BODY | UNKNOWN_SHARD_SET }>,
     ),
 ))]
 async fn plan(
@@ -204,10 +204,10 @@ async fn plan(
 ) -> HandlerResult {
     let body: PlanBody = content.json_or_default()?;
     let version = api.read(&name, reading).await?;
-    let answer = async move {
+    let response = async move {
         let set = known(&version, &name)?;
         let simulation = simulate(body, set, &version.catalog)?;
-        Ok(Answer::json(&PlanView::new(set.table.epoch(), &simulation)))
+        Ok(ApiResponse::json(&PlanView::new(set.table.epoch(), &simulation)))
     };
-    api.run_in_background(answer).await?
+    api.run_in_background(response).await?
 }

@@ -13,9 +13,9 @@ use roster_wire::subscriber::{
 
 use crate::error::Invalid;
 use crate::http::access::Subject;
-use crate::http::answer::{Answer, HandlerResult};
 use crate::http::extract::{App, Content, Id, LINEARIZABLE_READ, Unconditional};
 use crate::http::query::Query;
+use crate::http::response::{ApiResponse, HandlerResult};
 use crate::reads::drain::{Drain, Round, unanswered};
 use crate::registry::Unavailable;
 use crate::route::{Routes, routes};
@@ -23,7 +23,7 @@ use crate::state::Api;
 use crate::subscribers::{Asked, Dependencies, LEFT, Name, Question, Relayed};
 
 #[cfg(feature = "openapi")]
-use crate::openapi::refusals::{BODY, READ, Refused};
+use crate::openapi::rejections::{BODY, READ, Rejected};
 
 pub(super) fn routes() -> Routes {
     routes! {
@@ -36,7 +36,7 @@ pub(super) fn routes() -> Routes {
 
 /// Lists the clients that follow the instances of an app, on all nodes. Works without a leader.
 ///
-/// The app need not exist. With `wait`, which needs a leader, the answer comes when they have all
+/// The app need not exist. With `wait`, which needs a leader, the response comes when they have all
 /// changes so far: a drain that changes nothing.
 #[cfg_attr(feature = "openapi", utoipa::path(
     get,
@@ -46,7 +46,7 @@ pub(super) fn routes() -> Routes {
     params(App, DrainWaitParams),
     responses(
         (status = 200, description = "The subscribers.", body = SubscriberList),
-        Refused::<{ READ }>,
+        Rejected::<{ READ }>,
     ),
 ))]
 async fn list(api: Api, App(app): App, Query(params): Query<DrainWaitParams>) -> HandlerResult {
@@ -60,9 +60,9 @@ async fn list(api: Api, App(app): App, Query(params): Query<DrainWaitParams>) ->
     let reports = api.ask_in_turn(Question::Subscribers(app, changed.unwrap_or_default())).await;
     let caller = api.clone();
     let render = async move {
-        let (subscribers, left_off, unanswered_nodes) =
+        let (subscribers, omitted, unresponsive_nodes) =
             Round::from(reports).first(LIMIT_MAX, &caller);
-        Answer::json(&SubscriberList { subscribers, left_off, unanswered_nodes, drain })
+        ApiResponse::json(&SubscriberList { subscribers, omitted, unresponsive_nodes, drain })
     };
     api.run_in_background(render).await
 }
@@ -76,16 +76,16 @@ async fn list(api: Api, App(app): App, Query(params): Query<DrainWaitParams>) ->
     tag = "apps",
     responses(
         (status = 200, description = "The dependencies.", body = DependencyList),
-        Refused::<{ READ }>,
+        Rejected::<{ READ }>,
     ),
 ))]
 async fn dependencies(api: Api, _: Query<()>) -> HandlerResult {
     let reports = api.ask_in_turn(Question::Dependencies(api.registry.readable()?)).await;
     let render = async move {
-        let unanswered_nodes = unanswered(&reports);
+        let unresponsive_nodes = unanswered(&reports);
         let mut sums = BTreeMap::new();
         let of_nodes = reports.into_iter().filter_map(|(_, asked)| match asked {
-            Asked::Answered(report) => Some(report.dependencies.fair_share()),
+            Asked::Responded(report) => Some(report.dependencies.fair_share()),
             Asked::Silent | Asked::Lapsed => None,
         });
         for (_, edge, count) in Dependencies::from_iter(of_nodes.flatten()).fair_share() {
@@ -95,7 +95,7 @@ async fn dependencies(api: Api, _: Query<()>) -> HandlerResult {
         let edge =
             |((to, from), subscribers)| Dependency { from: text(from), to: text(to), subscribers };
         let dependencies = sums.into_iter().map(edge).collect();
-        Answer::json(&DependencyList { dependencies, unanswered_nodes })
+        ApiResponse::json(&DependencyList { dependencies, unresponsive_nodes })
     };
     api.run_in_background(render).await
 }
@@ -110,7 +110,7 @@ async fn dependencies(api: Api, _: Query<()>) -> HandlerResult {
     request_body = AckBody,
     responses(
         (status = 200, description = "The revision is acknowledged.", body = SubscriberChanged),
-        Refused::<{ READ | BODY }>,
+        Rejected::<{ READ | BODY }>,
     ),
 ))]
 async fn acknowledge(
@@ -150,7 +150,7 @@ async fn acknowledge(
     params(Id),
     responses(
         (status = 200, description = "The subscriber has left.", body = SubscriberChanged),
-        Refused::<{ READ }>,
+        Rejected::<{ READ }>,
     ),
 ))]
 async fn leave(api: Api, id: Id, _: Unconditional, _: Query<()>) -> HandlerResult {
@@ -167,10 +167,10 @@ async fn record(api: &Api, Id(id): Id, revision: Revision, relayed: Relayed) -> 
         sometimes!("an acknowledgement came to another node than its watch");
         let nodes = api.registry.ask_all(Question::Acknowledged(name, revision, relayed)).await;
         let has_missed_one = nodes.iter().any(|(_, asked)| matches!(asked, Asked::Silent));
-        if has_missed_one && revision != LEFT && !api.options.subscribers.is_in_touch() {
+        if has_missed_one && revision != LEFT && !api.options.subscribers.holds_lease() {
             let why = "this node is out of touch with the others, so it cannot tell them";
             return Err(Unavailable::NoLeader(why.into()).into());
         }
     }
-    Ok(Answer::json(&view))
+    Ok(ApiResponse::json(&view))
 }

@@ -4,23 +4,23 @@ use std::sync::Arc;
 
 use roster_registry::access;
 use roster_registry::catalog::Catalog;
-use roster_registry::command::{DeleteToken, Put, Refusal};
+use roster_registry::command::{DeleteToken, Put, Rejection};
 use roster_registry::names::TokenName;
 use roster_wire::query::ReadParams;
 use roster_wire::token::{TokenBody, TokenChanged, TokenList, TokenView, WhoamiView};
 
 use crate::convert::token::{put_token, usage};
 use crate::http::access::Subject;
-use crate::http::answer::{Answer, HandlerResult};
 use crate::http::extract::{Content, Token, When};
 use crate::http::query::Query;
+use crate::http::response::{ApiResponse, HandlerResult};
 use crate::route::{Routes, routes};
 use crate::state::Api;
 
 #[cfg(feature = "openapi")]
 use {
-    crate::openapi::refusals::{
-        ANY, BODY, NEEDS_UPGRADE, PRECONDITION_FAILED, READ, Refused, TOKEN_EXISTS, UNKNOWN_TOKEN,
+    crate::openapi::rejections::{
+        ANY, BODY, NEEDS_UPGRADE, PRECONDITION_FAILED, READ, Rejected, TOKEN_EXISTS, UNKNOWN_TOKEN,
         WRITE,
     },
     roster_wire::schemas::Tag,
@@ -32,7 +32,7 @@ pub(super) fn routes() -> Routes {
         GET "/v1/tokens/{name}" => read;
         PUT "/v1/tokens/{name}" => put;
         DELETE "/v1/tokens/{name}" => delete;
-        GET "/v1/whoami" => whoami [is_upkeep];
+        GET "/v1/whoami" => whoami [is_priority];
     }
 }
 
@@ -43,13 +43,13 @@ pub(super) fn routes() -> Routes {
     operation_id = "listTokens",
     tag = "tokens",
     params(ReadParams),
-    responses((status = 200, description = "The tokens.", body = TokenList), Refused::<{ READ }>),
+    responses((status = 200, description = "The tokens.", body = TokenList), Rejected::<{ READ }>),
 ))]
 async fn list(api: Api, Query(reading): Query<ReadParams>) -> HandlerResult {
     let version = api.read(Subject::Tokens, reading).await?;
     let tokens = version.catalog.access().tokens.iter();
     let tokens = tokens.map(|(name, token)| view(&api, &version.catalog, name, token)).collect();
-    Ok(Answer::json(&TokenList { tokens, revision: version.revision() }))
+    Ok(ApiResponse::json(&TokenList { tokens, revision: version.revision() }))
 }
 
 fn view(api: &Api, catalog: &Catalog, name: &TokenName, token: &Arc<access::Token>) -> TokenView {
@@ -66,14 +66,14 @@ fn view(api: &Api, catalog: &Catalog, name: &TokenName, token: &Arc<access::Toke
     params(Token, ReadParams),
     responses(
         (status = 200, description = "The token.", body = TokenView, headers(("ETag" = Tag))),
-        Refused::<{ READ | UNKNOWN_TOKEN }>,
+        Rejected::<{ READ | UNKNOWN_TOKEN }>,
     ),
 ))]
 async fn read(api: Api, Token(name): Token, Query(reading): Query<ReadParams>) -> HandlerResult {
     let version = api.read(Subject::Tokens, reading).await?;
     let token = version.catalog.access().tokens.get(&name);
-    let token = token.ok_or_else(|| Refusal::UnknownToken(name.clone()))?;
-    Ok(Answer::json(&view(&api, &version.catalog, &name, token)).etag(token.revision))
+    let token = token.ok_or_else(|| Rejection::UnknownToken(name.clone()))?;
+    Ok(ApiResponse::json(&view(&api, &version.catalog, &name, token)).etag(token.revision))
 }
 
 /// Creates a token, changes its grants, or gives it a new secret. Repeating the request changes
@@ -88,7 +88,7 @@ async fn read(api: Api, Token(name): Token, Query(reading): Query<ReadParams>) -
     responses(
         (status = 200, description = "The token was changed.", body = TokenChanged, headers(("ETag" = Tag))),
         (status = 201, description = "The token was created.", body = TokenChanged, headers(("ETag" = Tag))),
-        Refused::<{
+        Rejected::<{
             WRITE | BODY | TOKEN_EXISTS | PRECONDITION_FAILED | NEEDS_UPGRADE
         }>,
     ),
@@ -103,10 +103,10 @@ async fn put(
     let command = put_token(content.json::<TokenBody>()?, name.clone(), condition)?;
     let (revision, Put { created }) = api.propose(command).await?;
     let view = TokenChanged::new(&name, revision);
-    Ok(Answer::json(&view).created(created).at(revision).etag(revision))
+    Ok(ApiResponse::json(&view).created(created).at(revision).etag(revision))
 }
 
-/// Revokes a token and ends its sessions. Each node refuses the token's requests and ends its watches as soon as it has
+/// Revokes a token and ends its sessions. Each node rejects the token's requests and ends its watches as soon as it has
 /// applied the change.
 #[cfg_attr(feature = "openapi", utoipa::path(
     delete,
@@ -116,7 +116,7 @@ async fn put(
     params(Token, When),
     responses(
         (status = 200, description = "The token is revoked.", body = TokenChanged),
-        Refused::<{ WRITE | UNKNOWN_TOKEN | TOKEN_EXISTS | PRECONDITION_FAILED | NEEDS_UPGRADE }>,
+        Rejected::<{ WRITE | UNKNOWN_TOKEN | TOKEN_EXISTS | PRECONDITION_FAILED | NEEDS_UPGRADE }>,
     ),
 ))]
 async fn delete(
@@ -127,7 +127,7 @@ async fn delete(
 ) -> HandlerResult {
     let command = DeleteToken { name: name.clone(), condition };
     let (revision, ()) = api.propose(command).await?;
-    Ok(Answer::json(&TokenChanged::new(&name, revision)).at(revision))
+    Ok(ApiResponse::json(&TokenChanged::new(&name, revision)).at(revision))
 }
 
 /// Returns the caller's name, grants and quotas.
@@ -136,7 +136,7 @@ async fn delete(
     path = "/v1/whoami",
     operation_id = "whoami",
     tag = "tokens",
-    responses((status = 200, description = "The caller.", body = WhoamiView), Refused::<{ ANY }>),
+    responses((status = 200, description = "The caller.", body = WhoamiView), Rejected::<{ ANY }>),
 ))]
 async fn whoami(api: Api, _: Query<()>) -> HandlerResult {
     let name = api.registry.caller_name();
@@ -145,5 +145,5 @@ async fn whoami(api: Api, _: Query<()>) -> HandlerResult {
     let usage = of_token.map(|name| usage(&api.registry.budget, catalog.usage_of(name)));
     let usage = usage.unwrap_or_default();
     let view = api.registry.check_grants(|grants| Ok(WhoamiView::new(name, grants, usage)))?;
-    Ok(Answer::json(&view))
+    Ok(ApiResponse::json(&view))
 }

@@ -1,4 +1,4 @@
-//! `/ui/`: serves the dashboard's files from the folder `ui`. The dashboard uses the public API
+//! `/ui/`: serves the dashboard's files from the directory `ui`. The dashboard uses the public API
 //! like any other client.
 
 use axum::extract::Path;
@@ -12,13 +12,13 @@ use include_dir::{Dir, include_dir};
 use twox_hash::XxHash64;
 
 use crate::error::ApiError;
-use crate::http::answer::cacheable;
+use crate::http::response::cacheable;
 use crate::route::{Routes, routes};
 
 #[cfg(feature = "openapi")]
 use {
     crate::openapi::parameters::{Cached, DashboardFile},
-    crate::openapi::refusals::{INVALID, OVERLOADED, Refused, UNKNOWN_ROUTE},
+    crate::openapi::rejections::{INVALID, OVERLOADED, Rejected, UNKNOWN_ROUTE},
 };
 
 /// The content security policy. Instance names are arbitrary text from clients. If a bug renders a
@@ -49,7 +49,7 @@ pub(super) fn routes() -> Routes {
     tag = "dashboard",
     responses(
         (status = 307, description = "The dashboard is at `ui/`."),
-        Refused::<{ UNKNOWN_ROUTE | OVERLOADED }>,
+        Rejected::<{ UNKNOWN_ROUTE | OVERLOADED }>,
     ),
 ))]
 async fn root(headers: HeaderMap) -> Result<Response, ApiError> {
@@ -65,11 +65,11 @@ async fn root(headers: HeaderMap) -> Result<Response, ApiError> {
 #[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/ui",
-    operation_id = "dashboardFolder",
+    operation_id = "dashboardDirectory",
     tag = "dashboard",
     responses(
         (status = 307, description = "The dashboard is at `ui/`."),
-        Refused::<{ OVERLOADED }>,
+        Rejected::<{ OVERLOADED }>,
     ),
 ))]
 async fn redirect() -> Response {
@@ -93,7 +93,7 @@ async fn redirect() -> Response {
             headers(("ETag" = String)),
         ),
         (status = 304, description = "The client's copy is current.", headers(("ETag" = String))),
-        Refused::<{ OVERLOADED }>,
+        Rejected::<{ OVERLOADED }>,
     ),
 ))]
 async fn index(headers: HeaderMap) -> Result<Response, ApiError> {
@@ -115,7 +115,7 @@ async fn index(headers: HeaderMap) -> Result<Response, ApiError> {
             headers(("ETag" = String)),
         ),
         (status = 304, description = "The client's copy is current.", headers(("ETag" = String))),
-        Refused::<{ INVALID | UNKNOWN_ROUTE | OVERLOADED }>,
+        Rejected::<{ INVALID | UNKNOWN_ROUTE | OVERLOADED }>,
     ),
 ))]
 async fn file(Path(name): Path<String>, headers: HeaderMap) -> Result<Response, ApiError> {

@@ -13,8 +13,8 @@ use roster_wire::query::{EventFilterParams, ReadParams, Restart, SubscriberParam
 use crate::convert::event::Format;
 use crate::convert::scalar;
 use crate::error::{ApiError, Invalid};
-use crate::http::answer::{Answer, HandlerResult};
 use crate::http::query::Query;
+use crate::http::response::{ApiResponse, HandlerResult};
 use crate::reads::event_filter::event_filter;
 use crate::reads::filter::Wanted;
 use crate::reads::watch_stream::{WatchOptions, WatchStream};
@@ -24,7 +24,7 @@ use crate::state::Api;
 #[cfg(feature = "openapi")]
 use {
     crate::openapi::parameters::LastEventId,
-    crate::openapi::refusals::{LIST, Refused},
+    crate::openapi::rejections::{LIST, Rejected},
     crate::openapi::shapes::WatchLine,
 };
 
@@ -56,7 +56,7 @@ pub(super) fn routes() -> Routes {
             description = "The stream. Each line of NDJSON, and each `data` of an event, is a `WatchLine`.",
             content((String = "text/event-stream"), (WatchLine = "application/x-ndjson")),
         ),
-        Refused::<{ LIST }>,
+        Rejected::<{ LIST }>,
     ),
 ))]
 async fn watch(
@@ -76,7 +76,7 @@ async fn watch(
         let next_chunk = watching.next_chunk().await?;
         Some((Ok::<_, std::convert::Infallible>(next_chunk), watching))
     });
-    Ok(Answer::stream(format.content_type(), Body::from_stream(pieces)).at(revision))
+    Ok(ApiResponse::stream(format.content_type(), Body::from_stream(pieces)).at(revision))
 }
 
 fn options(

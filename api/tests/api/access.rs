@@ -1,4 +1,4 @@
-//! Requests to a node that requires tokens: which ones are served, and what their answers reveal.
+//! Requests to a node that requires tokens: which ones are served, and what their responses reveal.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
@@ -21,7 +21,7 @@ use tokio::time::{sleep, timeout};
 
 /// Operations that anybody may call.
 const PUBLIC: [&str; 7] =
-    ["root", "livez", "readyz", "readOpenApi", "dashboardFolder", "dashboard", "dashboardFile"];
+    ["root", "livez", "readyz", "readOpenApi", "dashboardDirectory", "dashboard", "dashboardFile"];
 
 pub fn secured() -> Server {
     Server::with(ApiOptions { authentication: Authentication::Required, ..ApiOptions::default() })
@@ -109,7 +109,7 @@ async fn a_request_that_queues_for_a_shared_list_gets_no_state_from_after_its_re
 }
 
 #[tokio::test(start_paused = true)]
-async fn every_operation_refuses_callers_without_a_valid_token() {
+async fn every_operation_rejects_callers_without_a_valid_token() {
     let server = secured();
     server.token("ci", "right", &["admin *"]).await;
     let wrong = [
@@ -405,7 +405,7 @@ async fn a_watch_ends_when_its_secret_expires_by_the_wall_clock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_heartbeat_is_refused_if_its_secret_is_replaced_while_it_arrives() {
+async fn a_heartbeat_is_rejected_if_its_secret_is_replaced_while_it_arrives() {
     let server = secured();
     let token = server.token("ci", "1", &["join pay"]).await;
     let (send, body) = tokio::sync::oneshot::channel::<&str>();
@@ -504,7 +504,7 @@ async fn only_who_shows_the_right_secret_learns_that_it_has_expired() {
 
     // Each entry advances the cluster time of this server by 10 ms.
     for _ in 0..200 {
-        server.registry.propose(Command::Tick, None).await.expect("an answer");
+        server.registry.propose(Command::Tick, None).await.expect("a response");
     }
     let version = server.registry.version();
     assert!(version.catalog.access().tokens.values().all(|token| token.secrets.is_empty()));
@@ -513,7 +513,7 @@ async fn only_who_shows_the_right_secret_learns_that_it_has_expired() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_long_poll_of_a_session_is_refused_once_the_grants_have_shrunk() {
+async fn a_long_poll_of_a_session_is_rejected_once_the_grants_have_shrunk() {
     let server = secured();
     let token = server.token("ci", "1", &["read *"]).await;
     let opened = server.as_admin("POST /v1/sessions", json!({})).await.json();
@@ -663,11 +663,11 @@ async fn changes_of_documents_are_among_the_audit_events() {
 async fn settings_and_log_lines_are_for_administrators() {
     let server = secured();
     let reader = server.token("reader", "1", &["operate *"]).await;
-    let refused = server.call_as(&reader, "GET /v1/node/diagnostics", "").await;
-    assert_eq!(refused.problem(), (403, "forbidden".into()));
+    let rejected = server.call_as(&reader, "GET /v1/node/diagnostics", "").await;
+    assert_eq!(rejected.problem(), (403, "forbidden".into()));
     let admin = server.token("admin", "1", &["admin *"]).await;
-    let answer = server.call_as(&admin, "GET /v1/node/diagnostics", "").await.json();
-    assert_eq!((&answer["settings"], &answer["log"]), (&json!({}), &json!([])));
+    let response = server.call_as(&admin, "GET /v1/node/diagnostics", "").await.json();
+    assert_eq!((&response["settings"], &response["log"]), (&json!({}), &json!([])));
 }
 
 #[tokio::test(start_paused = true)]
@@ -760,7 +760,7 @@ async fn a_write_that_was_judged_before_a_revocation_does_nothing_after_it() {
     };
     let propose = async |known_at| {
         let outcome = server.registry.propose(put(), Some(author(known_at))).await;
-        outcome.expect("an answer").result.is_ok()
+        outcome.expect("a response").result.is_ok()
     };
     server.token("ci", "1", &["operate pay"]).await;
     let created = server.registry.version().revision();
@@ -895,7 +895,7 @@ fn queries() -> Vec<String> {
     queries
 }
 
-/// Sends a request with a token. The answer of a watch, which has no end, is read only for a
+/// Sends a request with a token. The response of a watch, which has no end, is read only for a
 /// moment.
 async fn seen_by(server: &Server, token: &str, line: &str, body: &Value) -> (u16, String) {
     let (method, path) = line.split_once(' ').expect("a method and a path");
@@ -925,7 +925,7 @@ async fn a_token_for_some_names_shows_and_changes_nothing_of_others() {
         format!("{}{}{locks:?}", app("b-app"), app("b-set"))
     };
     let before = state(&server);
-    let mut answered = 0;
+    let mut responded = 0;
     let token = server.token("a", "secret", &["operate a-*"]).await;
     for operation in Document::get().operations() {
         let method = operation.method.to_uppercase();
@@ -938,7 +938,7 @@ async fn a_token_for_some_names_shows_and_changes_nothing_of_others() {
             for (query, body) in without_body.chain(without_query) {
                 let line = format!("{method} {path}?{query}");
                 let (status, text) = seen_by(&server, &token, &line, &body).await;
-                answered += u32::from(status < 300);
+                responded += u32::from(status < 300);
                 assert!(status < 500, "{line} {body}: {status} {text}");
                 // An error may repeat a text from the request, which reveals nothing.
                 let in_request = line.contains(CANARY) || body.to_string().contains(CANARY);
@@ -949,7 +949,7 @@ async fn a_token_for_some_names_shows_and_changes_nothing_of_others() {
         }
     }
     assert_eq!(state(&server), before);
-    assert!(answered > 100, "the token is good for something");
+    assert!(responded > 100, "the token is good for something");
 }
 
 #[tokio::test(start_paused = true)]

@@ -42,11 +42,11 @@ async fn only_long_requests_run_in_the_background() {
         "/app/names.json",
     ] {
         assert_eq!(server.get(long).await.status, StatusCode::OK, "{long}");
-        assert_eq!(background_jobs(&server), [IfBusy::Refuse], "{long}");
+        assert_eq!(background_jobs(&server), [IfBusy::Reject], "{long}");
     }
     // A filter is run in the background, even for a short list.
     assert_eq!(server.get("/v1/apps/few/instances?filter=zone=z").await.status, StatusCode::OK);
-    assert_eq!(background_jobs(&server), [IfBusy::Refuse]);
+    assert_eq!(background_jobs(&server), [IfBusy::Reject]);
     // These requests take two jobs: one finds the instances, and the other renders them once the
     // leader has sent the times of their last heartbeats.
     for in_two_turns in [
@@ -55,7 +55,7 @@ async fn only_long_requests_run_in_the_background() {
         "/app/many/machines.json",
     ] {
         assert_eq!(server.get(in_two_turns).await.status, StatusCode::OK, "{in_two_turns}");
-        assert_eq!(background_jobs(&server), [IfBusy::Refuse; 2], "{in_two_turns}");
+        assert_eq!(background_jobs(&server), [IfBusy::Reject; 2], "{in_two_turns}");
     }
 }
 
@@ -77,7 +77,7 @@ async fn waiting_for_a_leader_blocks_no_stale_search() {
     }
     let stale = server.get("/v1/instances?q=i0001&consistency=stale").await;
     assert_eq!(stale.status, StatusCode::OK, "{}", stale.text());
-    assert_eq!(background_jobs(&server), [IfBusy::Refuse]);
+    assert_eq!(background_jobs(&server), [IfBusy::Reject]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -96,7 +96,7 @@ async fn a_long_list_is_cached_until_it_changes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_busy_with_searches_refuses_more_but_serves_light_requests() {
+async fn a_node_busy_with_searches_rejects_more_but_serves_light_requests() {
     let server = Server::new();
     register(&server, "few", 100).await;
     register(&server, "many", MANY).await;

@@ -120,7 +120,7 @@ async fn suspect(server: &Server, id: &str) {
     let change = SuspectChange { session: live.session, touched: live.revision, suspect: true };
     let command = Command::Suspect(Suspect { term: 1, sessions: vec![change] });
     let outcome = server.registry.propose(command, None).await;
-    outcome.expect("an answer").result.expect("it is suspect");
+    outcome.expect("a response").result.expect("it is suspect");
 }
 
 #[tokio::test(start_paused = true)]
@@ -144,7 +144,7 @@ async fn lists_can_be_restricted_to_instances_with_all_of_some_tags() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_parameter_that_narrows_a_list_in_an_unknown_way_is_refused() {
+async fn a_parameter_that_narrows_a_list_in_an_unknown_way_is_rejected() {
     let server = Server::new();
     for path in LISTS.into_iter().chain(["/v1/catalog/nodes", "/v1/status/peers"]) {
         for query in ["dc=dc2", "node-meta=rack:1", "ns=team", "partition=a", "peer=b"] {
@@ -214,7 +214,7 @@ async fn every_list_has_an_index_and_is_empty_instead_of_missing() {
 }
 
 /// Starts a blocking query, makes changes that must not end it, then makes `change`, and returns
-/// the answer.
+/// the response.
 async fn blocked(
     server: &Server,
     path: &str,
@@ -223,7 +223,7 @@ async fn blocked(
 ) -> Reply {
     let query = Box::pin(server.get(path));
     let query = match select(query, Box::pin(unrelated)).await {
-        futures::future::Either::Left((answer, _)) => panic!("woken: {}", answer.text()),
+        futures::future::Either::Left((response, _)) => panic!("woken: {}", response.text()),
         futures::future::Either::Right(((), query)) => query,
     };
     join(query, change).await.0
@@ -302,10 +302,10 @@ async fn without_a_leader_lists_come_from_memory_unless_the_client_wants_the_lat
         assert_eq!(reply.header("x-consul-knownleader"), "false", "{path}");
         assert_ne!(reply.header("x-consul-lastcontact"), "0", "{path}");
         assert_eq!(reply.header("roster-consistency"), "stale", "{path}");
-        let refusal = server.get(&format!("{path}?consistent")).await;
-        assert_eq!(refusal.problem(), (503, "no-leader".into()), "{path}");
+        let rejection = server.get(&format!("{path}?consistent")).await;
+        assert_eq!(rejection.problem(), (503, "no-leader".into()), "{path}");
         // Its next connection may lead to a node that has a leader.
-        assert_eq!([reply.header("connection"), refusal.header("connection")], ["close"; 2]);
+        assert_eq!([reply.header("connection"), rejection.header("connection")], ["close"; 2]);
         assert!(!server.get(&format!("{path}?stale")).await.headers.contains_key("connection"));
     }
 }

@@ -171,7 +171,7 @@ async fn errors_about_malformed_json_name_the_position() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn other_content_types_are_refused_with_415() {
+async fn other_content_types_are_rejected_with_415() {
     let server = Server::new();
     for kind in ["text/html", "application/msgpack"] {
         let line = format!("PUT {INSTANCE}");
@@ -191,8 +191,8 @@ async fn json_may_have_the_type_that_fetch_gives_to_strings_unless_a_page_sent_i
     let text = ("content-type", "text/plain;charset=UTF-8");
     let mode = ("sec-fetch-mode", "cors");
     let of_page = [text, mode, ("host", "roster:7400"), ("origin", "http://roster:7400")];
-    let refused = server.call_with(&put, &of_page, body).await;
-    assert_eq!(refused.problem(), (415, "invalid-content-type".into()));
+    let rejected = server.call_with(&put, &of_page, body).await;
+    assert_eq!(rejected.problem(), (415, "invalid-content-type".into()));
     let reply = server.call_with(&put, &[text, mode], body).await;
     assert_eq!(reply.status, 201, "{}", reply.text());
 }
@@ -298,7 +298,7 @@ async fn conditions_guard_writes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_old_incarnation_is_refused_with_the_current_one() {
+async fn an_old_incarnation_is_rejected_with_the_current_one() {
     let server = Server::new();
     server.call(&format!("PUT {INSTANCE}"), "{}").await;
     server.call(&format!("PUT {INSTANCE}?takeover=true"), "{}").await;
@@ -319,9 +319,9 @@ async fn a_process_that_shares_its_id_is_told_with_whom() {
     let other = r#"{"ip":"2001:db8::7","port":8719,"hostname":"web-1"}"#;
     server.call(&format!("PUT {INSTANCE}?takeover=true"), other).await;
     let create = [JSON, ("if-none-match", "*")];
-    let refused = server.call_with(&format!("PUT {INSTANCE}"), &create, "{}").await;
+    let rejected = server.call_with(&format!("PUT {INSTANCE}"), &create, "{}").await;
     let replaced = server.call(&format!("PUT {INSTANCE}/heartbeat?incarnation=1"), "").await;
-    for (reply, code) in [(refused, "instance-exists"), (replaced, "stale-incarnation")] {
+    for (reply, code) in [(rejected, "instance-exists"), (replaced, "stale-incarnation")] {
         let problem = reply.json();
         assert_eq!((&problem["code"], &problem["incarnation"]), (&code.into(), &2.into()));
         let detail = problem["detail"].as_str().expect("a detail");
@@ -360,7 +360,7 @@ async fn errors_say_whether_a_write_may_have_taken_effect() {
             (write.json()["outcome"].as_str(), write.json()["retryable"].as_bool()),
             (Some(outcome), Some(true))
         );
-        // `Retry-After` grows with the number of recently refused clients. Here there are hardly
+        // `Retry-After` grows with the number of recently rejected clients. Here there are hardly
         // any, so it is 1 or 2 s.
         assert_eq!(["1", "2"].contains(&write.header("retry-after")), status == 503);
         let read = server.get("/v1/apps").await;
@@ -543,20 +543,20 @@ async fn heartbeats_are_counted_by_their_route_and_outcome() {
     }
     let counted = |route: &str| {
         let of_route = traffic.requests().into_iter().filter(|r| r.route == route);
-        of_route.map(|r| (r.method, r.answered)).collect::<Vec<_>>()
+        of_route.map(|r| (r.method, r.responded)).collect::<Vec<_>>()
     };
-    let answered = |served, refused| {
+    let responded = |served, rejected| {
         vec![(
             "PUT",
-            vec![(RequestOutcome::Success, served), (RequestOutcome::ClientError, refused)],
+            vec![(RequestOutcome::Success, served), (RequestOutcome::ClientError, rejected)],
         )]
     };
-    assert_eq!(counted("/v1/apps/{app}/instances/{id}/heartbeat"), answered(2, 2));
-    assert_eq!(counted("/v1/sessions/{session}/heartbeat"), answered(1, 2));
+    assert_eq!(counted("/v1/apps/{app}/instances/{id}/heartbeat"), responded(2, 2));
+    assert_eq!(counted("/v1/sessions/{session}/heartbeat"), responded(1, 2));
 }
 
 #[tokio::test(start_paused = true)]
-async fn broken_bodies_are_refused_in_both_encodings() {
+async fn broken_bodies_are_rejected_in_both_encodings() {
     let server = Server::new();
     server.call(&format!("PUT {INSTANCE}"), "{}").await;
     server.call("PUT /v1/apps/pay/ring", "{}").await;
@@ -699,8 +699,8 @@ async fn events_contain_the_reason_given_for_a_removal() {
         assert_eq!(event["detail"], detail);
     }
     let long = "x".repeat(1025);
-    let refused = server.call(&format!("DELETE {INSTANCE}?reason={long}"), "").await;
-    assert_eq!(refused.problem(), (400, "invalid-reason".into()));
+    let rejected = server.call(&format!("DELETE {INSTANCE}?reason={long}"), "").await;
+    assert_eq!(rejected.problem(), (400, "invalid-reason".into()));
 }
 
 #[tokio::test(start_paused = true)]
@@ -781,8 +781,8 @@ async fn events_contain_the_reason_given_for_an_override() {
     let json = server.get("/v1/events?kind=instance&limit=1").await.json();
     assert_eq!(json["events"][0]["detail"], "up, was draining: mended");
     let long = "x".repeat(1025);
-    let refused = server.call(&format!("DELETE {path}?reason={long}"), "").await;
-    assert_eq!(refused.problem(), (400, "invalid-reason".into()));
+    let rejected = server.call(&format!("DELETE {path}?reason={long}"), "").await;
+    assert_eq!(rejected.problem(), (400, "invalid-reason".into()));
 }
 
 #[tokio::test(start_paused = true)]
@@ -796,9 +796,9 @@ async fn errors_name_the_instance_that_owns_a_private_session() {
         ("POST /v1/locks/backup/acquire", r#"{"session":"1","owner":"o","mode":"exclusive"}"#),
         ("POST /v1/elections/lead/campaign", r#"{"session":"1"}"#),
     ] {
-        let refused = server.call(call, body).await;
-        assert_eq!(refused.problem(), (404, "unknown-session".into()), "{call}");
-        let detail = refused.json()["detail"].clone();
+        let rejected = server.call(call, body).await;
+        assert_eq!(rejected.problem(), (404, "unknown-session".into()), "{call}");
+        let detail = rejected.json()["detail"].clone();
         assert!(whose(&detail), "{call}: {detail}");
     }
     let json = server.call("POST /v1/instances:batch", item).await.json();

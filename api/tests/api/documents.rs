@@ -28,7 +28,7 @@ async fn conditions_guard_documents() {
     assert_eq!(reply.status.as_u16(), 200);
     let reply = server.call_with(&put, &[JSON, ("if-match", &tag)], "3").await;
     assert_eq!(reply.problem(), (412, "precondition-failed".into()));
-    assert_eq!(reply.header("roster-revision"), "6", "the revision of the refusal");
+    assert_eq!(reply.header("roster-revision"), "6", "the revision of the rejection");
     let tag = server.get(FLOW).await.header("etag").to_owned();
     let reply = server.call_with(&delete, &[("if-match", &tag)], "").await;
     assert_eq!(reply.status.as_u16(), 200);

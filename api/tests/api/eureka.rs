@@ -40,7 +40,7 @@ fn instance_with(fields: Value) -> Value {
     body
 }
 
-/// Sends a request without a body to a path below the app `PAY`, and returns the answer's status.
+/// Sends a request without a body to a path below the app `PAY`, and returns the response's status.
 async fn send(server: &Server, method: &str, path: &str) -> u16 {
     server.call(&format!("{method} {APPS}/PAY/{path}"), "").await.status.as_u16()
 }
@@ -252,7 +252,7 @@ async fn a_client_on_amazon_registers_in_xml_without_id_and_lease_and_adds_metad
 }
 
 #[tokio::test(start_paused = true)]
-async fn parameters_that_cannot_be_honoured_are_refused() {
+async fn parameters_that_cannot_be_honoured_are_rejected() {
     let server = server();
     register(&server, "PAY", &instance("a", "UP")).await;
     assert_eq!(listed(&server, "/eureka/apps?regions=&_=1").await.2, ["a UP ADDED"]);
@@ -349,7 +349,7 @@ async fn one_unusual_instance_does_not_break_the_list_for_clients() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn invalid_registrations_are_refused_with_the_field() {
+async fn invalid_registrations_are_rejected_with_the_field() {
     let server = server();
     for (name, value, code) in [
         ("instanceId", json!("a\u{7}"), "invalid-instanceId"),
@@ -377,7 +377,7 @@ async fn without_a_leader_clients_still_find_each_other() {
         assert_eq!(listed(&server, path).await.2, ["a UP ADDED"], "{path}");
     }
     let heartbeat = server.call(&format!("PUT {APPS}/PAY/a"), "").await;
-    // The answer must not be 404, which would make all clients register again at the same time.
+    // The response must not be 404, which would make all clients register again at the same time.
     assert_eq!(heartbeat.problem(), (503, "no-leader".into()));
 }
 

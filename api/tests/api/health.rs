@@ -51,8 +51,8 @@ async fn an_unhealthy_instance_stays_listed_but_not_for_callers() {
     assert_eq!([&check["Status"], &check["Output"]], ["critical", "disk full"]);
 
     let long = json!({"status": "unhealthy", "detail": "x".repeat(257)}).to_string();
-    let refused = server.call(&format!("PUT {INSTANCE}/health"), &long).await;
-    assert_eq!(refused.problem(), (400, "invalid-health".into()));
+    let rejected = server.call(&format!("PUT {INSTANCE}/health"), &long).await;
+    assert_eq!(rejected.problem(), (400, "invalid-health".into()));
 }
 
 #[tokio::test(start_paused = true)]
@@ -126,7 +126,7 @@ async fn lists_and_watches_show_what_the_token_may_read() {
                  /v1/agent/members /v1/catalog/node/HOST-OURS /v1/health/node/HOST-OURS \
                  /v1/prometheus/targets /eureka/apps /app/names.json /app/briefinfos.json";
     for path in lists.split_whitespace().chain([changes.as_str()]) {
-        // The full answer comes first, so that a cache could give it to the wrong token.
+        // The full response comes first, so that a cache could give it to the wrong token.
         let line = format!("GET {path}");
         assert!(server.call_as(&root, &line, "").await.text().contains("OTHERS"), "{path}");
         let own = server.call_as(&team, &line, "").await.text();

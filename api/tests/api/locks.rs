@@ -91,8 +91,8 @@ async fn eventually(holds: impl Fn() -> bool) {
     tokio::time::timeout(TIMEOUT, turns).await.expect("the condition holds in time");
 }
 
-async fn answer_in_time(request: Request<'_>) -> Reply {
-    tokio::time::timeout(TIMEOUT, request).await.expect("an answer in time")
+async fn respond_in_time(request: Request<'_>) -> Reply {
+    tokio::time::timeout(TIMEOUT, request).await.expect("a response in time")
 }
 
 #[tokio::test(start_paused = true)]
@@ -101,8 +101,9 @@ async fn a_free_lock_is_acquired_at_once_and_released() {
     let written = server.registry.written();
     let first = acquire(&server, "backup", json!({"session": "1", "owner": "w"})).await;
     assert_eq!(server.registry.written(), written + 1, "one log entry");
-    let answer = json!({"name": "backup", "fencing_token": 3, "mode": "exclusive", "revision": 3});
-    assert_eq!((first.json(), first.header("roster-revision")), (answer, "3"));
+    let response =
+        json!({"name": "backup", "fencing_token": 3, "mode": "exclusive", "revision": 3});
+    assert_eq!((first.json(), first.header("roster-revision")), (response, "3"));
     let again = acquire(&server, "backup", json!({"session": "1", "owner": "w"})).await;
     assert_eq!((acquired_token(&again), again.header("roster-revision")), (3, "4"));
 
@@ -226,13 +227,13 @@ async fn a_release_with_an_idempotency_key_takes_effect_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_idempotency_key_is_refused_where_retries_are_harmless() {
+async fn an_idempotency_key_is_rejected_where_retries_are_harmless() {
     let server = with_sessions(1).await;
     let headers = [("content-type", "application/json"), ("idempotency-key", "k")];
     for call in ["POST /v1/locks/backup/acquire", "POST /v1/elections/main/campaign"] {
         let body = json!({"session": "1"}).to_string();
-        let refused = server.call_with(call, &headers, body).await;
-        assert_eq!(refused.problem(), (400, "invalid-idempotency-key".into()), "{call}");
+        let rejected = server.call_with(call, &headers, body).await;
+        assert_eq!(rejected.problem(), (400, "invalid-idempotency-key".into()), "{call}");
     }
 }
 
@@ -266,7 +267,7 @@ async fn two_owners_of_one_session_make_separate_requests() {
     let mut b = queued(&server, "backup", of("b")).await;
     assert_ok(&release(&server, "backup", json!({"fencing_token": held})).await);
     let fencing_token = acquired_token(&a.await);
-    assert!(poll!(&mut b).is_pending(), "it got the answer of the other owner");
+    assert!(poll!(&mut b).is_pending(), "it got the response of the other owner");
     assert_ok(&release(&server, "backup", json!({"fencing_token": fencing_token})).await);
     assert!(acquired_token(&b.await) > fencing_token);
 }
@@ -348,7 +349,7 @@ async fn a_waiter_that_disconnects_keeps_its_place_if_it_repeats_the_request_soo
     eventually(|| server.registry.written() == written + 2).await;
     assert_eq!(queue(&server, "backup"), (1, 2), "the closed request has removed the waiter");
     assert_ok(&release(&server, "backup", json!({"fencing_token": held})).await);
-    acquired_token(&answer_in_time(second).await);
+    acquired_token(&respond_in_time(second).await);
     assert!(poll!(&mut third).is_pending(), "it was behind the second one");
 }
 
@@ -366,7 +367,7 @@ async fn a_lock_is_released_if_the_client_disconnects_before_the_answer() {
 #[tokio::test(start_paused = true)]
 async fn a_lock_is_released_if_the_client_disconnects_while_it_is_requested() {
     let server = with_sessions(1).await;
-    server.registry.answers_slowly.store(true, Ordering::Relaxed);
+    server.registry.responses_slowly.store(true, Ordering::Relaxed);
     let mut asking = Box::pin(acquire(&server, "backup", json!({"session": "1"})));
     assert!(poll!(&mut asking).is_pending());
     assert_eq!(queue(&server, "backup"), (1, 0), "it holds the lock, but is not told yet");
@@ -379,14 +380,14 @@ async fn a_lock_is_released_if_the_client_disconnects_while_it_is_requested() {
 #[tokio::test(start_paused = true)]
 async fn a_lock_request_that_arrives_after_its_client_has_left_is_withdrawn() {
     let server = with_sessions(1).await;
-    server.registry.answers_slowly.store(true, Ordering::Relaxed);
+    server.registry.responses_slowly.store(true, Ordering::Relaxed);
     server.registry.delay_next.store(true, Ordering::Relaxed);
     let mut asking = Box::pin(acquire(&server, "backup", json!({"session": "1"})));
     assert!(poll!(&mut asking).is_pending());
     drop(asking);
     eventually(|| server.registry.written() == 2).await;
     let late = server.registry.delayed.lock().take().expect("the lock request");
-    server.registry.propose(late, None).await.expect("an answer").result.expect("it is free");
+    server.registry.propose(late, None).await.expect("a response").result.expect("it is free");
     assert_eq!(queue(&server, "backup"), (1, 0));
     eventually(|| queue(&server, "backup") == (0, 0)).await;
 }
@@ -395,7 +396,7 @@ async fn a_lock_request_that_arrives_after_its_client_has_left_is_withdrawn() {
 async fn a_repeated_request_that_disconnects_does_not_release_the_owners_lock() {
     let server = with_sessions(1).await;
     acquired_token(&acquire(&server, "backup", json!({"session": "1"})).await);
-    server.registry.answers_slowly.store(true, Ordering::Relaxed);
+    server.registry.responses_slowly.store(true, Ordering::Relaxed);
     let mut again = Box::pin(acquire(&server, "backup", json!({"session": "1", "wait": "1m"})));
     assert!(poll!(&mut again).is_pending());
     drop(again);
@@ -462,12 +463,12 @@ async fn a_lock_acquired_in_a_compacted_revision_is_found() {
     let mut third = queued(&server, "backup", json!({"session": "3", "wait": "10m"})).await;
     assert_ok(&release(&server, "backup", json!({"fencing_token": held})).await);
     server.registry.log.forget();
-    let fencing_token = acquired_token(&answer_in_time(waiting).await);
+    let fencing_token = acquired_token(&respond_in_time(waiting).await);
     // The request of session 3 also missed the events that `forget` dropped. It rereads the lock,
     // finds itself still queued, and keeps waiting.
     assert!(poll!(&mut third).is_pending());
     let release = release(&server, "backup", json!({"fencing_token": fencing_token}));
-    let (third, released) = join(answer_in_time(third), release).await;
+    let (third, released) = join(respond_in_time(third), release).await;
     assert_eq!(third.json()["fencing_token"], released.json()["revision"]);
 }
 
@@ -478,7 +479,7 @@ async fn a_session_that_ended_in_a_compacted_revision_is_noticed() {
     let waiting = queued(&server, "backup", json!({"session": "2", "wait": "10m"})).await;
     assert_ok(&server.call("DELETE /v1/sessions/2", "").await);
     server.registry.log.forget();
-    let ended = answer_in_time(waiting).await;
+    let ended = respond_in_time(waiting).await;
     assert_eq!(ended.problem(), (404, "unknown-session".into()));
 }
 
@@ -520,9 +521,9 @@ async fn a_lock_request_leaves_the_queue_if_the_node_cannot_wait_for_it() {
     // writes, with which the request joins the queue and leaves it.
     server.registry.fail_after.store(written + 2, Ordering::Relaxed);
     *server.registry.fail.lock() = Some(full);
-    let refused = acquire(&server, "backup", json!({"session": "2", "wait": "1m"})).await;
-    assert_eq!(refused.problem(), (503, "overloaded".into()));
-    assert_eq!(refused.json()["outcome"], "none");
+    let rejected = acquire(&server, "backup", json!({"session": "2", "wait": "1m"})).await;
+    assert_eq!(rejected.problem(), (503, "overloaded".into()));
+    assert_eq!(rejected.json()["outcome"], "none");
     assert_eq!(queue(&server, "backup"), (1, 0));
 }
 
@@ -533,10 +534,10 @@ async fn a_candidate_stays_in_the_queue_if_the_node_cannot_wait_for_it() {
     let written = server.registry.written() as u64;
     server.registry.fail_after.store(written + 1, Ordering::Relaxed);
     *server.registry.fail.lock() = Some(Unavailable::Overloaded("too many wait".into()));
-    let refused = campaign(&server, "main", json!({"session": "2", "wait": "1m"})).await;
+    let rejected = campaign(&server, "main", json!({"session": "2", "wait": "1m"})).await;
     *server.registry.fail.lock() = None;
-    assert_eq!(refused.problem(), (503, "overloaded".into()));
-    assert_eq!(refused.json()["outcome"], "unknown");
+    assert_eq!(rejected.problem(), (503, "overloaded".into()));
+    assert_eq!(rejected.json()["outcome"], "unknown");
     assert_eq!(server.get("/v1/elections/main").await.json()["waiting"], 1);
 }
 
@@ -599,7 +600,7 @@ async fn a_candidate_that_disconnects_stays_in_the_queue_until_its_session_ends(
     assert!(poll!(&mut waiting).is_pending());
     eventually(|| server.registry.written() == 4).await;
     drop(waiting);
-    server.registry.answers_slowly.store(true, Ordering::Relaxed);
+    server.registry.responses_slowly.store(true, Ordering::Relaxed);
     let mut on_its_way = Box::pin(campaign(&server, "main", json!({"session": "2", "value": "b"})));
     assert!(poll!(&mut on_its_way).is_pending());
     drop(on_its_way);
@@ -695,14 +696,14 @@ async fn an_operator_breaks_a_lock_for_all_holders_or_one_fencing_token() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn breaking_a_lock_refuses_conditions() {
+async fn breaking_a_lock_rejects_conditions() {
     let server = with_sessions(1).await;
     acquired_token(&acquire(&server, "a", json!({"session": "1"})).await);
     acquired_token(&campaign(&server, "a", json!({"session": "1"})).await);
     for lock in ["locks", "elections"] {
         let line = format!("DELETE /v1/{lock}/a");
-        let refused = server.call_with(&line, &[("if-match", "\"r2\"")], "").await;
-        assert_eq!(refused.problem(), (400, "invalid-if-match".into()));
+        let rejected = server.call_with(&line, &[("if-match", "\"r2\"")], "").await;
+        assert_eq!(rejected.problem(), (400, "invalid-if-match".into()));
     }
     assert_eq!(queue(&server, "a"), (1, 0));
 }
@@ -763,7 +764,7 @@ async fn sessions_are_listed_in_pages_with_what_belongs_to_them() {
     let second = &first["sessions"][1];
     assert_eq!((&second["session"], &second["instances"][0]["id"]), (&json!("2"), &json!("b")));
     assert_eq!(second["locks"].as_array().map(Vec::len), Some(10));
-    assert_eq!((&first["sessions"][0]["left_off"], &second["left_off"]), (&json!(0), &json!(2)));
+    assert_eq!((&first["sessions"][0]["omitted"], &second["omitted"]), (&json!(0), &json!(2)));
     let cursor = first["next_cursor"].as_str().expect("there is more");
     let last = server.get(&format!("/v1/sessions?limit=2&cursor={cursor}")).await.json();
     assert_eq!(last["sessions"].as_array().map(Vec::len), Some(1), "{last}");
@@ -925,7 +926,7 @@ async fn changes_wait_for_the_named_locks_only() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_invalid_watch_of_locks_is_refused() {
+async fn an_invalid_watch_of_locks_is_rejected() {
     let server = Server::new();
     for (query, code) in [
         ("lock=", "invalid-lock"),
@@ -936,12 +937,12 @@ async fn an_invalid_watch_of_locks_is_refused() {
         ("lock=a&id=b", "invalid-id"),
         ("queue=a", "unknown-field"),
     ] {
-        let refused = server.get(&format!("/v1/watch?{query}")).await;
-        assert_eq!(refused.problem(), (400, code.into()), "{query}");
+        let rejected = server.get(&format!("/v1/watch?{query}")).await;
+        assert_eq!(rejected.problem(), (400, code.into()), "{query}");
     }
     let many: String = (0..1_001).map(|lock| format!("lock=a{lock}&")).collect();
-    let refused = server.get(&format!("/v1/changes?{many}index=0")).await;
-    assert_eq!(refused.problem(), (400, "invalid-lock".into()));
+    let rejected = server.get(&format!("/v1/changes?{many}index=0")).await;
+    assert_eq!(rejected.problem(), (400, "invalid-lock".into()));
 }
 
 /// Starts a long poll of `path`, then sends two writes. The poll must keep waiting after the write
@@ -956,9 +957,9 @@ async fn polled(
     assert!(poll!(&mut waiting).is_pending(), "{path}");
     assert_ok(&unrelated.await);
     assert!(poll!(&mut waiting).is_pending(), "{path} returned too early");
-    let (answer, written) = join(answer_in_time(waiting), own).await;
-    assert_eq!(answer.header("roster-revision"), written.header("roster-revision"), "{path}");
-    answer
+    let (response, written) = join(respond_in_time(waiting), own).await;
+    assert_eq!(response.header("roster-revision"), written.header("roster-revision"), "{path}");
+    response
 }
 
 #[tokio::test(start_paused = true)]
@@ -1067,14 +1068,14 @@ async fn invalid_input_names_the_field() {
         ("DELETE /v1/locks/a?fencing_token=x", String::new(), "invalid-fencing_token"),
         ("DELETE /v1/elections/a?why=x", String::new(), "unknown-field"),
     ] {
-        let refused = server.call(line, &body).await;
-        assert_eq!(refused.problem(), (400, code.into()), "{line} {body}");
+        let rejected = server.call(line, &body).await;
+        assert_eq!(rejected.problem(), (400, code.into()), "{line} {body}");
     }
     let name = server.get(&format!("/v1/locks/{long}")).await;
     assert_eq!(name.problem(), (400, "invalid-name".into()));
     let text = [("content-type", "text/html")];
-    let refused = server.call_with(acquire, &text, "session=1").await;
-    assert_eq!(refused.problem(), (415, "invalid-content-type".into()));
+    let rejected = server.call_with(acquire, &text, "session=1").await;
+    assert_eq!(rejected.problem(), (415, "invalid-content-type".into()));
     assert_eq!(server.registry.written(), 1, "no entry was written");
     let longest = json!({"session": "1", "owner": "x".repeat(1_024), "wait": "10m"}).to_string();
     let name = "%2F".repeat(1_024);
@@ -1094,7 +1095,7 @@ async fn the_queue_of_a_lock_and_the_requests_of_a_session_are_limited() {
             request_id: 1,
         };
         let outcome = server.registry.propose(Command::AcquireLock(lock_request), None).await;
-        outcome.expect("an answer").result.expect("a claim");
+        outcome.expect("a response").result.expect("a claim");
     }
     let lock = acquire(&server, "table", json!({"session": "2", "mode": "shared"})).await;
     assert_eq!((lock.problem(), lock.header("retry-after")), ((429, "rate-limited".into()), "1"));

@@ -1,5 +1,5 @@
 //! The OpenAPI document matches the served API. In addition, `support/document.rs` checks every
-//! answer in the other tests of this folder against it.
+//! answer in the other tests of this directory against it.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -55,8 +55,11 @@ fn operations_have_unique_ids_and_descriptions() {
         assert!(described["summary"].as_str().is_some_and(|text| text.len() > 5), "{id}");
         assert_eq!(described["tags"].as_array().map(Vec::len), Some(1), "{id}");
         for status in operation.statuses() {
-            let answer = document.resolved(&described["responses"][status]);
-            assert!(answer["description"].as_str().is_some_and(|d| !d.is_empty()), "{id} {status}");
+            let response = document.resolved(&described["responses"][status]);
+            assert!(
+                response["description"].as_str().is_some_and(|d| !d.is_empty()),
+                "{id} {status}"
+            );
         }
     }
 }
@@ -102,16 +105,16 @@ async fn operations_accept_exactly_the_described_query_parameters() {
             let line = line(&operation, name);
             // Other errors, such as a missing parameter, do not matter here.
             let reply = server.problem_at(&line).await;
-            let refused = reply.is_some_and(|problem| {
+            let rejected = reply.is_some_and(|problem| {
                 problem["code"] == "unknown-field"
                     && problem["errors"][0]["field"].as_str() == Some(*name)
             });
-            assert_eq!(refused, !known.contains(name), "{line}");
+            assert_eq!(rejected, !known.contains(name), "{line}");
         }
     }
 }
 
-/// A node may apply further entries between reading the state and answering. The answer, even a
+/// A node may apply further entries between reading the state and answering. The response, even a
 /// 404, must carry the revision that was read, or a client that watches from it would miss those
 /// entries.
 #[tokio::test(start_paused = true)]
@@ -134,7 +137,7 @@ async fn every_answer_to_a_read_has_the_revision_that_was_read() {
             };
             *server.registry.read_at.lock() = None;
             let (status, headers) = match line.strip_prefix("GET ") {
-                // A watch has no end, so only the beginning of its answer is read.
+                // A watch has no end, so only the beginning of its response is read.
                 Some(path) => {
                     let stream = server.stream(path, &[]).await;
                     (stream.status, stream.headers)
@@ -201,7 +204,7 @@ async fn every_body_may_have_null_for_optional_fields_and_a_decimal_point_in_int
         for probe in probes(document, &body["content"]["application/json"]["schema"]) {
             let line = format!("{} {}", operation.method.to_uppercase(), named_7(operation.path));
             let reply = server.call(&line, &probe.to_string()).await;
-            // The body is incomplete, so the node may refuse it, but never for a wrong type.
+            // The body is incomplete, so the node may reject it, but never for a wrong type.
             let text = reply.text();
             assert!(!text.contains("invalid type"), "{line} {probe}: {text}");
             fields += 1;
@@ -311,8 +314,8 @@ fn examples_match_their_schemas() {
             fits.unwrap_or_else(|why| panic!("the example of {name}: {why}"));
         }
     }
-    for answer in ["Problem", "RegisteredView", "RenewedView"] {
-        example(document, answer);
+    for response in ["Problem", "RegisteredView", "RenewedView"] {
+        example(document, response);
     }
 }
 

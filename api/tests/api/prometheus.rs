@@ -62,7 +62,7 @@ async fn instances_that_cannot_be_reached_are_left_out_and_ipv6_has_brackets() {
     assert_eq!(targets(&server, "").await, reachable);
 }
 
-/// The answer must be an empty list: after an error, Prometheus would keep its old targets.
+/// The response must be an empty list: after an error, Prometheus would keep its old targets.
 #[tokio::test(start_paused = true)]
 async fn an_unknown_app_and_an_empty_cluster_have_no_targets() {
     let server = Server::new();

@@ -49,7 +49,7 @@ impl Server {
         reply.json()
     }
 
-    /// Returns an answer whose body is not read yet, as with a slow client.
+    /// Returns a response whose body is not read yet, as with a slow client.
     async fn unread(&self, token: &str, path: &str) -> Response<Body> {
         let request = request(token, &format!("GET {path}"), Body::empty());
         self.service.clone().oneshot(request).await.expect("infallible")
@@ -77,7 +77,7 @@ fn request(token: &str, line: &str, body: Body) -> Request<Body> {
     request.header("authorization", format!("Bearer {token}")).body(body).expect("a request")
 }
 
-/// Lets a call run as far as it can, and returns whether it has no answer yet.
+/// Lets a call run as far as it can, and returns whether it has no response yet.
 async fn is_waiting(call: &mut (impl Future + Unpin)) -> bool {
     for _ in 0..10 {
         if (&mut *call).now_or_never().is_some() {
@@ -149,9 +149,9 @@ async fn a_full_node_stores_no_more_even_without_tokens() {
     let server = Server::with(ApiOptions { limits, ..ApiOptions::default() });
     let put = format!("PUT {INSTANCE}");
     assert_eq!(server.call(&put, "{}").await.status, 201);
-    let refused = server.call("PUT /v1/apps/a-pay/instances/two", "{}").await;
-    assert_eq!(refused.status, 429);
-    assert!(refused.text().contains("--max-state-mib"), "{}", refused.text());
+    let rejected = server.call("PUT /v1/apps/a-pay/instances/two", "{}").await;
+    assert_eq!(rejected.status, 429);
+    assert!(rejected.text().contains("--max-state-mib"), "{}", rejected.text());
     assert_eq!(server.call(&put, "{}").await.status, 200);
     assert_eq!(server.call(&format!("DELETE {INSTANCE}"), "").await.status, 200);
 }
@@ -200,7 +200,7 @@ async fn answers_count_until_they_are_read_and_a_cached_list_counts_once() {
     for _ in 0..20 {
         slow.push(server.unread(&a, "/v1/apps/a-big/instances").await);
     }
-    assert!(slow.iter().all(|answer| answer.status() == 200));
+    assert!(slow.iter().all(|response| response.status() == 200));
     let not_cached = "/v1/apps/a-big/instances?state=up";
     slow.push(server.unread(&a, not_cached).await);
     assert_over(&server.call_as(&a, &format!("GET {not_cached}"), "").await, "bytes_in_flight");
@@ -230,14 +230,14 @@ async fn a_full_node_still_serves_small_requests_of_other_tokens_and_its_admin_s
     let b = server.team("b", json!({})).await;
     server.register_large(&a, 10).await;
     let _slow = server.unread(&a, "/v1/apps/a-big/instances").await;
-    let refused = server.call_as(&a, "GET /v1/apps/a-big", "").await;
-    assert_eq!(refused.problem(), (503, "overloaded".into()));
+    let rejected = server.call_as(&a, "GET /v1/apps/a-big", "").await;
+    assert_eq!(rejected.problem(), (503, "overloaded".into()));
     server.succeeds(&b, "PUT /v1/apps/b-pay/instances/one", "{}").await;
     server.as_admin("DELETE /v1/tokens/a", Value::Null).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_answer_that_alone_is_over_the_quota_is_refused() {
+async fn an_answer_that_alone_is_over_the_quota_is_rejected() {
     let server = secured();
     let a = server.team("a", json!({"bytes_in_flight": 50_000})).await;
     server.register_large(&a, 10).await;
@@ -249,7 +249,7 @@ async fn an_answer_that_alone_is_over_the_quota_is_refused() {
 async fn small_requests_count_with_the_memory_that_they_will_take() {
     let server = secured();
     let a = server.team("a", json!({"bytes_in_flight": 100_000})).await;
-    server.registry.answers_slowly.store(true, Ordering::Relaxed);
+    server.registry.responses_slowly.store(true, Ordering::Relaxed);
     let mut items = vec![json!(0); 999];
     items.push(json!({"op": "register", "app": "a-pay", "id": "one"}));
     let batch = Body::from(json!({"items": items}).to_string());
@@ -263,7 +263,7 @@ async fn small_requests_count_with_the_memory_that_they_will_take() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn unread_refusals_on_http_2_lose_their_bodies_when_they_become_too_many() {
+async fn unread_rejections_on_http_2_lose_their_bodies_when_they_become_too_many() {
     let server = secured();
     let mut unread = Vec::new();
     for _ in 0..5_000 {
@@ -407,8 +407,8 @@ async fn a_stalled_watch_keeps_no_lock_queue_and_pays_for_the_shards_that_it_kee
         .await;
     server.registry.rebalance("a-set").await;
     let stalled = async |query: &str| {
-        let answer = server.unread(&a, &format!("/v1/watch?{query}")).await;
-        let mut chunks = answer.into_body().into_data_stream();
+        let response = server.unread(&a, &format!("/v1/watch?{query}")).await;
+        let mut chunks = response.into_body().into_data_stream();
         for _ in 0..2 {
             chunks.next().await.expect("a chunk").expect("no error");
         }
@@ -492,7 +492,7 @@ async fn the_searches_of_one_token_wait_for_each_other_and_not_for_those_of_anot
     let mut running = server.call_as(&a, search, "").boxed_local();
     assert!(is_waiting(&mut running).await);
     assert_over(&server.call_as(&a, search, "").await, "work_percent");
-    assert_eq!(*server.registry.background_calls.lock(), [IfBusy::Refuse]);
+    assert_eq!(*server.registry.background_calls.lock(), [IfBusy::Reject]);
     drop(held);
     running.await;
     server.succeeds(&b, "GET /v1/apps/b-pay/instances?q=one", "").await;
@@ -605,7 +605,7 @@ async fn filters_run_only_in_the_background() {
     poll.await;
     // The watch and the long poll look at the change, and then the list is filtered.
     let calls = server.registry.background_calls.lock().clone();
-    assert_eq!(calls, [IfBusy::Wait, IfBusy::Wait, IfBusy::Refuse]);
+    assert_eq!(calls, [IfBusy::Wait, IfBusy::Wait, IfBusy::Reject]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -666,10 +666,10 @@ async fn the_history_names_who_made_a_shard_set_although_its_client_left() {
     let server = secured();
     let a = server.team("a", json!({})).await;
     server.succeeds(&a, &format!("PUT {INSTANCE}"), "{}").await;
-    server.registry.answers_slowly.store(true, Ordering::Relaxed);
+    server.registry.responses_slowly.store(true, Ordering::Relaxed);
     let set = r#"{"apps":["a-pay"],"workers":"a-pay"}"#;
     let mut write = server.call_as(&a, "PUT /v1/shard-sets/a-set", set).boxed_local();
-    // It yields once after its estimate, and once before its answer.
+    // It yields once after its estimate, and once before its response.
     assert!((0..2).all(|_| (&mut write).now_or_never().is_none()));
     drop(write);
     let events = server.as_admin("GET /v1/events?kind=audit", Value::Null).await.json();

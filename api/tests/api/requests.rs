@@ -61,7 +61,7 @@ const HEARTBEATS: [(&str, &str); 3] = [
 async fn heartbeats_have_no_span_unless_the_access_log_is_enabled() {
     let server = Server::new();
     // With a single subscriber, `tracing` asks only the calling thread's subscriber whether a call
-    // site is enabled, and caches the answer for all threads. Another test's thread could then
+    // site is enabled, and caches the response for all threads. Another test's thread could then
     // disable it for this test. With a second subscriber, `tracing` asks all of them.
     let _second = Dispatch::new(Counting::at(LevelFilter::OFF));
     for (level, of_heartbeats, of_others) in
@@ -89,7 +89,7 @@ async fn requests_are_counted_by_route_also_when_the_client_disconnects() {
     server.get("/v1/nothing").await;
     server.call("POST /v1/apps/one", "{}").await;
     {
-        // This client disconnects before the answer.
+        // This client disconnects before the response.
         let waits = server.get("/v1/changes?index=0&wait=1m");
         tokio::pin!(waits);
         assert!(futures::poll!(&mut waits).is_pending(), "there is no change");
@@ -99,15 +99,15 @@ async fn requests_are_counted_by_route_also_when_the_client_disconnects() {
     let requests = traffic.requests();
     // Skips the request for the OpenAPI document, which the test helpers send themselves.
     let asked_here = requests.iter().filter(|r| r.route != "/openapi.json");
-    let seen: Vec<_> = asked_here.map(|r| (&*r.route, r.method, &*r.answered)).collect();
-    let refused = |count| vec![(RequestOutcome::ClientError, count)];
+    let seen: Vec<_> = asked_here.map(|r| (&*r.route, r.method, &*r.responded)).collect();
+    let rejected = |count| vec![(RequestOutcome::ClientError, count)];
     assert_eq!(
         seen,
         [
-            ("/v1/apps/{app}", "GET", &*refused(2)),
-            ("/v1/apps/{app}", "POST", &*refused(1)),
+            ("/v1/apps/{app}", "GET", &*rejected(2)),
+            ("/v1/apps/{app}", "POST", &*rejected(1)),
             ("/v1/changes", "GET", &*vec![(RequestOutcome::ClientClosed, 1)]),
-            ("unmatched", "GET", &*refused(1)),
+            ("unmatched", "GET", &*rejected(1)),
         ]
     );
 }

@@ -32,15 +32,15 @@ async fn join_ring(server: &Server, id: &str) {
 
 async fn owners(server: &Server, keys: &[String], replicas: usize) -> Vec<Vec<String>> {
     let body = json!({"keys": keys, "replicas": replicas}).to_string();
-    let answer = server.call(&format!("POST {RING}/owners"), &body).await.json();
-    let results = answer["results"].as_array().expect("results");
+    let response = server.call(&format!("POST {RING}/owners"), &body).await.json();
+    let results = response["results"].as_array().expect("results");
     let owners = |result: &Value| serde_json::from_value(result["owners"].clone()).expect("ids");
     results.iter().map(owners).collect()
 }
 
-/// Returns the ids of the owners in the answer to a lookup of one key.
-fn ids(answer: &Value) -> Value {
-    let owners = answer["owners"].as_array().expect("owners");
+/// Returns the ids of the owners in the response to a lookup of one key.
+fn ids(response: &Value) -> Value {
+    let owners = response["owners"].as_array().expect("owners");
     owners.iter().map(|owner| owner["id"].clone()).collect()
 }
 
@@ -256,14 +256,14 @@ async fn a_ring_without_workers_has_no_owners() {
     assert_eq!(none.json()["results"], json!([]));
     let joined = r#"{"join":[{"id":"f1"}],"keys":["k"]}"#;
     let joined = server.call(&format!("POST {RING}/simulate"), joined).await;
-    insta::assert_snapshot!(joined.text(), @r#"{"epoch":2,"keys":1,"moved":1,"moves":[{"key":"k","from":null,"to":"f1"}],"moves_left_off":0,"workers":[{"id":"f1","weight_before":0,"weight_after":1,"share_before":0.0,"share_after":1.0}]}"#);
+    insta::assert_snapshot!(joined.text(), @r#"{"epoch":2,"keys":1,"moved":1,"moves":[{"key":"k","from":null,"to":"f1"}],"moves_omitted":0,"workers":[{"id":"f1","weight_before":0,"weight_after":1,"share_before":0.0,"share_after":1.0}]}"#);
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_number_of_replicas_defaults_to_that_of_the_ring() {
     let server = ring_of(4).await;
     server.call(&format!("PUT {RING}"), r#"{"replicas":3}"#).await;
-    let count = |answer: &Value| answer["owners"].as_array().map(Vec::len);
+    let count = |response: &Value| response["owners"].as_array().map(Vec::len);
     assert_eq!(count(&server.get(&format!("{RING}/owners?key=k")).await.json()), Some(3));
     let many = server.call(&format!("POST {RING}/owners"), r#"{"keys":["k"]}"#).await.json();
     assert_eq!(count(&many["results"][0]), Some(3));
@@ -308,7 +308,7 @@ async fn a_dry_run_predicts_the_moves_and_changes_nothing() {
     assert!(moved.len() > 1_000, "{}", moved.len());
     assert_eq!(simulated["moved"], moved.len());
     assert_eq!(simulated["moves"].as_array().expect("moves")[..], moved[..1_000]);
-    assert_eq!(simulated["moves_left_off"], moved.len() - 1_000);
+    assert_eq!(simulated["moves_omitted"], moved.len() - 1_000);
     assert_eq!(simulated["keys"], 4_096);
     let share = |owners: &[Vec<String>], id: &str| {
         owners.iter().filter(|owners| owners[0] == id).count() as f64 / 4_096.0
@@ -321,7 +321,7 @@ async fn a_dry_run_predicts_the_moves_and_changes_nothing() {
     }
     let probed = server.call(&format!("POST {RING}/simulate"), r#"{"leave":["f1"]}"#).await.json();
     assert_eq!((&probed["keys"], &probed["moves"]), (&json!(10_000), &json!([])));
-    assert_eq!(probed["moved"], probed["moves_left_off"]);
+    assert_eq!(probed["moved"], probed["moves_omitted"]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -338,11 +338,11 @@ async fn a_long_poll_waits_for_the_rings_next_epoch() {
     server.call("PATCH /v1/apps/fetchers/instances/f1", r#"{"metadata":{"a":"b"}}"#).await;
     assert!(poll!(&mut poll).is_pending(), "neither changes this ring");
     join_ring(&server, "f3").await;
-    let answer = poll.await;
-    assert_eq!(answer.json()["workers"].as_array().map(Vec::len), Some(3));
+    let response = poll.await;
+    assert_eq!(response.json()["workers"].as_array().map(Vec::len), Some(3));
     let at_once = server.get(&path).await;
-    assert_eq!(at_once.text(), answer.text());
-    let path = format!("{RING}?index={}&wait=10m", answer.json()["epoch"]);
+    assert_eq!(at_once.text(), response.text());
+    let path = format!("{RING}?index={}&wait=10m", response.json()["epoch"]);
     let (gone, _) = join(server.get(&path), server.call(&format!("DELETE {RING}"), "")).await;
     assert_eq!(gone.problem(), (404, "no-ring".into()));
 }

@@ -138,7 +138,7 @@ async fn an_operator_can_suspend_evictions_and_clear_the_override() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_invalid_override_is_refused_with_the_name_of_the_field() {
+async fn an_invalid_override_is_rejected_with_the_name_of_the_field() {
     let server = Server::new();
     let put = format!("PUT {SELF_PRESERVATION}");
     for (line, body, status, code) in [
@@ -150,7 +150,7 @@ async fn an_invalid_override_is_refused_with_the_name_of_the_field() {
         (&put, r#"{"scope":"app","app":"none","mode":"suspend"}"#, 404, "unknown-app"),
         (&format!("DELETE {SELF_PRESERVATION}?scope=node"), "", 400, "invalid-scope"),
     ] {
-        let refused = server.call(line, body).await.problem();
-        assert_eq!(refused, (status, code.to_owned()), "{line} {body}");
+        let rejected = server.call(line, body).await.problem();
+        assert_eq!(rejected, (status, code.to_owned()), "{line} {body}");
     }
 }

@@ -75,7 +75,7 @@ async fn transports_may_send_the_context_path_of_their_former_dashboard() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn refused_heartbeats_are_counted_by_reason() {
+async fn rejected_heartbeats_are_counted_by_reason() {
     let counters = Counters::default();
     let server =
         Server::with_protocols(ApiOptions::default(), Settings::default(), counters.clone());
@@ -83,9 +83,9 @@ async fn refused_heartbeats_are_counted_by_reason() {
     for form in ["app=a&ip=host&port=1", "app=a&ip=fe80::1%251&port=1", "app=a&ip=1.1.1.1&port=x"] {
         heartbeat(&server, form).await;
     }
-    let refused = counters.read().into_iter().flat_map(|counter| counter.counts);
-    let refused: Vec<_> = refused.filter(|(_, count)| *count > 0).collect();
-    assert_eq!(refused, [("invalid-ip", 2), ("not-a-number", 1)]);
+    let rejected = counters.read().into_iter().flat_map(|counter| counter.counts);
+    let rejected: Vec<_> = rejected.filter(|(_, count)| *count > 0).collect();
+    assert_eq!(rejected, [("invalid-ip", 2), ("not-a-number", 1)]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -108,7 +108,7 @@ async fn a_changed_profile_is_written_once_and_keeps_other_fields() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn refusals_match_the_order_and_wording_of_sentinels_dashboard() {
+async fn rejections_match_the_order_and_wording_of_sentinels_dashboard() {
     let server = Server::new();
     let long_app = "a".repeat(257);
     let long_ip = "1".repeat(129);
@@ -283,9 +283,9 @@ async fn a_machine_ends_the_one_of_another_app_at_its_address() {
     assert_eq!((ends(&server, "a").await.len(), ends(&server, "b").await.len()), (1, 0));
 }
 
-/// Repeats a heartbeat until it is refused. That may take a while, because the server only
+/// Repeats a heartbeat until it is rejected. That may take a while, because the server only
 /// periodically looks for addresses that apps share.
-async fn refused(server: &Server, heartbeat: &str) -> Reply {
+async fn rejected(server: &Server, heartbeat: &str) -> Reply {
     let repeating = async {
         loop {
             let reply = server.call(heartbeat, "").await;
@@ -295,11 +295,11 @@ async fn refused(server: &Server, heartbeat: &str) -> Reply {
             sleep(Duration::from_millis(10)).await;
         }
     };
-    timeout(Duration::from_secs(10), repeating).await.expect("it is refused")
+    timeout(Duration::from_secs(10), repeating).await.expect("it is rejected")
 }
 
 #[tokio::test(start_paused = true)]
-async fn heartbeats_by_others_are_told_apart_and_refused_at_an_address_of_two_apps() {
+async fn heartbeats_by_others_are_told_apart_and_rejected_at_an_address_of_two_apps() {
     let server = Server::new();
     machine(&server, "a", 1).await;
     let path = "/v1/apps/a/instances/10.0.0.9:1";
@@ -314,22 +314,22 @@ async fn heartbeats_by_others_are_told_apart_and_refused_at_an_address_of_two_ap
     let stale = observe.replace("incarnation=1", "incarnation=9");
     assert_eq!(server.call(&stale, "").await.problem(), (409, "stale-incarnation".into()));
 
-    // A heartbeat on behalf of a machine (`observed=true`) is refused only if an instance of
+    // A heartbeat on behalf of a machine (`observed=true`) is rejected only if an instance of
     // another app has the same IP address and port: here at port 3, but not at port 1. The conflict
-    // at port 3 is registered last, so its refusal shows that the server has seen all
+    // at port 3 is registered last, so its rejection shows that the server has seen all
     // registrations.
     machine(&server, "a", 3).await;
     for (other, port) in [("a", 1), ("b", 2), ("b", 3)] {
         let body = format!(r#"{{"ip":"10.0.0.9","port":{port}}}"#);
         server.call(&format!("PUT /v1/apps/{other}/instances/x{port}"), &body).await;
     }
-    refused(&server, "PUT /v1/apps/a/instances/10.0.0.9:3/heartbeat?observed=true").await;
+    rejected(&server, "PUT /v1/apps/a/instances/10.0.0.9:3/heartbeat?observed=true").await;
     assert_eq!(server.call(&observe, "").await.status.as_u16(), 200);
 
     server.call("PUT /v1/apps/b/instances/y", r#"{"ip":"10.0.0.9","port":1}"#).await;
-    let refused = refused(&server, &observe).await;
-    assert_eq!(refused.problem(), (409, "address-reused".into()));
-    insta::assert_snapshot!(refused.json()["detail"], @r#""instance \"y\" of app \"b\" has the same address, so the process there may not be instance \"10.0.0.9:1\" of app \"a\"; only the instance itself can send its heartbeats now""#);
+    let rejected = rejected(&server, &observe).await;
+    assert_eq!(rejected.problem(), (409, "address-reused".into()));
+    insta::assert_snapshot!(rejected.json()["detail"], @r#""instance \"y\" of app \"b\" has the same address, so the process there may not be instance \"10.0.0.9:1\" of app \"a\"; only the instance itself can send its heartbeats now""#);
     assert_eq!(server.call(&format!("PUT {path}/heartbeat"), "").await.status.as_u16(), 200);
 
     let session = server.call("POST /v1/sessions", "{}").await.json()["session"].take();

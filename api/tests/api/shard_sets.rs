@@ -19,8 +19,8 @@ const JSON: (&str, &str) = ("content-type", "application/json");
 async fn register(server: &Server, app: &str, id: &str) {
     let body = r#"{"ip":"10.0.0.1","port":8719,"zone":"z","ttl":"30s"}"#;
     let app = app.replace('%', "%25").replace('/', "%2F");
-    let answer = server.call(&format!("PUT /v1/apps/{app}/instances/{id}"), body).await;
-    assert!(answer.status.is_success(), "{}", answer.text());
+    let response = server.call(&format!("PUT /v1/apps/{app}/instances/{id}"), body).await;
+    assert!(response.status.is_success(), "{}", response.text());
 }
 
 /// Returns a server with workers `f1`, `f2`, … and assigned shards `pay/s1`, `pay/s2`, ….
@@ -39,8 +39,8 @@ async fn set_of(workers: usize, shards: usize) -> Server {
 }
 
 async fn put_set(server: &Server, body: &str) {
-    let answer = server.call(&format!("PUT {SET}"), body).await;
-    assert!(answer.status.is_success(), "{}", answer.text());
+    let response = server.call(&format!("PUT {SET}"), body).await;
+    assert!(response.status.is_success(), "{}", response.text());
 }
 
 /// Returns a worker's shards with their fencing tokens, and whether each is being revoked.
@@ -73,8 +73,8 @@ async fn a_shard_set_is_created_read_changed_and_deleted() {
     let server = Server::new();
     let body = r#"{"workers":"fetchers","apps":["*"],"copies":2,
         "scaling":{"shards_per_worker":4,"max":9}}"#;
-    let refused = server.call(&format!("PUT {SET}"), body).await;
-    assert_eq!(refused.problem(), (404, "unknown-app".into()));
+    let rejected = server.call(&format!("PUT {SET}"), body).await;
+    assert_eq!(rejected.problem(), (404, "unknown-app".into()));
     register(&server, "fetchers", "f1").await;
     register(&server, "pay", "a").await;
     let made = server.call(&format!("PUT {SET}"), body).await;
@@ -253,10 +253,10 @@ async fn a_shard_moves_to_its_next_worker_when_its_holder_releases_it() {
         r#"{{"shard":"pay/none","fencing_token":{fencing_token}}},{{"shard":"{shard}","fencing_token":1}}"#
     );
     let body = releases(&leaving).replace("]}", &format!(",{stale}]}}"));
-    let answer = server.call(&format!("POST {SET}/workers/f1/release"), &body).await;
-    insta::assert_snapshot!(answer.text(), @r#"{"results":[{"shard":"pay/s1"},{"shard":"pay/s4"},{"shard":"pay/none","code":"stale-fencing-token","detail":"no worker holds the shard with this fencing token","outcome":"none","holder":null,"fencing_token":0},{"shard":"pay/s1","code":"stale-fencing-token","detail":"\"f2\" holds the shard with fencing token 11","outcome":"none","holder":"f2","fencing_token":11}],"revision":11}"#);
+    let response = server.call(&format!("POST {SET}/workers/f1/release"), &body).await;
+    insta::assert_snapshot!(response.text(), @r#"{"results":[{"shard":"pay/s1"},{"shard":"pay/s4"},{"shard":"pay/none","code":"stale-fencing-token","detail":"no worker holds the shard with this fencing token","outcome":"none","holder":null,"fencing_token":0},{"shard":"pay/s1","code":"stale-fencing-token","detail":"\"f2\" holds the shard with fencing token 11","outcome":"none","holder":"f2","fencing_token":11}],"revision":11}"#);
     let got: Vec<_> = held(&server, "f2").await;
-    let revision = answer.json()["revision"].as_u64().expect("a revision");
+    let revision = response.json()["revision"].as_u64().expect("a revision");
     let expected: Vec<_> =
         leaving.into_iter().map(|(shard, _, _)| (shard, revision, false)).collect();
     assert_eq!(got, expected, "the new fencing tokens equal the revision of the release");
@@ -410,16 +410,16 @@ async fn a_long_poll_of_a_worker_waits_for_its_assignments() {
     assert!(poll!(&mut poll).is_pending(), "none of this changes its shards in this set");
     let of_one = held(&server, "f1").await;
     server.call(&format!("DELETE /v1/apps/pay/instances/{}", &of_one[0].0[4..]), "").await;
-    let answer = poll.await;
-    assert_eq!(answer.json()["shards"][0]["revoking"], true, "{}", answer.text());
+    let response = poll.await;
+    assert_eq!(response.json()["shards"][0]["revoking"], true, "{}", response.text());
     assert_eq!(
         server.get(&path).await.text(),
-        answer.text(),
+        response.text(),
         "returned at once, because it has changed since"
     );
-    let epoch = answer.json()["epoch"].clone();
+    let epoch = response.json()["epoch"].clone();
     let unchanged = server.get(&format!("{SET}/workers/f1?index={epoch}&wait=20ms")).await;
-    assert_eq!(unchanged.text(), answer.text());
+    assert_eq!(unchanged.text(), response.text());
     let path = format!("{SET}/workers/f2?index={epoch}&wait=10m");
     let leaves = server.call("DELETE /v1/apps/fetchers/instances/f2", "");
     let (deleted, _) = join(server.get(&path), leaves).await;
@@ -458,7 +458,7 @@ async fn set_suspect(server: &Server, worker: &str, suspect: bool) {
     let touched = catalog.session(session).expect("it is open").touched;
     let sessions = vec![SuspectChange { session, touched, suspect }];
     let command = Command::Suspect(Suspect { term: 1, sessions });
-    server.registry.propose(command, None).await.expect("an answer");
+    server.registry.propose(command, None).await.expect("a response");
 }
 
 #[tokio::test(start_paused = true)]
@@ -498,7 +498,7 @@ async fn a_dry_run_predicts_the_plan_and_changes_nothing() {
     let plan = server.call(&format!("POST {SET}/plan"), body).await.json();
     assert_eq!((server.get(SET).await.text(), server.registry.written()), (before, written));
     let nothing = server.call(&format!("POST {SET}/plan"), "").await;
-    insta::assert_snapshot!(nothing.text(), @r#"{"epoch":15,"moves":[],"moves_left_off":0,"voluntary":0,"fewest":0,"loads":[{"worker":"f1","before":3,"after":3},{"worker":"f2","before":3,"after":3},{"worker":"f3","before":3,"after":3}]}"#);
+    insta::assert_snapshot!(nothing.text(), @r#"{"epoch":15,"moves":[],"moves_omitted":0,"voluntary":0,"fewest":0,"loads":[{"worker":"f1","before":3,"after":3},{"worker":"f2","before":3,"after":3},{"worker":"f3","before":3,"after":3}]}"#);
 
     let planned = |list: &Value| -> Vec<(Value, Value)> {
         let shards = list["shards"].as_array().expect("shards").iter();
@@ -519,7 +519,7 @@ async fn a_dry_run_predicts_the_plan_and_changes_nothing() {
         moved.map(|((s, from), (_, to))| json!({"shard": s, "from": from, "to": to})).collect();
     assert!(!moved.is_empty());
     assert_eq!(plan["moves"], json!(moved));
-    assert_eq!((&plan["moves_left_off"], &plan["voluntary"]), (&json!(0), &plan["fewest"]));
+    assert_eq!((&plan["moves_omitted"], &plan["voluntary"]), (&json!(0), &plan["fewest"]));
     let load = |moved: &[(Value, Value)], id: &str| moved.iter().filter(|(_, w)| w == id).count();
     for (n, id) in ["f1", "f2", "f3", "f4"].iter().enumerate() {
         let expected =
@@ -540,8 +540,8 @@ async fn a_large_release_is_split_into_entries_and_answered_in_order() {
     let body = json!({"shards": shards}).to_string();
     let line = format!("POST {SET}/workers/f1/release");
     let before = server.registry.written();
-    let answer = server.call(&line, &body).await.json();
-    let results = answer["results"].as_array().expect("results");
+    let response = server.call(&line, &body).await.json();
+    let results = response["results"].as_array().expect("results");
     assert_eq!(results.len(), shards.len());
     for (shard, result) in shards.iter().zip(results) {
         assert_eq!(shard["shard"], result["shard"]);
@@ -565,9 +565,9 @@ async fn a_partly_failed_release_reports_the_outcome_of_each_shard() {
     let written = server.registry.written() as u64;
     server.registry.fail_after.store(written + 1, Ordering::Relaxed);
     *server.registry.fail.lock() = Some(Unavailable::Unknown("cut off".into()));
-    let answer = server.call(&format!("POST {SET}/release"), &body).await;
-    let answer = answer.json();
-    let mut results: Vec<_> = answer["results"].as_array().expect("results").iter().collect();
+    let response = server.call(&format!("POST {SET}/release"), &body).await;
+    let response = response.json();
+    let mut results: Vec<_> = response["results"].as_array().expect("results").iter().collect();
     assert_eq!(results.len(), 600);
     results.dedup_by_key(|result| (result["code"].clone(), result["outcome"].clone()));
     let results: Vec<_> = results.iter().map(|r| (&r["code"], &r["outcome"])).collect();
@@ -577,8 +577,8 @@ async fn a_partly_failed_release_reports_the_outcome_of_each_shard() {
         assert_eq!((code.as_str(), outcome.as_str()), (Some(expected.0), Some(expected.1)));
     }
     server.registry.fail_after.store(0, Ordering::Relaxed);
-    let refused = server.call(&format!("POST {SET}/release"), &body).await;
-    assert_eq!(refused.problem(), (504, "timeout".into()), "no entry was written");
+    let rejected = server.call(&format!("POST {SET}/release"), &body).await;
+    assert_eq!(rejected.problem(), (504, "timeout".into()), "no entry was written");
 }
 
 #[tokio::test(start_paused = true)]
@@ -822,7 +822,7 @@ async fn static_shards_are_listed_in_pages_in_the_order_of_their_ids() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn static_shards_that_are_too_many_or_named_twice_are_refused() {
+async fn static_shards_that_are_too_many_or_named_twice_are_rejected() {
     let server = set_of(1, 0).await;
     let too_many = Vec::from_iter((0..100_001).map(|number| number.to_string()));
     let cases = [
@@ -835,12 +835,12 @@ async fn static_shards_that_are_too_many_or_named_twice_are_refused() {
     ];
     for (mut body, why) in cases {
         body["workers"] = "fetchers".into();
-        let refused = server.call(&format!("PUT {SET}"), &body.to_string()).await;
-        assert_eq!(refused.problem(), (400, "invalid-shards".into()));
+        let rejected = server.call(&format!("PUT {SET}"), &body.to_string()).await;
+        assert_eq!(rejected.problem(), (400, "invalid-shards".into()));
         assert!(
-            refused.json()["detail"].as_str().is_some_and(|it| it.contains(why)),
+            rejected.json()["detail"].as_str().is_some_and(|it| it.contains(why)),
             "{}",
-            refused.text()
+            rejected.text()
         );
     }
 }

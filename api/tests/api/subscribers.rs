@@ -35,7 +35,7 @@ async fn drain(server: &Server, app: &str) -> (Value, u128) {
 }
 
 fn complete() -> Value {
-    json!({"complete": true, "lacking": [], "left_off": 0, "unanswered_nodes": []})
+    json!({"complete": true, "lagging": [], "omitted": 0, "unresponsive_nodes": []})
 }
 
 #[tokio::test(start_paused = true)]
@@ -195,7 +195,7 @@ async fn a_token_sees_the_subscribers_of_its_own_apps_and_acknowledges_only_for_
     sleep(Duration::from_secs(1)).await;
 
     let listed = server.call_as(&pay, "GET /v1/apps/pay/subscribers", "").await;
-    insta::assert_snapshot!(listed.text(), @r#"{"subscribers":[{"app":"shop","id":"<s>","token":"shop","address":null,"protocol":"watch","node":"1","connected":true,"stalled":false,"revision":null,"behind":null}],"left_off":0,"unanswered_nodes":["1"]}"#);
+    insta::assert_snapshot!(listed.text(), @r#"{"subscribers":[{"app":"shop","id":"<s>","token":"shop","address":null,"protocol":"watch","node":"1","connected":true,"stalled":false,"revision":null,"behind":null}],"omitted":0,"unresponsive_nodes":["1"]}"#);
     assert_eq!(server.call_as(&pay, "GET /v1/apps/cart/subscribers", "").await.status, 403);
     let edge = |to| json!({"from": "shop", "to": to, "subscribers": 1});
     for (token, edges) in
@@ -223,7 +223,7 @@ async fn who_follows_all_apps_is_waited_for_but_shown_only_to_those_who_may_read
     }
     let shown = |list: &Value, key: &str| {
         let tokens = list[key].as_array().expect("a list").iter().map(|it| it["token"].clone());
-        json!([Vec::from_iter(tokens), list["left_off"]])
+        json!([Vec::from_iter(tokens), list["omitted"]])
     };
     for (token, expected) in [(&pay, json!([["pay"], 1])), (&audit, json!([["audit", "pay"], 0]))] {
         let listed = server.call_as(token, "GET /v1/apps/pay/subscribers", "").await.json();
@@ -231,7 +231,7 @@ async fn who_follows_all_apps_is_waited_for_but_shown_only_to_those_who_may_read
     }
     let line = "PUT /v1/apps/pay/instances/a/health?wait=0s";
     let drained = server.call_as(&pay, line, r#"{"status":"draining"}"#).await.json();
-    assert_eq!(shown(&drained["drain"], "lacking"), json!([["pay"], 1]));
+    assert_eq!(shown(&drained["drain"], "lagging"), json!([["pay"], 1]));
     let graph = server.call_as(&pay, "GET /v1/dependencies", "").await.json();
     assert_eq!(graph["dependencies"], json!([]));
 }
@@ -295,11 +295,11 @@ async fn a_drain_counts_the_subscribers_that_a_node_does_not_name() {
     }
     let line = "PUT /v1/apps/pay/instances/a/health?wait=0s";
     let drain = server.call(line, r#"{"status":"draining"}"#).await.json()["drain"].take();
-    assert_eq!((&drain["complete"], &drain["left_off"]), (&json!(false), &json!(8)));
+    assert_eq!((&drain["complete"], &drain["omitted"]), (&json!(false), &json!(8)));
 }
 
 #[tokio::test(start_paused = true)]
-async fn bad_names_and_waits_are_refused_before_anything_is_written() {
+async fn bad_names_and_waits_are_rejected_before_anything_is_written() {
     let server = with_instances("pay").await;
     let long = format!("GET /v1/watch?subscriber={}", "s".repeat(1_025));
     let cases = [

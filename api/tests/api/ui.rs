@@ -9,7 +9,7 @@ use crate::support::{Reply, Server};
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; \
                       connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
-fn folder() -> PathBuf {
+fn dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("ui")
 }
 
@@ -17,14 +17,14 @@ fn folder() -> PathBuf {
 /// separator.
 fn files() -> BTreeSet<String> {
     let mut found = BTreeSet::new();
-    let mut folders = vec![folder()];
-    while let Some(next) = folders.pop() {
-        for entry in fs::read_dir(next).expect("a folder") {
+    let mut dirs = vec![dir()];
+    while let Some(next) = dirs.pop() {
+        for entry in fs::read_dir(next).expect("a directory") {
             let path = entry.expect("an entry").path();
             if path.is_dir() {
-                folders.push(path);
+                dirs.push(path);
             } else {
-                let name = path.strip_prefix(folder()).expect("below the folder");
+                let name = path.strip_prefix(dir()).expect("below the directory");
                 let parts = name.iter().map(|part| part.to_str().expect("text"));
                 found.insert(parts.collect::<Vec<_>>().join("/"));
             }
@@ -44,11 +44,11 @@ fn is_guarded(reply: &Reply) {
 async fn every_file_is_served_unchanged_with_its_type_and_the_security_policy() {
     let server = Server::new();
     let files = files();
-    assert!(files.len() > 5, "the folder has moved: {files:?}");
+    assert!(files.len() > 5, "the directory has moved: {files:?}");
     for name in files {
         let reply = server.get(&format!("/ui/{name}")).await;
         assert_eq!(reply.status, 200, "{name} is not served");
-        assert_eq!(reply.body, fs::read(folder().join(&name)).expect("a file"), "{name}");
+        assert_eq!(reply.body, fs::read(dir().join(&name)).expect("a file"), "{name}");
         let content_type = match name.rsplit_once('.').expect("an ending").1 {
             "html" => "text/html; charset=utf-8",
             "css" => "text/css; charset=utf-8",
@@ -153,7 +153,7 @@ const FORBIDDEN: [&str; 13] = [
 #[test]
 fn the_pages_never_turn_text_into_markup() {
     for name in files() {
-        let text = fs::read_to_string(folder().join(&name)).expect("text");
+        let text = fs::read_to_string(dir().join(&name)).expect("text");
         for word in FORBIDDEN {
             assert!(!text.contains(word), "{name} has {word}");
         }
@@ -164,7 +164,7 @@ fn the_pages_never_turn_text_into_markup() {
 #[test]
 fn the_pages_load_nothing_from_elsewhere() {
     for name in files() {
-        let text = fs::read_to_string(folder().join(&name)).expect("text");
+        let text = fs::read_to_string(dir().join(&name)).expect("text");
         let text = text.replace("http://www.w3.org/2000/svg", "");
         for word in ["http://", "https://", "//cdn", "@import", "url("] {
             assert!(!text.contains(word), "{name} has {word}");

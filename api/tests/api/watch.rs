@@ -9,8 +9,8 @@ use serde_json::Value;
 const BODY: &str = r#"{"ip":"10.0.0.1","port":8719,"zone":"a","ttl":"30s"}"#;
 
 async fn register(server: &Server, app: &str, id: &str, body: &str) {
-    let answer = server.call(&format!("PUT /v1/apps/{app}/instances/{id}"), body).await;
-    assert!(answer.status.is_success(), "{}", answer.text());
+    let response = server.call(&format!("PUT /v1/apps/{app}/instances/{id}"), body).await;
+    assert!(response.status.is_success(), "{}", response.text());
 }
 
 /// Returns short forms of the next events: event, kind, id and revision.
@@ -148,13 +148,13 @@ async fn a_reconnecting_event_source_resumes_after_its_last_event() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_watch_from_a_compacted_revision_is_refused_or_gets_the_initial_state() {
+async fn a_watch_from_a_compacted_revision_is_rejected_or_gets_the_initial_state() {
     let server = Server::new();
     register(&server, "pay", "a", BODY).await;
     server.registry.log.forget();
-    let refused = server.get("/v1/watch?from=0").await;
-    assert_eq!(refused.problem(), (410, "compacted".into()));
-    assert_eq!(refused.json()["restart_from"], 1);
+    let rejected = server.get("/v1/watch?from=0").await;
+    assert_eq!(rejected.problem(), (410, "compacted".into()));
+    assert_eq!(rejected.json()["restart_from"], 1);
     let mut stream = server.lines("/v1/watch?from=0&kind=instance&restart=initial-state").await;
     assert_eq!(
         short_events(&mut stream, 4).await,
@@ -198,7 +198,7 @@ async fn a_stopping_node_ends_a_watch_with_its_last_revision() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_invalid_watch_is_refused_with_the_name_of_the_field() {
+async fn an_invalid_watch_is_rejected_with_the_name_of_the_field() {
     let server = Server::new();
     for (query, code) in [
         ("from=-1", "invalid-from"),
@@ -215,8 +215,8 @@ async fn an_invalid_watch_is_refused_with_the_name_of_the_field() {
         ("consistency=maybe", "invalid-consistency"),
         ("form=1", "unknown-field"),
     ] {
-        let refused = server.get(&format!("/v1/watch?{query}")).await;
-        assert_eq!(refused.problem(), (400, code.into()), "{query}");
+        let rejected = server.get(&format!("/v1/watch?{query}")).await;
+        assert_eq!(rejected.problem(), (400, code.into()), "{query}");
     }
     let many: String = (0..1_001).map(|app| format!("app=a{app}&")).collect();
     for path in [format!("/v1/watch?{many}"), format!("/v1/changes?{many}index=0")] {
@@ -244,12 +244,12 @@ async fn polled<F: Future<Output = ()>>(
     let mut unrelated = Box::pin(unrelated);
     // Start the long poll first, then make the unrelated changes.
     match select(&mut poll, &mut unrelated).await {
-        futures::future::Either::Left((answer, _)) => panic!("woken: {}", answer.text()),
+        futures::future::Either::Left((response, _)) => panic!("woken: {}", response.text()),
         futures::future::Either::Right(((), _)) => {}
     }
-    let (answer, ()) = join(poll, write).await;
-    let revision = answer.header("roster-revision").parse().expect("a revision");
-    (answer.status.as_u16(), revision)
+    let (response, ()) = join(poll, write).await;
+    let revision = response.header("roster-revision").parse().expect("a revision");
+    (response.status.as_u16(), revision)
 }
 
 #[tokio::test(start_paused = true)]
@@ -399,8 +399,8 @@ async fn a_long_poll_that_times_out_returns_the_current_state() {
         ("index=1&wait=11m", "invalid-wait"),
         ("index=a", "invalid-index"),
     ] {
-        let refused = server.get(&format!("/v1/apps/pay/instances?{query}")).await;
-        assert_eq!(refused.problem(), (400, code.into()), "{query}");
+        let rejected = server.get(&format!("/v1/apps/pay/instances?{query}")).await;
+        assert_eq!(rejected.problem(), (400, code.into()), "{query}");
     }
     let search = server.get("/v1/instances?index=1&wait=1s").await;
     assert_eq!(search.problem(), (400, "unknown-field".into()));

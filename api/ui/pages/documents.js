@@ -175,7 +175,7 @@ async function openDocument({ parts: [app, id], root, signal }) {
     await readAll();
   }
 
-  /** Makes a change. If it is refused because the document has changed in the meantime, the error explains that. */
+  /** Makes a change. If it is rejected because the document has changed in the meantime, the error explains that. */
   async function guarded(change) {
     try {
       await change();

@@ -140,7 +140,7 @@ export async function open({ root, signal, query }) {
       if (signal.aborted) return;
       table.node.hidden = older.hidden = true;
       fill(summary, escaped(error.message), error.code === 'forbidden' && !app.value ? '. Or enter the name of an app that you may read.' : '.');
-      if (error.code === 'no-answer' || error.retryable) setTimeout(onFilter, RETRY);
+      if (error.code === 'no-response' || error.retryable) setTimeout(onFilter, RETRY);
       return;
     }
     // Do not watch for new events if the user has limited the list with the "Until" field.

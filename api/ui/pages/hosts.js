@@ -124,8 +124,8 @@ async function openHost({ parts: [host], root, signal }) {
     key: instanceKey,
     emptyText: 'None in the recent events.',
   });
-  const leftOff = el('p', { class: 'quiet' });
-  const cards = [card('Instances', null, instances.node, leftOff), card('Agents', null, agents.node)];
+  const omitted = el('p', { class: 'quiet' });
+  const cards = [card('Instances', null, instances.node, omitted), card('Agents', null, agents.node)];
   const leftCard = card('Instances that left', null, left.node);
   let wasKnown = true;
 
@@ -138,7 +138,7 @@ async function openHost({ parts: [host], root, signal }) {
       const more = total(view.counts) - view.instances.length;
       instances.show(view.instances.toSorted((one, other) => ORDER.indexOf(one.state) - ORDER.indexOf(other.state)));
       agents.show(view.agents);
-      leftOff.textContent = more > 0 ? `${number(more)} more are not shown.` : '';
+      omitted.textContent = more > 0 ? `${number(more)} more are not shown.` : '';
     } else if (wasKnown) {
       left.show(await readLeft(host, signal));
     }

@@ -79,7 +79,7 @@ export async function open({ parts: [app, id], root, signal }) {
   });
 }
 
-/** Returns the answer, or null if the object does not exist. */
+/** Returns the response, or null if the object does not exist. */
 async function nullIfUnknown(answer) {
   try {
     return await answer;

@@ -203,7 +203,7 @@ function noRing(app) {
   ];
 }
 
-/** Returns the workers of a ring, each with its number of slots and its share of the keys. `shares` is the answer of
+/** Returns the workers of a ring, each with its number of slots and its share of the keys. `shares` is the response of
  *  `ring/simulate` without any change, which measures the current shares with sample keys. */
 function workersOf(ring, shares) {
   const slots = new Map();

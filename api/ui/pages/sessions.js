@@ -40,7 +40,7 @@ async function listSessions({ root, signal }) {
       { head: 'Instances', kind: 'object', cell: ({ instances }) => joined(instances.map(({ app, id }) => link(route('apps', app, id), name(`${app}/${id}`)))) },
       { head: 'Locks', kind: 'object', cell: ({ locks }) => links('locks', locks) },
       { head: 'Elections', kind: 'object', cell: ({ elections }) => links('elections', elections) },
-      { head: 'Others', kind: 'number minor', cell: (session) => session.left_off > 0 && number(session.left_off) },
+      { head: 'Others', kind: 'number minor', cell: (session) => session.omitted > 0 && number(session.omitted) },
       { head: 'TTL', kind: 'number minor', cell: (session) => session.ttl },
     ],
     key: (session) => session.session,

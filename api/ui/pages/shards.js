@@ -178,8 +178,8 @@ async function showSet({ parts: [set], query, root, signal }) {
       fill(moves,
         el('h3', null, 'Without ', name(id)),
         hasNoTaker(answer)
-          ? el('p', { class: 'warning' }, `${plural(answer.moves.length + answer.moves_left_off, 'shard')} would have no worker, because no other one is in service.`)
-          : el('p', null, `${plural(answer.moves.length + answer.moves_left_off, 'shard')} would move, ${number(answer.voluntary)} of them from workers that stay (the minimum is ${number(answer.fewest)}).`),
+          ? el('p', { class: 'warning' }, `${plural(answer.moves.length + answer.moves_omitted, 'shard')} would have no worker, because no other one is in service.`)
+          : el('p', null, `${plural(answer.moves.length + answer.moves_omitted, 'shard')} would move, ${number(answer.voluntary)} of them from workers that stay (the minimum is ${number(answer.fewest)}).`),
         el('ul', { class: 'gains' }, gains.slice(0, GAINS_MAX).map((each) => el('li', null, swatch(colours.get(each.worker)), ' ', name(each.worker), `: ${number(each.before)} to ${number(each.after)}`))));
     } catch (error) {
       if (!signal.aborted) fill(moves, escaped(error.message));

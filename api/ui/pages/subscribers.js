@@ -43,7 +43,7 @@ function progress({ behind }) {
  *  `name -> { app, counts, subscribers, followers }`. An app that does not exist, or that the caller may not read, has
  *  no `counts`. */
 async function readGraph(signal) {
-  const [{ dependencies, unanswered_nodes: unanswered }, known] = await Promise.all([getLocal('v1/dependencies', signal), readApps(signal)]);
+  const [{ dependencies, unresponsive_nodes: unanswered }, known] = await Promise.all([getLocal('v1/dependencies', signal), readApps(signal)]);
   const counts = new Map(known.map((each) => [each.app, each.counts]));
   const edges = dependencies.filter(({ from, to }) => from !== null && to !== null && from !== to);
   const [subscribed, followed] = [dependencies, edges].map((all) => Map.groupBy(all, ({ to }) => to));
@@ -161,11 +161,11 @@ async function openApp({ parts: [app], root, signal }) {
   const read = async () => {
     const [list, whole] = await Promise.all([getLocal(path`v1/apps/${app}/subscribers`, signal), readGraph(signal)]);
     const shown = list.subscribers.slice(0, SHOWN_MAX);
-    const others = list.subscribers.length - shown.length + list.left_off;
+    const others = list.subscribers.length - shown.length + list.omitted;
     const names = dependants(app, whole.apps);
     table.show(shown.map((it, index) => ({ ...it, key: `${it.token} ${it.id ?? index}` })), false);
     fillIfChanged(picture, [whole.edges, [...whole.apps]], () => (names.length > 1 ? graph(names, whole, `Apps that depend on ${escaped(app)}`) : empty(NO_EDGES)));
-    notes.textContent = [others > 0 ? `${number(others)} more subscribers are not shown.` : '', unansweredText(list.unanswered_nodes)].join(' ');
+    notes.textContent = [others > 0 ? `${number(others)} more subscribers are not shown.` : '', unansweredText(list.unresponsive_nodes)].join(' ');
   };
   await read();
   root.replaceChildren(card('Apps that depend on it', link(route('apps', app), 'Instances'), picture, notes), table.node);

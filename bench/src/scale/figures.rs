@@ -83,7 +83,7 @@ impl Figure {
             Self::BackupTime => ("backup while 64 clients write", SECONDS),
             Self::BackupWrites => ("backup: fewer writes meanwhile", PERCENT),
             Self::BackupSize => ("backup: size per instance", BYTES),
-            Self::Restore => ("backup: restore until the first answer", SECONDS),
+            Self::Restore => ("backup: restore until the first response", SECONDS),
         }
     }
 

@@ -51,7 +51,7 @@ impl Fleet {
     /// Registers instances until there are `size`, and returns how long that took.
     pub async fn grow_to(&mut self, size: usize, nodes: &[Endpoint]) -> Result<Duration, String> {
         let firsts = (self.size()..size).step_by(REGISTERED_AT_ONCE);
-        // The bodies are made and the answers parsed outside of the measured time.
+        // The bodies are made and the responses parsed outside of the measured time.
         let batches: Vec<Request> = firsts
             .map(|first| registrations(first..size.min(first + REGISTERED_AT_ONCE)))
             .collect();
@@ -60,16 +60,16 @@ impl Fleet {
         let begun = Instant::now();
         let writers = nodes.iter().cycle().take(WRITERS).map(async |node| {
             let mut connection = node.connect().await?;
-            let mut answers = Vec::new();
+            let mut responses = Vec::new();
             while let Some(request) = next() {
-                answers.push(connection.send(&request).await?.ok()?);
+                responses.push(connection.send(&request).await?.ok()?);
             }
-            Ok::<_, String>(answers)
+            Ok::<_, String>(responses)
         });
-        let answers = try_join_all(writers).await?;
+        let responses = try_join_all(writers).await?;
         let took = begun.elapsed();
-        for answer in answers.into_iter().flatten() {
-            Arc::make_mut(&mut self.heartbeats).extend(heartbeats_after(&answer)?);
+        for response in responses.into_iter().flatten() {
+            Arc::make_mut(&mut self.heartbeats).extend(heartbeats_after(&response)?);
         }
         let count = count(&nodes[0]).await?;
         if count != size {
@@ -112,8 +112,8 @@ pub async fn read_all(node: &Endpoint) -> Result<usize, String> {
 }
 
 async fn apps(node: &Endpoint) -> Result<Vec<AppLine>, String> {
-    let answer = node.send(Request::get(format!("/v1/apps?limit={PAGE}"))).await?;
-    let apps = answer.json::<AppList>()?.apps.into_iter();
+    let response = node.send(Request::get(format!("/v1/apps?limit={PAGE}"))).await?;
+    let apps = response.json::<AppList>()?.apps.into_iter();
     Ok(apps.filter(|app| app.app.starts_with("fleet-")).collect())
 }
 

@@ -16,14 +16,14 @@ pub struct Machine {
     kernel: String,
     /// File system of the servers' data.
     file_system: String,
-    folder: String,
+    dir: String,
     /// Load average of the last minute before the benchmarks.
     pub load_before: f64,
 }
 
 impl Machine {
-    /// Reads the machine's properties. `folder` is the directory for the servers' data.
-    pub fn inspect(folder: &Path) -> Self {
+    /// Reads the machine's properties. `dir` is the directory for the servers' data.
+    pub fn inspect(dir: &Path) -> Self {
         let read = |path| fs::read_to_string(path).unwrap_or_default();
         let processor = read("/proc/cpuinfo");
         let processor = processor.lines().find_map(|line| line.strip_prefix("model name"));
@@ -35,8 +35,8 @@ impl Machine {
             processor: processor.unwrap_or("unknown").trim_matches([' ', '\t', ':']).to_owned(),
             memory_gib: kib.unwrap_or(0.0) / 1024.0 / 1024.0,
             kernel: read("/proc/sys/kernel/osrelease").trim().to_owned(),
-            file_system: file_system(folder).unwrap_or_else(|| "unknown".into()),
-            folder: folder.display().to_string(),
+            file_system: file_system(dir).unwrap_or_else(|| "unknown".into()),
+            dir: dir.display().to_string(),
             load_before: read("/proc/loadavg")
                 .split(' ')
                 .next()
@@ -61,20 +61,20 @@ impl std::fmt::Display for Machine {
         write!(
             f,
             "{} cores ({}), {:.0} GiB, Linux {}, data on {} under {}",
-            self.cores, self.processor, self.memory_gib, self.kernel, self.file_system, self.folder
+            self.cores, self.processor, self.memory_gib, self.kernel, self.file_system, self.dir
         )
     }
 }
 
 /// Returns the type of the file system that contains a directory. The directory belongs to the
 /// longest mount point that is a prefix of its path.
-fn file_system(folder: &Path) -> Option<String> {
-    let folder = folder.canonicalize().ok()?;
+fn file_system(dir: &Path) -> Option<String> {
+    let dir = dir.canonicalize().ok()?;
     let mounts = fs::read_to_string("/proc/self/mounts").ok()?;
     let mounts = mounts.lines().filter_map(|line| {
         let mut fields = line.split(' ').skip(1);
         Some((fields.next()?, fields.next()?))
     });
-    let above = mounts.filter(|(point, _)| folder.starts_with(point));
+    let above = mounts.filter(|(point, _)| dir.starts_with(point));
     above.max_by_key(|(point, _)| point.len()).map(|(_, kind)| kind.to_owned())
 }

@@ -73,7 +73,7 @@ async fn write_during<T>(
 
 /// Runs `roster backup` and returns the path of the file that it wrote.
 async fn run_backup(servers: &Servers) -> Result<PathBuf, String> {
-    let made = servers.cluster.run(&["backup", &servers.cluster.folder().to_string_lossy()]).await;
+    let made = servers.cluster.run(&["backup", &servers.cluster.dir().to_string_lossy()]).await;
     match String::from_utf8_lossy(&made.stdout).lines().next() {
         Some(file) if made.status.success() => Ok(file.into()),
         _ => Err(format!("`roster backup` failed: {}", String::from_utf8_lossy(&made.stderr))),

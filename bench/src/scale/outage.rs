@@ -14,13 +14,13 @@ use crate::connection::{Endpoint, Request};
 use crate::scale::fleet;
 use crate::servers::{NODES, Servers};
 
-/// Pause between an answer and the next request of a probe, which is a task that sends requests
+/// Pause between a response and the next request of a probe, which is a task that sends requests
 /// continuously to detect outages.
 const PROBE_EVERY: Duration = Duration::from_millis(2);
 
-/// Time to wait for an answer before the next node is tried. A request that was lost with the
+/// Time to wait for a response before the next node is tried. A request that was lost with the
 /// leader may never be answered.
-const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Maximum duration of an outage. A longer outage fails the measurement.
 const OUTAGE_MAX: Duration = Duration::from_secs(60);
@@ -69,13 +69,13 @@ async fn after_kill(servers: &mut Servers, probe: &Probe) -> Result<f64, String>
     sleep(Duration::from_millis(fastrand::u64(100..300))).await;
     servers.cluster.kill(leader);
     let killed = Instant::now();
-    let last = probed.borrow().map_or(killed, |call: Call| call.answered);
+    let last = probed.borrow().map_or(killed, |call: Call| call.responded);
     let first = probed.wait_for(|call| call.is_some_and(|call| call.sent > killed));
     let first = timeout(OUTAGE_MAX, first)
         .await
         .map_err(|_| format!("no request succeeded for {} s after a kill", OUTAGE_MAX.as_secs()))?
         .map_err(broken)?
-        .map_or(killed, |call| call.answered);
+        .map_or(killed, |call| call.responded);
     Ok(first.saturating_duration_since(last).as_secs_f64())
 }
 
@@ -148,7 +148,7 @@ fn broken(_: watch::error::RecvError) -> String {
 #[derive(Clone, Copy)]
 struct Call {
     sent: Instant,
-    answered: Instant,
+    responded: Instant,
 }
 
 /// Sends requests continuously, and moves to the next node after a failure. Publishes successful
@@ -168,9 +168,9 @@ async fn probe_steadily(
             number += 1;
             let request = probe(number);
             let sent = Instant::now();
-            match timeout(ANSWER_TIMEOUT, connection.send(&request)).await {
-                Ok(Ok(answer)) if answer.status.is_success() => {
-                    let call = Call { sent, answered: Instant::now() };
+            match timeout(RESPONSE_TIMEOUT, connection.send(&request)).await {
+                Ok(Ok(response)) if response.status.is_success() => {
+                    let call = Call { sent, responded: Instant::now() };
                     acknowledged.send_modify(|last| match last {
                         Some(last) if last.sent > sent => {}
                         Some(_) | None => *last = Some(call),

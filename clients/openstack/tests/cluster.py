@@ -46,12 +46,12 @@ def wait_for(condition: Callable[[], T], what: str, timeout: float = TIMEOUT_SEC
 class Cluster:
     """A cluster of three nodes, started by ``roster dev``."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         api, peer = free_rows()
         self._addresses = [f"127.0.0.1:{api + node}" for node in range(3)]
         self.endpoint = ",".join(self._addresses)
-        self._log = folder / "roster.log"
-        self._data = folder / "data"
+        self._log = directory / "roster.log"
+        self._data = directory / "data"
         self._command = [ROSTER, "dev", "--api-port", str(api), "--peer-port", str(peer)]
         self._command += ["--data-dir", str(self._data), "--log", "warn"]
         self._process = self._start()
@@ -118,8 +118,8 @@ class Cluster:
 
 
 @contextlib.contextmanager
-def cluster(folder: Path) -> Iterator[Cluster]:
-    running = Cluster(folder)
+def cluster(directory: Path) -> Iterator[Cluster]:
+    running = Cluster(directory)
     try:
         running.wait_until_ready()
         yield running

@@ -13,7 +13,7 @@ import sys  # noqa: E402
 import time  # noqa: E402
 from typing import List  # noqa: E402
 
-from roster_client import Client, Registration, RingFollower  # noqa: E402
+from roster_client import Client, Registration, RingWatcher  # noqa: E402
 
 
 def main() -> None:
@@ -27,7 +27,7 @@ def main() -> None:
     eventlet.spawn(tick)
     client = Client(sys.argv[1])
     keep = client.keep_alive("pay", "a", Registration(ip="10.0.0.1", port=8719))
-    follower = RingFollower(client, "fetchers")
+    follower = RingWatcher(client, "fetchers")
     view = follower.wait_for(timeout=20)
     changed = follower.wait_for(9, timeout=20)
     watch = client.watch(from_revision=4)

@@ -24,11 +24,11 @@ TIMEOUT_SECONDS = 30.0
 class SecuredNode:
     """A node that `roster dev --secure` runs. Tokens are managed through its admin socket."""
 
-    def __init__(self, folder: Path) -> None:
-        data = folder / "data"
+    def __init__(self, directory: Path) -> None:
+        data = directory / "data"
         self.endpoints: List[str] = []
         self.ca_file = str(data / "certs" / "ca.crt")
-        self._log = folder / "node.log"
+        self._log = directory / "node.log"
         self._socket = data / "node-1" / "admin.sock"
         options = ["--secure", "--nodes=1", "--no-agent", "--api-port=0", "--log=warn"]
         with open(self._log, "wb") as log:
@@ -57,7 +57,7 @@ class SecuredNode:
         """Creates a token with these grants and writes it to a file. If a token of this name
         exists, it gets a new secret, and its earlier secret becomes invalid."""
         token = f"rst_{name}_{secrets.token_urlsafe(32)}"
-        # Write the file first: a client whose old secret is refused rereads it at once.
+        # Write the file first: a client whose old secret is rejected rereads it at once.
         file.write_text(f"{token}\n")
         digest = hashlib.sha256(token.encode()).hexdigest()
         status = self._call("PUT", f"/v1/tokens/{name}", {"grants": grants, "sha256": digest})

@@ -52,7 +52,7 @@ def client_of(*nodes: Any, timeout: float = 10.0) -> Client:
     return Client([n if isinstance(n, str) else n.endpoint for n in nodes], timeout=timeout)
 
 
-def test_a_call_fails_over_if_a_connection_is_refused() -> None:
+def test_a_call_fails_over_if_a_connection_is_rejected() -> None:
     with ScriptedServer(registers) as node:
         client = client_of(closed_endpoint(), node)
         registered = client.register("pay", "a", HERE, takeover=True)
@@ -110,7 +110,7 @@ def test_a_node_gets_its_share_of_the_timeout_and_a_single_address_three_attempt
 
     def hangs(node: Node, call: Call, timeout: float) -> Answer:
         given.append(timeout)
-        raise Unavailable("no answer", outcome=Outcome.UNKNOWN, retryable=True)
+        raise Unavailable("no response", outcome=Outcome.UNKNOWN, retryable=True)
 
     monkeypatch.setattr(Node, "send", hangs)
     for nodes, repeatable, node_timeout in (
@@ -253,7 +253,7 @@ def test_an_invalid_request_is_not_sent() -> None:
     "wrong",
     ["", " , ", "localhost", "ftp://a:1", "http://u@a:1", "a:b", ":7401", "a:1/v1", "a:99999"],
 )
-def test_an_invalid_address_is_refused(wrong: str) -> None:
+def test_an_invalid_address_is_rejected(wrong: str) -> None:
     with pytest.raises(InvalidRequest):
         Client(wrong)
 
@@ -353,6 +353,6 @@ def test_a_call_ends_at_its_timeout_even_if_some_nodes_were_not_asked() -> None:
 
 
 @pytest.mark.parametrize("endpoint", ["a_b$%:1", "a b:1", "a%00:1"])
-def test_an_endpoint_with_invalid_characters_is_refused(endpoint: str) -> None:
+def test_an_endpoint_with_invalid_characters_is_rejected(endpoint: str) -> None:
     with pytest.raises(InvalidRequest, match="HOST:PORT"):
         Client(endpoint)

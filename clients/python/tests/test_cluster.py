@@ -23,7 +23,7 @@ from roster_client import (
     NotFound,
     PreconditionFailed,
     Registration,
-    RingFollower,
+    RingWatcher,
     ShardWorker,
     StaleFencingToken,
     session_number,
@@ -78,7 +78,7 @@ def test_a_persistent_instance_is_listed_for_callers_while_healthy(
     assert (listed["persistent"], listed["health"]["detail"]) == (True, "connected")
 
 
-def test_refusals_have_codes(client: Client, app: str) -> None:
+def test_rejections_have_codes(client: Client, app: str) -> None:
     first = client.register(app, "a", instance_at(1))
     with pytest.raises(PreconditionFailed) as exists:
         client.register(app, "a", instance_at(1), if_absent=True)
@@ -182,7 +182,7 @@ def test_a_followed_ring_changes_when_workers_join_and_leave(client: Client, app
     for number in range(4):
         client.register(app, f"w{number}", instance_at(number + 1))
     client.put_ring(app)
-    follower = RingFollower(client, app)
+    follower = RingWatcher(client, app)
     before = follower.wait_for(timeout=20)
     assert before is not None
     keys = [f"key-{number}" for number in range(300)]
@@ -288,7 +288,7 @@ def test_a_worker_leaves_its_shards_to_a_process_that_takes_over_its_id(
 
     def work(process: str) -> Tuple[KeepAlive, ShardWorker]:
         # With this TTL, heartbeats are 20 minutes apart. So the old process must notice the
-        # takeover when it polls its assigned shards, not from a refused heartbeat.
+        # takeover when it polls its assigned shards, not from a rejected heartbeat.
         keep = client.keep_alive(workers, "w1", instance_at(1, ttl=3_600))
         shards = ShardWorker(
             client,

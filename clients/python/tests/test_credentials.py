@@ -1,4 +1,4 @@
-"""Tests how clients send and replace tokens, report refused tokens, and pick up a new CA."""
+"""Tests how clients send and replace tokens, report rejected tokens, and pick up a new CA."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def test_every_call_carries_the_token(token_file: Path) -> None:
     assert "authorization" not in node.requests[-1].headers
 
 
-def test_a_refused_call_is_repeated_once_if_the_file_has_another_token(
+def test_a_rejected_call_is_repeated_once_if_the_file_has_another_token(
     token_file: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     accepts = Node(NEW)
@@ -131,7 +131,7 @@ def test_with_a_token_an_endpoint_without_a_scheme_uses_tls() -> None:
     assert not node.requests
 
 
-def test_a_host_name_in_the_common_name_alone_is_refused(tmp_path: Path) -> None:
+def test_a_host_name_in_the_common_name_alone_is_rejected(tmp_path: Path) -> None:
     certificate, key = tmp_path / "tls.crt", tmp_path / "tls.key"
     create = "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=localhost".split()
     subprocess.run([*create, "-out", certificate, "-keyout", key], check=True)
@@ -180,7 +180,7 @@ def test_a_repr_does_not_show_the_secret_of_a_session() -> None:
 
 
 @pytest.mark.parametrize(("status", "code"), [(401, "unauthenticated"), (403, "forbidden")])
-def test_a_refusal_is_final_and_says_what_to_do(status: int, code: str) -> None:
+def test_a_rejection_is_final_and_says_what_to_do(status: int, code: str) -> None:
     with ScriptedServer(lambda _: problem(status, code)) as node:
         with ScriptedServer(unexpected) as other, pytest.raises(Forbidden) as raised:
             Client(plain(node, other), token=OLD).open_session()
@@ -208,7 +208,7 @@ def test_errors_do_not_show_the_token(tmp_path: Path) -> None:
         assert "aaa" not in f"{raised.value!r} {raised.value.__cause__!r}"
 
 
-def test_invalid_settings_are_refused(tmp_path: Path) -> None:
+def test_invalid_settings_are_rejected(tmp_path: Path) -> None:
     missing = str(tmp_path / "missing")
     no_certificate = tmp_path / "ca.crt"
     no_certificate.write_text("hello")

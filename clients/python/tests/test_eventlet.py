@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from .scripted_server import REGISTERED, Reply, Request, ScriptedServer, Stream, unexpected
-from .test_ring_follower import description
+from .test_ring_watcher import description
 from .test_watch import put
 
 RENEWED = {"ttl": "15s", "heartbeat_interval": "10ms", "revision": 8}

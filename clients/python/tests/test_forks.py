@@ -15,7 +15,7 @@ from roster_client import (
     Ended,
     LockHeld,
     Registration,
-    RingFollower,
+    RingWatcher,
     ShardWorker,
     Watch,
 )
@@ -143,7 +143,7 @@ def test_a_child_runs_no_shards_of_its_parent(client: Client, name: str) -> None
 def test_a_child_follows_the_ring_too(client: Client, name: str) -> None:
     client.register(name, "a", INSTANCE)
     client.put_ring(name)
-    follower = RingFollower(client, name)
+    follower = RingWatcher(client, name)
     assert follower.wait_for(timeout=TIMEOUT_SECONDS)
 
     def work() -> None:

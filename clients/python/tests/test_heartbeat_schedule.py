@@ -70,14 +70,14 @@ def test_retries_start_early_and_back_off_up_to_the_interval() -> None:
     assert are_spread(pauses(schedule, 0), INTERVAL)
 
 
-@pytest.mark.parametrize("refused", [True, False])
-def test_clients_are_spread_again_after_an_outage(refused: bool) -> None:
+@pytest.mark.parametrize("rejected", [True, False])
+def test_clients_are_spread_again_after_an_outage(rejected: bool) -> None:
     schedule = steady()
-    if refused:
+    if rejected:
         schedule.failed()
-    # When an outage ends, all clients get their answers at the same moment. Their next heartbeats
+    # When an outage ends, all clients get their responses at the same moment. Their next heartbeats
     # must still be spread over the interval.
-    schedule.answered(INTERVAL, SOON if refused else 2.0)
+    schedule.answered(INTERVAL, SOON if rejected else 2.0)
     assert are_spread(pauses(schedule), INTERVAL)
 
 

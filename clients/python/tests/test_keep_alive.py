@@ -129,15 +129,15 @@ def test_a_lease_starts_when_the_last_acknowledged_heartbeat_was_sent(clock: Clo
 
 
 def test_a_process_takes_over_from_the_one_that_has_its_id() -> None:
-    refusals = [problem(412, "instance-exists"), problem(412, "precondition-failed"), Drop()]
+    rejections = [problem(412, "instance-exists"), problem(412, "precondition-failed"), Drop()]
     revisions = iter((5, 6, 9))
     app = App()
 
     def script(request: Request) -> Any:
         if request.method == "GET":
             return Reply({"incarnation": 5, "revision": next(revisions)})
-        if request.path.endswith("/instances/a") and refusals:
-            return refusals.pop(0)
+        if request.path.endswith("/instances/a") and rejections:
+            return rejections.pop(0)
         return app(request)
 
     with ScriptedServer(script) as node:
@@ -254,7 +254,7 @@ def test_after_a_registration_of_unknown_outcome_an_existing_instance_may_expire
         assert keep.wait_ended(20) is Ended.REPLACED
 
 
-def test_heartbeats_end_after_a_refusal_but_not_while_nodes_cannot_serve() -> None:
+def test_heartbeats_end_after_a_rejection_but_not_while_nodes_cannot_serve() -> None:
     app = App()
     with ScriptedServer(app) as node:
         keep = keep_alive(node)
@@ -268,28 +268,28 @@ def test_heartbeats_end_after_a_refusal_but_not_while_nodes_cannot_serve() -> No
         assert keep.error is not None and keep.error.code == "invalid-parameter"
 
 
-@pytest.mark.parametrize("refusal", [problem(401, "unauthenticated"), problem(403, "forbidden")])
-def test_heartbeats_continue_while_access_is_refused(
-    refusal: Reply, caplog: pytest.LogCaptureFixture
+@pytest.mark.parametrize("rejection", [problem(401, "unauthenticated"), problem(403, "forbidden")])
+def test_heartbeats_continue_while_access_is_rejected(
+    rejection: Reply, caplog: pytest.LogCaptureFixture
 ) -> None:
     app = App()
     with ScriptedServer(app) as node:
         keep = keep_alive(node)
-        app.heartbeat = refusal
-        refused = len(heartbeats(node)) + 3
-        wait_until(lambda: len(heartbeats(node)) >= refused, "three refused heartbeats")
+        app.heartbeat = rejection
+        rejected = len(heartbeats(node)) + 3
+        wait_until(lambda: len(heartbeats(node)) >= rejected, "three rejected heartbeats")
         assert keep.ended is None
         app.heartbeat = Reply(RENEWED)
         wait_until(lambda: keep.error is None, "a good heartbeat")
         keep.stop()
-    assert caplog.text.count("refused this client") == 1
+    assert caplog.text.count("rejected this client") == 1
 
 
 def test_leaving_deregisters_only_the_own_incarnation() -> None:
     app = App(interval="1h")
     with ScriptedServer(app) as node:
-        for refused in (None, "unknown-instance", "stale-incarnation"):
-            app.delete = problem(409, refused) if refused else Reply({})
+        for rejected in (None, "unknown-instance", "stale-incarnation"):
+            app.delete = problem(409, rejected) if rejected else Reply({})
             keep = keep_alive(node)
             keep.leave()
             assert not keep.is_safe()
@@ -302,7 +302,7 @@ def test_retry_after_is_obeyed_within_the_lease(clock: Clock) -> None:
     app.heartbeat = replace(overloaded, headers={**overloaded.headers, "retry-after": "3600"})
     with ScriptedServer(app) as node:
         keep = keep_alive(node)
-        wait_until(lambda: keep.error is not None, "a refusal")
+        wait_until(lambda: keep.error is not None, "a rejection")
         assert keep._pause(clock.now) == pytest.approx(keep.safe_for() / 2)
         clock.now += 15
         assert keep.safe_for() <= 0

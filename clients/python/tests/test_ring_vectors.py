@@ -78,8 +78,8 @@ def test_keys_that_depend_on_the_order_of_division_match_the_vectors() -> None:
     assert checked
 
 
-@pytest.mark.parametrize("description", VECTORS["refuse"])
-def test_malformed_descriptions_of_the_vectors_are_refused(description: Dict[str, Any]) -> None:
+@pytest.mark.parametrize("description", VECTORS["reject"])
+def test_malformed_descriptions_of_the_vectors_are_rejected(description: Dict[str, Any]) -> None:
     with pytest.raises(RingError, match="malformed description"):
         RingView.from_description(description)
 
@@ -121,7 +121,7 @@ GOOD: Dict[str, Any] = {
     ],
     ids=str,
 )
-def test_a_description_with_one_invalid_field_is_refused(change: Dict[str, Any]) -> None:
+def test_a_description_with_one_invalid_field_is_rejected(change: Dict[str, Any]) -> None:
     RingView.from_description(GOOD)
     with pytest.raises(RingError):
         RingView.from_description({**GOOD, **change})

@@ -42,7 +42,7 @@ def test_green_threads_can_close_a_watch(node: SecuredNode, tmp_path: Path) -> N
     subprocess.run([sys.executable, "-c", CLOSED_WATCH, *arguments], check=True, timeout=60)
 
 
-def test_a_refused_connection_says_what_to_change(
+def test_a_rejected_connection_says_what_to_change(
     node: SecuredNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     resolve = socket.getaddrinfo
@@ -50,7 +50,7 @@ def test_a_refused_connection_says_what_to_change(
     port = node.endpoints[0].rpartition(":")[2]
     # The timeout is so long that the test hangs if the client retries instead of failing at once.
     settings: Any = {"timeout": 3600}
-    with pytest.raises(Untrusted, match="certificate is refused: .*; set ca_file"):
+    with pytest.raises(Untrusted, match="certificate is rejected: .*; set ca_file"):
         Client(f"https://127.0.0.1:{port}", **settings).session("1")
     with pytest.raises(Untrusted, match="set ca_file"):
         next(Client(f"https://127.0.0.1:{port}", **settings).watch())

@@ -36,7 +36,7 @@ class Shards:
         self.revision = 10
         self.held: Dict[str, Tuple[int, bool]] = {}
         self.changed = threading.Condition()
-        self.refuse_releases = False
+        self.reject_releases = False
         self.deleted = False
         # Shards whose release times out.
         self.timing_out: Set[str] = set()
@@ -64,14 +64,14 @@ class Shards:
             return Reply(view, headers={"roster-revision": str(self.revision)})
 
     def _release(self, request: Request) -> Reply:
-        if self.refuse_releases:
+        if self.reject_releases:
             return problem(503, "no-leader")
         results: List[Dict[str, Any]] = []
         if len(request.body["shards"]) > 10_000:
             return problem(413, "too-large")
         for item in request.body["shards"]:
             if item["shard"] in self.timing_out:
-                results.append({"shard": item["shard"], "code": "timeout", "detail": "no answer"})
+                results.append({"shard": item["shard"], "code": "timeout", "detail": "no response"})
             elif self.held.get(item["shard"], (None, False))[0] == item["fencing_token"]:
                 del self.held[item["shard"]]
                 results.append({"shard": item["shard"]})
@@ -270,10 +270,10 @@ def test_a_failed_start_is_retried(harness: Harness) -> None:
 
 
 def test_a_failed_release_is_retried(harness: Harness) -> None:
-    harness.shards.refuse_releases = True
+    harness.shards.reject_releases = True
     harness.shards.set(s1=(5, True), s2=(5, False))
-    wait_until(lambda: harness.worker.error is not None, "a refused release")
-    harness.shards.refuse_releases = False
+    wait_until(lambda: harness.worker.error is not None, "a rejected release")
+    harness.shards.reject_releases = False
     wait_until(lambda: "s1" not in harness.shards.held, "the release")
     harness.wait_for_running(s2=5)
 
@@ -315,7 +315,7 @@ def test_a_released_shard_is_not_started_again_under_the_same_fencing_token(
 ) -> None:
     """The cluster cancels the revocation of shard s1 while the worker is releasing it. The release
     may still take effect, so s1 must not restart."""
-    harness.shards.refuse_releases = True
+    harness.shards.reject_releases = True
     harness.shards.set(s1=(5, True), s2=(5, False), s3=(6, False))
     wait_until(lambda: bool(harness.releases()), "a release")
     harness.shards.set(s1=(5, False), s2=(5, False), s3=(6, False))
@@ -323,7 +323,7 @@ def test_a_released_shard_is_not_started_again_under_the_same_fencing_token(
     wait_until(lambda: len(harness.releases()) > before + 1, "further releases")
     harness.wait_for_running(s2=5, s3=6)
     assert harness.work.calls[3:] == ["stop s1"]
-    harness.shards.refuse_releases = False
+    harness.shards.reject_releases = False
     wait_until(lambda: "s1" not in harness.shards.held, "the release")
     harness.shards.set(s1=(15, False), s2=(5, False), s3=(6, False))
     harness.wait_for_running(s1=15, s2=5, s3=6)
@@ -342,11 +342,11 @@ def test_a_large_release_is_split_into_several_calls() -> None:
 
 
 def test_a_failing_release_does_not_delay_starts(harness: Harness) -> None:
-    harness.shards.refuse_releases = True
+    harness.shards.reject_releases = True
     harness.shards.set(s1=(5, True), s2=(5, False), s3=(6, False), s4=(12, False))
     harness.wait_for_running(s2=5, s3=6, s4=12)
-    wait_until(lambda: harness.worker.error is not None, "a refused release")
-    harness.shards.refuse_releases = False
+    wait_until(lambda: harness.worker.error is not None, "a rejected release")
+    harness.shards.reject_releases = False
     wait_until(lambda: "s1" not in harness.shards.held, "the release")
 
 

@@ -1,5 +1,5 @@
 //! Connects to the admin socket of a node, and checks who answers. The path does not say that: who
-//! can write to its folder can put a socket there, or a link to that of another cluster.
+//! can write to its directory can put a socket there, or a link to that of another cluster.
 
 use std::ops::RangeInclusive;
 use std::os::unix::fs::MetadataExt;
@@ -12,7 +12,7 @@ use tokio::net::UnixStream;
 /// The mode bit that lets everyone write.
 const WRITABLE_BY_ALL: u32 = 0o002;
 
-/// The users of systemd's `DynamicUser`. Since systemd 257 their folders belong to [`NOBODY`], and
+/// The users of systemd's `DynamicUser`. Since systemd 257 their directories belong to [`NOBODY`], and
 /// only the service sees them as its own.
 const DYNAMIC_USERS: RangeInclusive<u32> = 61_184..=65_519;
 const NOBODY: u32 = 65_534;
@@ -20,8 +20,8 @@ const NOBODY: u32 = 65_534;
 /// Another user than the expected one answers at the socket.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "a process of user {peer} answers at this socket, but its folder belongs to user {owner}; name \
-     the socket in a folder of the node's user, or run this as that user"
+    "a process of user {peer} answers at this socket, but its directory belongs to user {owner}; name \
+     the socket in a directory of the node's user, or run this as that user"
 )]
 pub(super) struct WrongPeer {
     peer: u32,
@@ -30,20 +30,20 @@ pub(super) struct WrongPeer {
 
 pub(super) async fn connect(path: &Path) -> io::Result<UnixStream> {
     let stream = UnixStream::connect(path).await?;
-    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
-    let folder = fs::metadata(folder.unwrap_or(Path::new(".")))?;
+    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
+    let dir = fs::metadata(dir.unwrap_or(Path::new(".")))?;
     let peer = stream.peer_cred()?.uid();
-    let owner = folder.uid();
-    if is_expected(peer, (owner, folder.mode()), geteuid().as_raw()) {
+    let owner = dir.uid();
+    if is_expected(peer, (owner, dir.mode()), geteuid().as_raw()) {
         return Ok(stream);
     }
     Err(io::Error::new(io::ErrorKind::PermissionDenied, WrongPeer { peer, owner }))
 }
 
-/// Returns whether `caller` may take a process of the user `peer` for the node of a folder.
+/// Returns whether `caller` may take a process of the user `peer` for the node of a directory.
 fn is_expected(peer: u32, (owner, mode): (u32, u32), caller: u32) -> bool {
     match owner {
-        // The top folder of a volume, `/run` or `/tmp`. If a group may write, root has chosen it.
+        // The top directory of a volume, `/run` or `/tmp`. If a group may write, root has chosen it.
         0 => mode & WRITABLE_BY_ALL == 0 || peer == caller,
         NOBODY => peer == owner || DYNAMIC_USERS.contains(&peer),
         _ => peer == owner,
@@ -57,8 +57,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_user_of_a_folder_may_answer_in_it() {
-        for (peer, folder, caller, expected) in [
+    fn only_the_user_of_a_directory_may_answer_in_it() {
+        for (peer, dir, caller, expected) in [
             (1, (1, 0o700), 0, true),
             (2, (1, 0o700), 0, false),
             (0, (1, 0o700), 0, false),
@@ -69,22 +69,22 @@ mod tests {
             (61_200, (NOBODY, 0o700), 0, true),
             (0, (NOBODY, 0o700), 0, false),
         ] {
-            assert_eq!(is_expected(peer, folder, caller), expected, "{peer} in {folder:?}");
+            assert_eq!(is_expected(peer, dir, caller), expected, "{peer} in {dir:?}");
         }
     }
 
     #[tokio::test]
-    async fn a_link_to_the_socket_of_another_user_is_refused() {
-        let [own, other] = [(); 2].map(|()| tempfile::tempdir().expect("a folder"));
-        let [socket, link] = [&own, &other].map(|folder| folder.path().join("admin.sock"));
+    async fn a_link_to_the_socket_of_another_user_is_rejected() {
+        let [own, other] = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
+        let [socket, link] = [&own, &other].map(|dir| dir.path().join("admin.sock"));
         let _listener = UnixListener::bind(&socket).expect("a socket");
         std::os::unix::fs::symlink(&socket, &link).expect("a link");
-        connect(&link).await.expect("both folders are this user's");
+        connect(&link).await.expect("both directories are this user's");
         // Only root can change the owner of a file.
         if geteuid().is_root() {
             std::os::unix::fs::chown(other.path(), Some(1), None).expect("another owner");
-            let refused = connect(&link).await.expect_err("it is refused").to_string();
-            assert!(refused.contains("belongs to user 1"), "{refused}");
+            let rejected = connect(&link).await.expect_err("it is rejected").to_string();
+            assert!(rejected.contains("belongs to user 1"), "{rejected}");
         }
     }
 }

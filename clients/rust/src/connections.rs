@@ -57,7 +57,7 @@ type HttpClient = Client<Connector, Full<Bytes>>;
 pub(super) struct HttpClients {
     connector: Connector,
     /// One client for each address and keep-alive, which keeps idle connections for later calls. Such a
-    /// connection may have died silently, which a call only notices when it gets no answer. A single
+    /// connection may have died silently, which a call only notices when it gets no response. A single
     /// client would close its connections in the order of a hash map, which no simulation can repeat.
     pooled: Mutex<BTreeMap<(String, Duration), HttpClient>>,
     /// The trusted CAs; `None` for those of the system.
@@ -148,7 +148,7 @@ impl tower::Service<Uri> for Connector {
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        let late = |_| io::Error::other(format!("no answer within {CONNECT_TIMEOUT:?}"));
+        let late = |_| io::Error::other(format!("no response within {CONNECT_TIMEOUT:?}"));
         let connecting = timeout(CONNECT_TIMEOUT, self.clone().connect(uri));
         Box::pin(async move { connecting.await.map_err(late)?.map(TokioIo::new) })
     }

@@ -19,7 +19,7 @@ use crate::error::Error;
 pub enum Token {
     /// The token itself, `rst_…`.
     Text(String),
-    /// A file with the token. It is read again whenever a node refuses the token, so that tokens
+    /// A file with the token. It is read again whenever a node rejects the token, so that tokens
     /// can be replaced without a restart.
     File(PathBuf),
 }
@@ -75,12 +75,12 @@ fn is_token(path: &Path) -> bool {
 }
 
 /// The `Authorization` header in use. If the token comes from a file, the file is read again when a
-/// node refuses the token.
+/// node rejects the token.
 #[derive(Debug)]
 pub(super) struct Authorization {
     token: Option<Token>,
     header: ArcSwapOption<HeaderValue>,
-    /// What is tried when a node refuses `header`.
+    /// What is tried when a node rejects `header`.
     spares: ArcSwap<Vec<HeaderValue>>,
 }
 
@@ -101,7 +101,7 @@ impl Authorization {
         Ok(())
     }
 
-    /// Reloads the token file after a node refused the header `sent`. Returns whether the client
+    /// Reloads the token file after a node rejected the header `sent`. Returns whether the client
     /// now has a different token, so that a retry may succeed.
     pub fn read_again(&self, sent: Option<&HeaderValue>) -> bool {
         // The last token stays in use if the file cannot be read, for example while it is being

@@ -41,7 +41,7 @@ impl Download {
     /// # Errors
     /// The connection broke, or the node sent nothing for `Options::idle_timeout`.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Error> {
-        let broken = |detail: String| Error::NoAnswer {
+        let broken = |detail: String| Error::NoResponse {
             is_closed: false,
             endpoint: self.endpoint.clone(),
             detail,

@@ -93,7 +93,7 @@ pub(super) struct Endpoints {
     /// The endpoints that are asked in turn. Normally only `configured`; if none of those answers,
     /// `learned` is appended.
     asked: ArcSwap<Vec<Endpoint>>,
-    /// Number of attempts without an answer at each configured endpoint, counted since any endpoint
+    /// Number of attempts without a response at each configured endpoint, counted since any endpoint
     /// last answered.
     unanswered: Vec<AtomicUsize>,
     current: AtomicUsize,
@@ -181,7 +181,7 @@ impl Endpoints {
     }
 
     /// Records that some endpoint has answered, which resets all counts of unanswered attempts.
-    pub fn answered(&self) {
+    pub fn responded(&self) {
         for attempts in &self.unanswered {
             if attempts.load(Ordering::Relaxed) > 0 {
                 attempts.store(0, Ordering::Relaxed);
@@ -189,7 +189,7 @@ impl Endpoints {
         }
     }
 
-    /// Records an attempt without an answer. Once no configured endpoint answers, the client also
+    /// Records an attempt without a response. Once no configured endpoint answers, the client also
     /// asks the addresses that it has learned from the cluster. Returns true if this attempt
     /// triggered that fallback. A subscriber has no time to try a single address several times.
     pub fn unanswered(&self, index: usize, is_subscriber: bool) -> bool {
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn an_invalid_address_is_refused_and_named_in_the_error() {
+    fn an_invalid_address_is_rejected_and_named_in_the_error() {
         for wrong in ["", " , ", "localhost", "ftp://a:1", "a:b", ":7401", "a:1/v1", "a:99999"] {
             let error = Endpoints::parse(wrong).expect_err(wrong).to_string();
             assert!(error.contains(wrong.trim()) || error.contains("empty"), "{wrong}: {error}");
@@ -290,9 +290,9 @@ mod tests {
         list.unanswered(0, false);
         list.unanswered(0, false);
         assert_eq!(list.after(1), 0, "the other one may answer");
-        list.answered();
+        list.responded();
         list.unanswered(1, false);
-        assert!(!list.asks_learned(), "there was an answer");
+        assert!(!list.asks_learned(), "there was a response");
         list.unanswered(0, false);
         assert_eq!(list.get(list.after(1)), learned);
         list.return_to(1);

@@ -25,17 +25,17 @@ pub enum Error {
     /// A background task has failed or takes too long, such as stopping the work on a shard.
     #[error("{0}")]
     Background(String),
-    /// A node refused the call.
+    /// A node rejected the call.
     #[error("{0}")]
-    Refused(Box<Problem>),
+    Rejected(Box<Problem>),
     /// No response: the connection failed or broke, or the node took too long.
     #[error("{endpoint}: {detail}")]
-    NoAnswer {
+    NoResponse {
         /// The node's address, or the addresses of several nodes that failed with this error.
         endpoint: String,
         /// The cause of the last failure.
         detail: String,
-        /// True if the node refused the connection or closed it without an answer.
+        /// True if the node refused the connection or closed it without a response.
         is_closed: bool,
         /// The effect that the call may have had; [`Outcome::Nothing`] if it never connected.
         outcome: Outcome,
@@ -105,8 +105,8 @@ impl Error {
             | Self::Untrusted { .. }
             | Self::Compacted { .. }
             | Self::TooLarge { .. } => Outcome::Nothing,
-            Self::Refused(problem) => problem.outcome,
-            Self::NoAnswer { outcome, .. } | Self::NotRoster { outcome, .. } => *outcome,
+            Self::Rejected(problem) => problem.outcome,
+            Self::NoResponse { outcome, .. } | Self::NotRoster { outcome, .. } => *outcome,
             Self::Unacknowledged { .. } | Self::Background(_) => Outcome::Unknown,
         }
     }
@@ -114,7 +114,7 @@ impl Error {
     /// Returns the error code of the problem document, if there is one.
     pub fn code(&self) -> Option<&Code> {
         match self {
-            Self::Refused(problem) => Some(&problem.code),
+            Self::Rejected(problem) => Some(&problem.code),
             Self::Compacted { .. } => Some(&Code::Compacted),
             _ => None,
         }
@@ -132,8 +132,8 @@ impl Error {
             | Self::Background(_)
             | Self::Compacted { .. }
             | Self::TooLarge { .. } => false,
-            Self::Refused(problem) => problem.retryable,
-            Self::NoAnswer { .. }
+            Self::Rejected(problem) => problem.retryable,
+            Self::NoResponse { .. }
             | Self::Untrusted { .. }
             | Self::NotRoster { .. }
             | Self::Unacknowledged { .. } => true,
@@ -143,13 +143,13 @@ impl Error {
     /// Returns whether the token is not valid or lacks a grant. A later attempt may succeed: the
     /// token's file may get another token, or an administrator may add the grant.
     pub fn is_about_access(&self) -> bool {
-        matches!(self, Self::Refused(problem) if [401, 403].contains(&problem.status))
+        matches!(self, Self::Rejected(problem) if [401, 403].contains(&problem.status))
     }
 
     /// Returns the delay that the node asked for with `Retry-After`.
     pub(super) fn retry_after(&self) -> Option<Duration> {
         match self {
-            Self::Refused(problem) => problem.retry_after,
+            Self::Rejected(problem) => problem.retry_after,
             _ => None,
         }
     }
@@ -158,8 +158,8 @@ impl Error {
     /// effect, and [`Outcome::Nothing`] for calls that only read.
     pub(super) fn with_outcome(mut self, is: Outcome) -> Self {
         match &mut self {
-            Self::Refused(problem) => problem.outcome = is,
-            Self::NoAnswer { outcome, .. } | Self::NotRoster { outcome, .. } => *outcome = is,
+            Self::Rejected(problem) => problem.outcome = is,
+            Self::NoResponse { outcome, .. } | Self::NotRoster { outcome, .. } => *outcome = is,
             _ => {}
         }
         self
@@ -168,7 +168,7 @@ impl Error {
     /// Creates the error for a watch that a node ended because of missing rights.
     pub(super) fn forbidden(detail: &str) -> Self {
         let problem = Problem::of_status(StatusCode::FORBIDDEN, detail.into());
-        Self::Refused(Box::new(Problem { code: Code::Forbidden, ..problem }))
+        Self::Rejected(Box::new(Problem { code: Code::Forbidden, ..problem }))
     }
 
     pub(super) fn no_response(endpoint: &dyn std::fmt::Display, e: &Cause) -> Self {
@@ -180,15 +180,15 @@ impl Error {
         let outcome = if is_unsent { Outcome::Nothing } else { Outcome::Unknown };
         let is_closed = has_no_connection(e);
         let detail = if is_closed { NO_CONNECTION.into() } else { root_cause(e) };
-        Self::NoAnswer { endpoint: endpoint.to_string(), detail, is_closed, outcome }
+        Self::NoResponse { endpoint: endpoint.to_string(), detail, is_closed, outcome }
     }
 }
 
-/// The error text for a node that refuses connections or closes them without an answer. A dying
+/// The error text for a node that refuses connections or closes them without a response. A dying
 /// node does either of these, depending on the moment, so both have the same text.
 pub(super) const NO_CONNECTION: &str = "connection refused or closed";
 
-/// Describes an error in the middle of an answer's body.
+/// Describes an error in the middle of a response's body.
 pub(super) fn broken_connection(e: &Cause) -> String {
     if has_no_connection(e) {
         "the connection broke".into()
@@ -270,7 +270,7 @@ fn root_cause(e: &Cause) -> String {
     }
 }
 
-/// A refusal by a node, read from its problem document (RFC 9457).
+/// A rejection by a node, read from its problem document (RFC 9457).
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{code}: {detail}{}", unknown_note(*outcome))]
 pub struct Problem {
@@ -284,7 +284,7 @@ pub struct Problem {
     pub outcome: Outcome,
     /// True if the call may succeed on another node or later.
     pub retryable: bool,
-    /// The node's revision when it refused the call.
+    /// The node's revision when it rejected the call.
     pub revision: Option<Revision>,
     /// For the code `stale-incarnation`, which means that the instance was registered anew: the
     /// incarnation that identifies the new registration.
@@ -327,7 +327,7 @@ impl Problem {
         }
     }
 
-    /// Derives a refusal from the HTTP status alone, for a response without a problem document,
+    /// Derives a rejection from the HTTP status alone, for a response without a problem document,
     /// such as that of a proxy.
     fn of_status(status: StatusCode, detail: String) -> Self {
         Self {

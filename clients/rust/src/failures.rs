@@ -14,7 +14,7 @@ pub(super) struct Failures(Vec<Option<Error>>);
 /// The kinds of failure, from least to most informative.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum FailureKind {
-    /// No connection could be opened, or the node closed it without an answer.
+    /// No connection could be opened, or the node closed it without a response.
     NotReached,
     /// The node accepted the connection but did not answer.
     Silent,
@@ -22,8 +22,8 @@ enum FailureKind {
     Untrusted,
     /// A program other than Roster answered.
     NotRoster,
-    /// The node answered with an error response that says why it refused the call.
-    Refused,
+    /// The node answered with an error response that says why it rejected the call.
+    Rejected,
 }
 
 impl Failures {
@@ -112,7 +112,7 @@ impl Group {
         let detail = &self.detail;
         match self.kind {
             FailureKind::NotReached => format!("not reached: {nodes} ({detail})"),
-            FailureKind::Silent | FailureKind::Untrusted | FailureKind::Refused => {
+            FailureKind::Silent | FailureKind::Untrusted | FailureKind::Rejected => {
                 format!("{nodes}: {detail}")
             }
             FailureKind::NotRoster => format!("{nodes}: not a Roster node: {detail}"),
@@ -123,14 +123,14 @@ impl Group {
 fn summarize(group: Group, others: &str, names_nodes: bool) -> Error {
     let nodes = group.names();
     match group.error {
-        Error::Refused(mut problem) => {
+        Error::Rejected(mut problem) => {
             if names_nodes {
                 problem.detail = format!("{nodes}: {}{others}", problem.detail);
             }
-            Error::Refused(problem)
+            Error::Rejected(problem)
         }
-        Error::NoAnswer { detail, is_closed, outcome, .. } => {
-            Error::NoAnswer { endpoint: nodes, detail: detail + others, is_closed, outcome }
+        Error::NoResponse { detail, is_closed, outcome, .. } => {
+            Error::NoResponse { endpoint: nodes, detail: detail + others, is_closed, outcome }
         }
         Error::NotRoster { detail, outcome, .. } => {
             Error::NotRoster { endpoint: nodes, detail: detail + others, outcome }
@@ -144,21 +144,21 @@ fn summarize(group: Group, others: &str, names_nodes: bool) -> Error {
 
 fn kind(error: &Error) -> FailureKind {
     match error {
-        Error::NoAnswer { outcome: Outcome::Nothing, .. } => FailureKind::NotReached,
-        Error::NoAnswer { is_closed: true, .. } => FailureKind::NotReached,
-        Error::NoAnswer { outcome: Outcome::Unknown, .. } => FailureKind::Silent,
+        Error::NoResponse { outcome: Outcome::Nothing, .. } => FailureKind::NotReached,
+        Error::NoResponse { is_closed: true, .. } => FailureKind::NotReached,
+        Error::NoResponse { outcome: Outcome::Unknown, .. } => FailureKind::Silent,
         Error::Untrusted { .. } => FailureKind::Untrusted,
         Error::NotRoster { .. } => FailureKind::NotRoster,
-        _ => FailureKind::Refused,
+        _ => FailureKind::Rejected,
     }
 }
 
 fn detail(error: &Error) -> String {
     match error {
-        Error::NoAnswer { detail, .. }
+        Error::NoResponse { detail, .. }
         | Error::Untrusted { detail, .. }
         | Error::NotRoster { detail, .. } => detail.clone(),
-        Error::Refused(problem) => format!("{}: {}", problem.code, problem.detail),
+        Error::Rejected(problem) => format!("{}: {}", problem.code, problem.detail),
         _ => error.to_string(),
     }
 }
@@ -170,7 +170,7 @@ mod tests {
 
     fn unreachable_node() -> Error {
         let detail = NO_CONNECTION.into();
-        Error::NoAnswer {
+        Error::NoResponse {
             endpoint: String::new(),
             detail,
             is_closed: true,
@@ -179,8 +179,8 @@ mod tests {
     }
 
     fn silent_node() -> Error {
-        let detail = "no answer within 2s".into();
-        Error::NoAnswer {
+        let detail = "no response within 2s".into();
+        Error::NoResponse {
             endpoint: String::new(),
             detail,
             is_closed: false,
@@ -192,7 +192,7 @@ mod tests {
         let body = br#"{"code": "no-leader", "detail": "no leader is known", "outcome": "none",
             "retryable": true}"#;
         let status = http::StatusCode::SERVICE_UNAVAILABLE;
-        Error::Refused(Box::new(Problem::parse(status, None, body)))
+        Error::Rejected(Box::new(Problem::parse(status, None, body)))
     }
 
     fn summarize(list: &str, errors: &[Error]) -> String {
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_is_reported_before_unreachable_nodes() {
+    fn a_rejection_is_reported_before_unreachable_nodes() {
         assert_eq!(
             summarize("a:1,b:1,c:1", &[unreachable_node(), no_leader(), unreachable_node()]),
             "no-leader: b:1: no leader is known; not reached: a:1, c:1 (connection refused or \
@@ -213,7 +213,7 @@ mod tests {
         );
         assert_eq!(
             summarize("a:1,b:1,c:1", &[unreachable_node(), silent_node(), no_leader()]),
-            "no-leader: c:1: no leader is known; b:1: no answer within 2s; not reached: a:1 \
+            "no-leader: c:1: no leader is known; b:1: no response within 2s; not reached: a:1 \
              (connection refused or closed)"
         );
     }
@@ -241,8 +241,8 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_of_the_only_node_does_not_name_it() {
+    fn a_rejection_of_the_only_node_does_not_name_it() {
         assert_eq!(summarize("a:1", &[no_leader()]), "no-leader: no leader is known");
-        assert_eq!(summarize("a:1", &[silent_node()]), "a:1: no answer within 2s");
+        assert_eq!(summarize("a:1", &[silent_node()]), "a:1: no response within 2s");
     }
 }

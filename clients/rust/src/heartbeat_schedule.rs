@@ -42,13 +42,13 @@ const SAFE_PARTS: u32 = 2;
 /// retry after this pause can still save the registration.
 const FAILING_HALVES_MAX: u32 = 3;
 
-/// An answer counts as late if it took longer than the heartbeat interval divided by this number.
+/// A response counts as late if it took longer than the heartbeat interval divided by this number.
 /// Late answers probably reached many clients at the same moment, as at the end of an outage, so
 /// the next pause is randomized to spread their heartbeats.
 const LATE_PARTS: u32 = 10;
 
 /// The heartbeat schedule of one registration or session. [`KeepAlive`](super::KeepAlive) and
-/// [`KeptSession`](super::KeptSession) use it. It is public for programs that send heartbeats
+/// [`SessionHandle`](super::SessionHandle) use it. It is public for programs that send heartbeats
 /// themselves.
 #[derive(Clone, Copy, Debug)]
 pub struct HeartbeatSchedule {
@@ -57,7 +57,7 @@ pub struct HeartbeatSchedule {
     /// must be a random fraction of the interval.
     needs_spread: bool,
     failures: u32,
-    /// The `Retry-After` of the last refusal.
+    /// The `Retry-After` of the last rejection.
     retry_after: Option<Duration>,
 }
 
@@ -75,7 +75,7 @@ impl HeartbeatSchedule {
 
     /// Records an acknowledged heartbeat. `took` is its response time, and `interval` is the
     /// heartbeat interval that the response asks for.
-    pub fn answered(&mut self, interval: Duration, took: Duration) {
+    pub fn responded(&mut self, interval: Duration, took: Duration) {
         let needs_spread = self.failures > 0 || took > self.interval / LATE_PARTS;
         *self = Self { needs_spread, ..Self::new(interval) };
     }
@@ -146,7 +146,7 @@ mod tests {
 
     fn running_schedule(interval: Duration) -> HeartbeatSchedule {
         let mut schedule = HeartbeatSchedule::new(interval);
-        schedule.answered(interval, SOON);
+        schedule.responded(interval, SOON);
         schedule
     }
 
@@ -171,7 +171,7 @@ mod tests {
         for pause in pauses(schedule, SAFE) {
             assert!((INTERVAL.mul_f64(0.9)..=INTERVAL.mul_f64(1.1)).contains(&pause), "{pause:?}");
         }
-        schedule.answered(INTERVAL, SOON);
+        schedule.responded(INTERVAL, SOON);
         let spread = |at: f64| schedule.pause(SAFE, at);
         assert!(spread(0.000_9) > spread(0.000_1), "they never drift apart");
     }
@@ -187,11 +187,11 @@ mod tests {
     #[test]
     fn a_new_interval_applies_from_the_next_heartbeat() {
         let mut schedule = running_schedule(INTERVAL);
-        schedule.answered(INTERVAL * 3, SOON);
+        schedule.responded(INTERVAL * 3, SOON);
         assert!(pauses(schedule, SAFE * 3).iter().all(|pause| *pause >= INTERVAL.mul_f64(2.7)));
-        schedule.answered(INTERVAL, SOON);
+        schedule.responded(INTERVAL, SOON);
         assert!(pauses(schedule, SAFE).iter().all(|pause| *pause <= INTERVAL.mul_f64(1.1)));
-        schedule.answered(Duration::ZERO, SOON);
+        schedule.responded(Duration::ZERO, SOON);
         assert!(pauses(schedule, SAFE).iter().all(|pause| *pause >= INTERVAL_MIN));
     }
 
@@ -214,13 +214,13 @@ mod tests {
     fn instances_are_spread_again_after_an_outage() {
         let mut schedule = running_schedule(INTERVAL);
         schedule.failed(None);
-        schedule.answered(INTERVAL, SOON);
-        let after_a_refusal = tenths(&pauses(schedule, SAFE), INTERVAL);
+        schedule.responded(INTERVAL, SOON);
+        let after_a_rejection = tenths(&pauses(schedule, SAFE), INTERVAL);
         // A slow answer must spread the heartbeats, too: when an outage ends, all waiting requests
         // are answered at the same moment.
         let mut schedule = running_schedule(INTERVAL);
-        schedule.answered(INTERVAL, Duration::from_secs(2));
-        for tenths in [after_a_refusal, tenths(&pauses(schedule, SAFE), INTERVAL)] {
+        schedule.responded(INTERVAL, Duration::from_secs(2));
+        for tenths in [after_a_rejection, tenths(&pauses(schedule, SAFE), INTERVAL)] {
             assert!(tenths[1..].iter().all(|count| (80..140).contains(count)), "{tenths:?}");
         }
     }

@@ -15,7 +15,7 @@ use crate::event::Event;
 use crate::lease::Lease;
 use crate::locks::checked_wait;
 use crate::ring::LONG_POLL_WAIT;
-use crate::session::{KeptSession, SessionSettings, session_number};
+use crate::session::{SessionHandle, SessionSettings, session_number};
 use crate::watch::{Item, Watch, WatchRequest};
 
 /// Parameters of [`Client::lock`].
@@ -57,7 +57,7 @@ impl fmt::Display for Loss {
 /// after the TTL.
 #[derive(Debug)]
 pub struct HeldLock {
-    session: KeptSession,
+    session: SessionHandle,
     fencing_token: Revision,
     watch: Watch,
     /// True if this lock has appeared so far in the watch's initial state (its listing of the

@@ -86,16 +86,16 @@ impl Events {
     }
 
     async fn read(&mut self) -> Result<Page, Error> {
-        let answer = self.client.send(self.call()?).await?;
+        let response = self.client.send(self.call()?).await?;
         let EventList::<Box<RawValue>> { events, next_cursor, covered, first_revision } =
-            answer.json()?;
+            response.json()?;
         let mut events = events
             .iter()
             .map(|event| Event::parse(event.get()))
             .collect::<Result<Vec<_>, _>>()
-            .map_err(|why| answer.invalid_response(why.to_string()))?;
+            .map_err(|why| response.invalid_response(why.to_string()))?;
         if next_cursor.is_some() && next_cursor == self.cursor {
-            return Err(answer.invalid_response("the next page has the same cursor".into()));
+            return Err(response.invalid_response("the next page has the same cursor".into()));
         }
         events.truncate(self.left());
         self.given += events.len();
@@ -103,7 +103,7 @@ impl Events {
         self.cursor = next_cursor;
         // Report gaps in the node's history only up to its current revision. Later revisions do not
         // exist on that node yet, so they are not missing.
-        let newest = answer.revision.or(covered.last().map(|(_, to)| *to)).unwrap_or_default();
+        let newest = response.revision.or(covered.last().map(|(_, to)| *to)).unwrap_or_default();
         let missing = self.request.asked(first_revision, newest).missing_in(&covered);
         Ok(Page { events, covered, missing })
     }

@@ -19,7 +19,7 @@ use crate::request::{Call, path};
 use crate::timeouts::Timeouts;
 use crate::{Client, Instance, Registered};
 
-/// The data of an instance. Nodes refuse values over the limits below.
+/// The data of an instance. Nodes reject values over the limits below.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Registration {
     /// The address that the instance listens on. Any text of at most 1,024 bytes; the same limit

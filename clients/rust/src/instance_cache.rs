@@ -125,17 +125,17 @@ impl InstanceCache {
 
     /// Returns whether no node has confirmed the list for 5 s, so that drains may have passed this cache
     /// over. It keeps trying.
-    pub fn is_old(&self) -> bool {
+    pub fn is_stale(&self) -> bool {
         self.confirmed.borrow().elapsed() > LEASE
     }
 
-    /// Returns the refusal, such as that of a revoked token, because of which the list may be
+    /// Returns the rejection, such as that of a revoked token, because of which the list may be
     /// outdated. The cache keeps trying.
-    pub fn refusal(&self) -> Option<Error> {
+    pub fn rejection(&self) -> Option<Error> {
         self.state.borrow().clone()?.err()
     }
 
-    /// Waits until the list has changed, or the cluster refuses the cache.
+    /// Waits until the list has changed, or the cluster rejects the cache.
     pub async fn changed(&mut self) {
         drop(self.state.changed().await);
     }
@@ -164,8 +164,8 @@ struct Follower {
 impl Follower {
     async fn run(mut self) {
         loop {
-            let Err(refusal) = self.follow().await;
-            self.report.send_replace(Some(Err(refusal)));
+            let Err(rejection) = self.follow().await;
+            self.report.send_replace(Some(Err(rejection)));
             sleep(self.client.options.backoff_max).await;
         }
     }

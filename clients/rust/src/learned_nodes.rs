@@ -24,7 +24,7 @@ const FIRST_REFRESH_DELAY: Duration = Duration::from_secs(2);
 const REFRESH_INTERVAL_MS: u64 = 300_000;
 
 /// Timeout of each request that reads the member list or checks an address.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The time at which the cluster's member list is due to be read again.
 #[derive(Debug)]
@@ -69,13 +69,13 @@ impl Client {
     /// [`Error::Invalid`] if `api` is not exactly one `HOST:PORT`, or if the token would go
     /// unencrypted to an address that is not one of this client's endpoints.
     pub fn member_endpoint(&self, api: &str) -> Result<String, Error> {
-        let refused = |why: &str| Error::Invalid(format!("the node at {api} is not asked: {why}"));
+        let rejected = |why: &str| Error::Invalid(format!("the node at {api} is not asked: {why}"));
         let Some(endpoint) = self.endpoints.parse_reported(api) else {
-            return Err(refused("this is not HOST:PORT; check its --advertise-api"));
+            return Err(rejected("this is not HOST:PORT; check its --advertise-api"));
         };
         let is_configured = self.endpoints.configured().contains(&endpoint);
         if !is_configured && self.options.exposes_token(&self.endpoints) {
-            return Err(refused(
+            return Err(rejected(
                 "it would get the token unencrypted; use https://, or add it to the endpoints",
             ));
         }
@@ -88,8 +88,8 @@ impl Client {
 
     /// Records that an endpoint has answered. If a read of the member list is due, spawns a task
     /// that reads the list from the preferred endpoint.
-    pub(super) fn answered(&self) {
-        self.endpoints.answered();
+    pub(super) fn responded(&self) {
+        self.endpoints.responded();
         if self.member_refresh.claim_if_due() {
             let client = self.clone();
             tokio::spawn(async move {
@@ -101,7 +101,7 @@ impl Client {
 
     /// Records a failure. A node without a leader may be cut off, and counts like one that is silent.
     pub(super) fn failed(&self, at: usize, error: &Error, is_subscriber: bool) {
-        let is_lost = matches!(error, Error::NoAnswer { .. })
+        let is_lost = matches!(error, Error::NoResponse { .. })
             || matches!(error.code(), Some(Code::NoLeader | Code::NotReady | Code::Timeout));
         if is_lost && self.endpoints.unanswered(at, is_subscriber) {
             // The client has just fallen back to addresses that it learned from the cluster.
@@ -126,10 +126,10 @@ impl Client {
         }
         if self.endpoints.asks_learned() {
             let configured = self.endpoints.configured().iter();
-            let answers = configured.map(|one| self.read::<NodeView>(one, "/v1/node"));
+            let responses = configured.map(|one| self.read::<NodeView>(one, "/v1/node"));
             let is_back =
                 |node: &Result<NodeView, _>| node.as_ref().is_ok_and(|it| it.leader.is_some());
-            if let Some(index) = join_all(answers).await.iter().position(is_back) {
+            if let Some(index) = join_all(responses).await.iter().position(is_back) {
                 self.endpoints.return_to(index);
             }
         }
@@ -155,8 +155,11 @@ impl Client {
             is_stale: false,
             ..self.clone()
         };
-        let timeouts =
-            Timeouts { failover: ANSWER_TIMEOUT, attempt: ANSWER_TIMEOUT, total: Duration::ZERO };
+        let timeouts = Timeouts {
+            failover: RESPONSE_TIMEOUT,
+            attempt: RESPONSE_TIMEOUT,
+            total: Duration::ZERO,
+        };
         let call = Call::get(path.into()).within(timeouts);
         only.send(call.on_new_connection()).await?.json()
     }

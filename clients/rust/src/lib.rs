@@ -30,7 +30,7 @@
 //! [`InstanceCache::choose`] picks one. Before a service stops, [`KeepAlive::drain`] waits until no
 //! such cache chooses it any more.
 //!
-//! Work is distributed in two ways. A ring maps any key to a worker: a [`RingFollower`] computes
+//! Work is distributed in two ways. A ring maps any key to a worker: a [`RingWatcher`] computes
 //! the owner of a key. A shard set assigns shards, static ones or one for each registered instance,
 //! to workers: a [`ShardWorker`] starts and stops work as shards are assigned and revoked. It stops
 //! all work when its [`Lease`] runs out, which is before the cluster reassigns that work.
@@ -40,7 +40,7 @@
 //! that grows with each holder, and reports when it is lost.
 //!
 //! The messages of the API are in [`wire`]. For an operation that has no method here, pass a
-//! [`Call`] to [`Client::send`], and read the answer with [`Answer::json`].
+//! [`Call`] to [`Client::send`], and read the response with [`ApiResponse::json`].
 //!
 //! Two modules contain only logic, without sockets or clocks: `watch_state` orders the events of
 //! a watch and keeps its position, `shard_assignment` says which shards a worker starts, stops
@@ -92,8 +92,8 @@ pub use instance::Registration;
 pub use instance_cache::{Chosen, InstanceCache};
 pub use lease::Lease;
 pub use registration::{Ended, KeepAlive, Status};
-pub use request::{Answer, Call, path};
-pub use ring::RingFollower;
+pub use request::{ApiResponse, Call, path};
+pub use ring::RingWatcher;
 pub use roster_types::health::{Health, HealthStatus};
 pub use roster_types::names::{Incarnation, Revision};
 pub use roster_types::ring::{Description as RingDescription, View as RingView};
@@ -106,7 +106,7 @@ pub use roster_wire::query::Order;
 pub use roster_wire::session::SessionOpened as OpenedSession;
 pub use roster_wire::subscriber::DrainView;
 pub use session::{HeartbeatStatus, new_idempotency_key, session_number};
-pub use session::{KeptSession, SessionSettings};
+pub use session::{SessionHandle, SessionSettings};
 pub use shard_worker::{ShardWork, ShardWorker, ShardWorkerSettings};
 pub use shards::ShardToken;
 pub use subscriber::{new_subscriber_id, new_subscriber_id_on};
@@ -251,8 +251,8 @@ impl Client {
     }
 
     /// Returns a client for reads and watches that a node answers from its own memory, even without
-    /// a leader. The answers may be old, and lack the times of heartbeats, which only the leader
-    /// knows. Nodes refuse writes from this client.
+    /// a leader. The responses may be old, and lack the times of heartbeats, which only the leader
+    /// knows. Nodes reject writes from this client.
     #[must_use]
     pub fn stale(&self) -> Self {
         Self { is_stale: true, ..self.clone() }
@@ -282,7 +282,7 @@ impl Client {
         Ok(client)
     }
 
-    /// Names the secrets that its token has during a rotation. When a node refuses the one in use, this
+    /// Names the secrets that its token has during a rotation. When a node rejects the one in use, this
     /// client and its clones change to the last of the others.
     ///
     /// # Errors

@@ -71,8 +71,8 @@ impl Client {
             };
             Call::post(path.clone()).json(&body)
         };
-        let answer = self.send_waiting(wait.min(LONG_POLL_WAIT), false, &call).await?;
-        Ok(answer.json::<CampaignView>()?.fencing_token)
+        let response = self.send_waiting(wait.min(LONG_POLL_WAIT), false, &call).await?;
+        Ok(response.json::<CampaignView>()?.fencing_token)
     }
 }
 

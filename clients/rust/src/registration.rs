@@ -65,8 +65,8 @@ pub enum Ended {
         /// The node's explanation, which has the address of the other process.
         detail: String,
     },
-    /// The cluster refused a heartbeat or a new registration with an error that retries cannot fix.
-    Refused(Error),
+    /// The cluster rejected a heartbeat or a new registration with an error that retries cannot fix.
+    Rejected(Error),
 }
 
 /// Keeps an instance registered. [`KeepAlive::leave`] deregisters the instance immediately.
@@ -248,7 +248,7 @@ struct HeartbeatTask {
 
 impl HeartbeatTask {
     /// Sends heartbeats until the caller stops this task, another process registers the id, or the
-    /// cluster refuses the instance. Returns the last registration.
+    /// cluster rejects the instance. Returns the last registration.
     async fn run(mut self) -> Registered {
         let why = loop {
             let heartbeat_at = Instant::now() + self.pause();
@@ -276,7 +276,7 @@ impl HeartbeatTask {
         self.schedule.pause(self.lease_sender.borrow().safe_for(), chance)
     }
 
-    /// Sends one heartbeat, or registers again, and handles the answer.
+    /// Sends one heartbeat, or registers again, and handles the response.
     async fn heartbeat(&mut self) -> Result<(), Ended> {
         if self.has_drained.swap(false, Ordering::Relaxed) {
             self.again.health = draining();
@@ -308,7 +308,7 @@ impl HeartbeatTask {
         self.lease_sender.send_replace(LeaseState::new(incarnation, sent, renewed.ttl.duration()));
         self.registered.ttl = renewed.ttl;
         self.registered.heartbeat_interval = renewed.heartbeat_interval;
-        self.schedule.answered(renewed.heartbeat_interval.duration(), sent.elapsed());
+        self.schedule.responded(renewed.heartbeat_interval.duration(), sent.elapsed());
         self.report_alive();
     }
 
@@ -327,7 +327,7 @@ impl HeartbeatTask {
     }
 
     /// Ends the local [`Lease`] immediately, so that this process stops acting for the instance.
-    /// Called when the cluster has removed, replaced or refused the instance.
+    /// Called when the cluster has removed, replaced or rejected the instance.
     fn lost(&self) {
         self.lease_sender.send_modify(|state| state.safe_until = BootTime::now());
     }
@@ -380,7 +380,7 @@ impl HeartbeatTask {
             return Err(replaced(&error));
         }
         if !error.is_retryable() && !error.is_about_access() {
-            return Err(Ended::Refused(error));
+            return Err(Ended::Rejected(error));
         }
         self.report_unacknowledged(error);
         Ok(())
@@ -406,7 +406,7 @@ impl HeartbeatTask {
 
 fn replaced(error: &Error) -> Ended {
     match error {
-        Error::Refused(problem) => {
+        Error::Rejected(problem) => {
             Ended::Replaced { by: problem.incarnation, detail: problem.detail.clone() }
         }
         _ => Ended::Replaced { by: None, detail: error.to_string() },

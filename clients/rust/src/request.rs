@@ -32,7 +32,7 @@ use crate::timeouts::{RetryTimeout, Timeouts};
 use crate::{Client, endpoints};
 
 /// Maximum size of a response body. The largest page that nodes send is smaller.
-const ANSWER_BYTES_MAX: usize = 256 * 1024 * 1024;
+const RESPONSE_BYTES_MAX: usize = 256 * 1024 * 1024;
 
 /// Maximum size of a problem document.
 const PROBLEM_BYTES_MAX: usize = 64 * 1024;
@@ -116,7 +116,7 @@ pub struct Call {
     /// True if the node may take long, and is left when it no longer answers `/livez`.
     checks_node: bool,
     timeouts: Option<Timeouts>,
-    /// A refusal that ends the call although it may pass.
+    /// A rejection that ends the call although it may pass.
     ends_at: Option<Code>,
 }
 
@@ -237,7 +237,7 @@ impl Call {
         self
     }
 
-    /// Ends the call at a refusal with this code, for a caller that has its own way to try again.
+    /// Ends the call at a rejection with this code, for a caller that has its own way to try again.
     #[must_use]
     pub fn not_retried_after(mut self, code: Code) -> Self {
         self.ends_at = Some(code);
@@ -289,7 +289,7 @@ impl Call {
 
 /// A successful response.
 #[derive(Clone, Debug)]
-pub struct Answer {
+pub struct ApiResponse {
     /// The HTTP status, 2xx.
     pub status: u16,
     /// The revision in the `Roster-Revision` header, if any.
@@ -302,7 +302,7 @@ pub struct Answer {
     endpoint: String,
 }
 
-impl Answer {
+impl ApiResponse {
     /// Parses the body as JSON.
     ///
     /// # Errors
@@ -329,21 +329,21 @@ impl Answer {
 }
 
 impl Client {
-    /// Sends a call to each node in turn until one answers it or refuses it with an error that is
+    /// Sends a call to each node in turn until one answers it or rejects it with an error that is
     /// not retryable. Gives up once every node has been asked and `Options::retry_timeout` has
     /// passed.
     ///
     /// # Errors
-    /// Returns a refusal immediately if no other node would answer differently. If the call fails
+    /// Returns a rejection immediately if no other node would answer differently. If the call fails
     /// at every node, returns the most informative failure with a summary of the others; a node's
-    /// refusal ranks above a failed connection. [`Error::outcome`] covers all attempts.
-    pub fn send(&self, call: Call) -> BoxFuture<'_, Result<Answer, Error>> {
+    /// rejection ranks above a failed connection. [`Error::outcome`] covers all attempts.
+    pub fn send(&self, call: Call) -> BoxFuture<'_, Result<ApiResponse, Error>> {
         // Without the box, this future would be compiled again in every crate that awaits it, and
         // be a part of every future that does.
         Box::pin(self.send_with_failover(call))
     }
 
-    async fn send_with_failover(&self, mut call: Call) -> Result<Answer, Error> {
+    async fn send_with_failover(&self, mut call: Call) -> Result<ApiResponse, Error> {
         if self.is_stale {
             call.query.retain(|(name, _)| !["consistency", "heartbeats"].contains(&name.as_str()));
             call = call.stale()?;
@@ -355,9 +355,9 @@ impl Client {
             let error = tokio::select! {
                 biased;
                 result = self.send_to(failover.at, &call, begin, timeouts.attempt) => match result {
-                    Ok(answer) => {
-                        self.answered();
-                        return Ok(answer);
+                    Ok(response) => {
+                        self.responded();
+                        return Ok(response);
                     }
                     Err(error) => error,
                 },
@@ -365,7 +365,7 @@ impl Client {
             };
             // Open a new connection for the next attempt, since other idle connections to the node
             // have probably died, too.
-            call.new_connection |= matches!(error, Error::NoAnswer { .. });
+            call.new_connection |= matches!(error, Error::NoResponse { .. });
             failover.failed(&call, error).await?;
         }
     }
@@ -387,7 +387,7 @@ impl Client {
     ///
     /// # Errors
     /// See [`Client::send`].
-    pub async fn poll(&self, call: Call, wait: Duration) -> Result<Answer, Error> {
+    pub async fn poll(&self, call: Call, wait: Duration) -> Result<ApiResponse, Error> {
         self.poll_patiently(Call { checks_node: true, ..call }, wait).await
     }
 
@@ -396,7 +396,7 @@ impl Client {
     ///
     /// # Errors
     /// See [`Client::send`].
-    pub async fn poll_patiently(&self, call: Call, wait: Duration) -> Result<Answer, Error> {
+    pub async fn poll_patiently(&self, call: Call, wait: Duration) -> Result<ApiResponse, Error> {
         let Timeouts { failover, attempt, total } = self.timeouts();
         let timeouts = Timeouts { failover: failover + wait, attempt: attempt + wait, total };
         self.send(call.within(timeouts)).await
@@ -418,7 +418,7 @@ impl Client {
         wait: Duration,
         checks_node: bool,
         call: &'a (dyn Fn(Duration) -> Result<Call, Error> + Sync),
-    ) -> BoxFuture<'a, Result<Answer, Error>> {
+    ) -> BoxFuture<'a, Result<ApiResponse, Error>> {
         Box::pin(self.wait_with_failover(wait, checks_node, call))
     }
 
@@ -427,7 +427,7 @@ impl Client {
         wait: Duration,
         checks_node: bool,
         call: &(dyn Fn(Duration) -> Result<Call, Error> + Sync),
-    ) -> Result<Answer, Error> {
+    ) -> Result<ApiResponse, Error> {
         let begun = Instant::now();
         let until = begun + wait;
         let mut failover = Failover::new(self, self.timeouts());
@@ -439,13 +439,13 @@ impl Client {
             let left = until.saturating_duration_since(asked).max(wait.min(WAIT_MIN));
             let begin = left.min(LONG_POLL_WAIT) + failover.begin_attempt();
             let call = Call { checks_node, ..call(left)?.idempotent().on_new_connection() };
-            let answered =
+            let responded =
                 self.send_to(failover.at, &call, begin, left + self.options.call_timeout);
             let (error, was_healthy) = tokio::select! {
-                result = answered => match result {
-                    Ok(answer) => {
-                        self.answered();
-                        return Ok(answer);
+                result = responded => match result {
+                    Ok(response) => {
+                        self.responded();
+                        return Ok(response);
                     }
                     Err(error) => (error, asked.elapsed() > HEALTHY_CONNECTION_MIN),
                 },
@@ -465,7 +465,7 @@ impl Client {
             }
             if was_healthy && asked < until {
                 failover.reset();
-                let was_sent = matches!(error, Error::NoAnswer { outcome: Outcome::Unknown, .. });
+                let was_sent = matches!(error, Error::NoResponse { outcome: Outcome::Unknown, .. });
                 if checks_node && was_sent {
                     // Retry on the same node, which is known to be alive. Another node might hang,
                     // and a waiter loses its place in a lock's queue 2 s after a disconnect.
@@ -497,7 +497,8 @@ impl Client {
         loop {
             sleep(LIVENESS_CHECK_INTERVAL).await;
             // Any response, even an error, shows that the process runs.
-            if let Err(error @ Error::NoAnswer { .. }) = self.open_within(limit, at, &live).await {
+            if let Err(error @ Error::NoResponse { .. }) = self.open_within(limit, at, &live).await
+            {
                 return error.with_outcome(Outcome::Unknown);
             }
         }
@@ -518,17 +519,17 @@ impl Client {
         call: &Call,
         begin: Duration,
         limit: Duration,
-    ) -> Result<Answer, Error> {
+    ) -> Result<ApiResponse, Error> {
         let endpoint = &self.endpoints.get(at);
-        let answered = async {
+        let responded = async {
             let mut response = self.open_within(begin, at, call).await?;
             let status = response.status().as_u16();
             let revision = number(response.headers(), REVISION.as_str()).map(Revision);
             let kind = response.headers().get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok());
             let is_msgpack = kind.is_some_and(|kind| kind.starts_with(MSGPACK));
             let headers = std::mem::take(response.headers_mut());
-            let body = read(endpoint, response, ANSWER_BYTES_MAX).await?;
-            Ok(Answer {
+            let body = read(endpoint, response, RESPONSE_BYTES_MAX).await?;
+            Ok(ApiResponse {
                 status,
                 revision,
                 headers,
@@ -537,14 +538,14 @@ impl Client {
                 endpoint: endpoint.to_string(),
             })
         };
-        match timeout(limit, answered).await {
+        match timeout(limit, responded).await {
             Ok(result) => result,
             Err(_) => Err(no_response_within(endpoint, limit)),
         }
     }
 
     /// Sends a call to one node and waits up to `limit` for the headers of a successful response.
-    /// If the node refuses the token and the token file now contains a different one, repeats the
+    /// If the node rejects the token and the token file now contains a different one, repeats the
     /// call with the new token.
     pub(super) async fn open_within(
         &self,
@@ -568,7 +569,7 @@ impl Client {
         if response.status().is_success() {
             return Ok(response);
         }
-        Err(refusal(endpoint, response).await)
+        Err(rejection(endpoint, response).await)
     }
 
     /// Sends a call. If the node's certificate is not trusted and the CA file has changed, repeats
@@ -641,7 +642,7 @@ impl<'a> Failover<'a> {
         let count = self.client.endpoints.count();
         self.retry_timeout = RetryTimeout::new(count, self.timeouts, Instant::now());
         self.backoff.reset();
-        self.client.endpoints.answered();
+        self.client.endpoints.responded();
     }
 
     /// Starts an attempt, and returns its timeout for the response headers.
@@ -698,15 +699,15 @@ impl<'a> Failover<'a> {
 pub(super) fn no_response_within(endpoint: &dyn Display, limit: Duration) -> Error {
     // Round the limit to milliseconds for the message.
     let limit = Duration::from_millis(u64::try_from(limit.as_millis()).unwrap_or(u64::MAX));
-    Error::NoAnswer {
+    Error::NoResponse {
         is_closed: false,
         endpoint: endpoint.to_string(),
-        detail: format!("no answer within {}", humantime::format_duration(limit)),
+        detail: format!("no response within {}", humantime::format_duration(limit)),
         outcome: Outcome::Unknown,
     }
 }
 
-async fn refusal(endpoint: &endpoints::Endpoint, response: Response) -> Error {
+async fn rejection(endpoint: &endpoints::Endpoint, response: Response) -> Error {
     let status = response.status();
     if status.is_redirection() || status == StatusCode::SWITCHING_PROTOCOLS {
         return Error::NotRoster {
@@ -717,7 +718,7 @@ async fn refusal(endpoint: &endpoints::Endpoint, response: Response) -> Error {
     }
     let retry_after = number(response.headers(), RETRY_AFTER.as_str()).map(Duration::from_secs);
     match read(endpoint, response, PROBLEM_BYTES_MAX).await {
-        Ok(body) => Error::Refused(Box::new(Problem::parse(status, retry_after, &body))),
+        Ok(body) => Error::Rejected(Box::new(Problem::parse(status, retry_after, &body))),
         Err(error) => error,
     }
 }

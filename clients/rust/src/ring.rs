@@ -14,7 +14,7 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::Client;
 use crate::backoff::Backoff;
 use crate::error::Error;
-use crate::request::{Answer, Call, MSGPACK, path};
+use crate::request::{ApiResponse, Call, MSGPACK, path};
 use crate::watch::wait_millis;
 
 /// Maximum duration of one long poll. A call that has to wait longer is sent again after this time,
@@ -48,7 +48,7 @@ impl Client {
     ///
     /// # Errors
     /// Errors of the first read, see [`Client::ring`].
-    pub async fn follow_ring(&self, app: &str) -> Result<RingFollower, Error> {
+    pub async fn follow_ring(&self, app: &str) -> Result<RingWatcher, Error> {
         let shared = Arc::new(Shared {
             view: ArcSwap::from_pointee(self.ring(app).await?),
             newest_epoch: watch::Sender::new(Revision(0)),
@@ -58,7 +58,7 @@ impl Client {
         let following = follow(self.clone(), app.to_owned(), shared.clone());
         let task = Arc::new(AbortOnDropHandle::new(tokio::spawn(following)));
         let seen = shared.newest_epoch.subscribe();
-        Ok(RingFollower { shared, seen, _task: task })
+        Ok(RingWatcher { shared, seen, _task: task })
     }
 }
 
@@ -66,19 +66,19 @@ fn ring_request(app: &str) -> Result<Call, Error> {
     Ok(Call::get(path(&["v1", "apps", app, "ring"])?).accept(MSGPACK))
 }
 
-fn parse_ring(answer: &Answer, app: &str) -> Result<View, Error> {
-    let description: Description = answer.json_or_msgpack()?;
+fn parse_ring(response: &ApiResponse, app: &str) -> Result<View, Error> {
+    let description: Description = response.json_or_msgpack()?;
     if description.group != app {
         let detail = format!("expected the ring of {app:?}, got that of {:?}", description.group);
-        return Err(answer.invalid_response(detail));
+        return Err(response.invalid_response(detail));
     }
-    View::try_from(description).map_err(|why| answer.invalid_response(why.to_string()))
+    View::try_from(description).map_err(|why| response.invalid_response(why.to_string()))
 }
 
 struct Shared {
     view: ArcSwap<View>,
     /// The epoch (version) of the ring in `view`. A change wakes the callers of
-    /// [`RingFollower::changed`].
+    /// [`RingWatcher::changed`].
     newest_epoch: watch::Sender<Revision>,
     /// The last failure to read the ring; `None` after a success.
     error: watch::Sender<Option<Error>>,
@@ -87,13 +87,13 @@ struct Shared {
 /// The ring of an app, kept up to date in the background. It never goes back to an older version
 /// (epoch). Clones share the same background task, which ends when the last clone is dropped.
 #[derive(Clone)]
-pub struct RingFollower {
+pub struct RingWatcher {
     shared: Arc<Shared>,
     seen: watch::Receiver<Revision>,
     _task: Arc<AbortOnDropHandle<()>>,
 }
 
-impl RingFollower {
+impl RingWatcher {
     /// Returns the newest known ring without taking a lock. The cluster may have a newer one.
     pub fn view(&self) -> Arc<View> {
         self.shared.view.load_full()
@@ -114,10 +114,10 @@ impl RingFollower {
     }
 }
 
-impl std::fmt::Debug for RingFollower {
+impl std::fmt::Debug for RingWatcher {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let view = self.shared.view.load();
-        let mut debug = f.debug_struct("RingFollower");
+        let mut debug = f.debug_struct("RingWatcher");
         debug.field("group", &view.group()).field("epoch", &view.epoch()).finish_non_exhaustive()
     }
 }

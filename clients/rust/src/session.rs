@@ -83,7 +83,7 @@ impl Client {
     ///
     /// # Errors
     /// See [`Client::open_session`].
-    pub async fn keep_session(&self, settings: &SessionSettings) -> Result<KeptSession, Error> {
+    pub async fn keep_session(&self, settings: &SessionSettings) -> Result<SessionHandle, Error> {
         let sent = BootTime::now();
         let opened = self.open_session(settings).await?;
         // `LeaseState` also serves instances, so it needs an incarnation: a number that identifies
@@ -104,7 +104,7 @@ impl Client {
         };
         let task = AbortOnDropHandle::new(tokio::spawn(heartbeat_task.run()));
         let lease = Lease::of(state);
-        Ok(KeptSession { client: self.clone(), id, incarnation, lease, ended, task })
+        Ok(SessionHandle { client: self.clone(), id, incarnation, lease, ended, task })
     }
 
     /// Opens a session, keeps it alive, and calls `request` with the session's id. The future
@@ -119,7 +119,7 @@ impl Client {
         settings: &SessionSettings,
         stop: impl Future<Output = E>,
         request: impl AsyncFnOnce(&str) -> Result<T, Error>,
-    ) -> Result<(KeptSession, T), E> {
+    ) -> Result<(SessionHandle, T), E> {
         let mut stop = pin!(stop);
         let mut opening = Box::pin(self.keep_session(settings));
         let session = tokio::select! {
@@ -134,9 +134,9 @@ impl Client {
             }
         };
         let end = tokio::select! {
-            answer = request(session.id()) => match answer {
-                Ok(answer) if session.lease.is_safe() => return Ok((session, answer)),
-                // The answer has waited while this process stood still.
+            response = request(session.id()) => match response {
+                Ok(response) if session.lease.is_safe() => return Ok((session, response)),
+                // The response has waited while this process stood still.
                 Ok(_) => session.why_lost().into(),
                 Err(error) => error.into(),
             },
@@ -148,7 +148,7 @@ impl Client {
     }
 }
 
-/// The state of a session's heartbeats, which [`KeptSession::wait_until_ended`] reports when it
+/// The state of a session's heartbeats, which [`SessionHandle::wait_until_ended`] reports when it
 /// changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HeartbeatStatus {
@@ -158,10 +158,10 @@ pub enum HeartbeatStatus {
     Acknowledged,
 }
 
-/// Keeps a session alive. [`KeptSession::close`] closes the session immediately. Dropping this
+/// Keeps a session alive. [`SessionHandle::close`] closes the session immediately. Dropping this
 /// value only stops the heartbeats, so the session expires.
 #[derive(Debug)]
-pub struct KeptSession {
+pub struct SessionHandle {
     client: Client,
     id: String,
     incarnation: Incarnation,
@@ -171,7 +171,7 @@ pub struct KeptSession {
     task: AbortOnDropHandle<()>,
 }
 
-impl KeptSession {
+impl SessionHandle {
     /// Returns the id of the session.
     pub fn id(&self) -> &str {
         &self.id
@@ -188,7 +188,7 @@ impl KeptSession {
         self.lease.clone().ended(self.incarnation).await;
     }
 
-    /// Waits like [`KeptSession::lease_lost`] and returns the reason: the cluster's refusal, or
+    /// Waits like [`SessionHandle::lease_lost`] and returns the reason: the cluster's rejection, or
     /// that no heartbeat was acknowledged in time.
     pub async fn loss_reason(&self) -> Error {
         self.lease_lost().await;
@@ -200,7 +200,7 @@ impl KeptSession {
         self.ended.get().cloned().unwrap_or_else(unacknowledged)
     }
 
-    /// Waits until the cluster reports that the session has ended, or refuses it, and returns that
+    /// Waits until the cluster reports that the session has ended, or rejects it, and returns that
     /// error. Unacknowledged heartbeats do not end the wait. They are reported to `on_status`, and
     /// so is the next acknowledgement. Cancel safe.
     pub async fn wait_until_ended(&self, mut on_status: impl FnMut(HeartbeatStatus)) -> Error {
@@ -232,7 +232,7 @@ impl KeptSession {
         }
     }
 
-    /// Like [`KeptSession::close`], but gives up after 2 s and ignores errors. A session that could
+    /// Like [`SessionHandle::close`], but gives up after 2 s and ignores errors. A session that could
     /// not be closed expires after its TTL.
     pub async fn try_close(self) {
         drop(timeout(CLOSING_MAX, self.close()).await);
@@ -271,7 +271,7 @@ impl HeartbeatTask {
             let sent = BootTime::now();
             match self.heartbeat().await {
                 Ok(RenewedView { ttl, heartbeat_interval, .. }) => {
-                    self.schedule.answered(heartbeat_interval.duration(), sent.elapsed());
+                    self.schedule.responded(heartbeat_interval.duration(), sent.elapsed());
                     self.lease_sender.send_replace(LeaseState::new(
                         self.incarnation,
                         sent,
@@ -281,7 +281,7 @@ impl HeartbeatTask {
                 Err(error) if error.is_retryable() || error.is_about_access() => {
                     self.schedule.failed(error.retry_after());
                 }
-                // The session has ended, or the cluster refuses it.
+                // The session has ended, or the cluster rejects it.
                 Err(error) => {
                     // Set the reason first: ending the lease wakes callers, which then read the
                     // reason.

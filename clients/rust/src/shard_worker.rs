@@ -213,8 +213,8 @@ impl ShardSetClient {
             Ok(results) => {
                 let done = results.iter().filter(|one| is_done(one)).map(|one| &one.shard);
                 let done: BTreeSet<&String> = done.collect();
-                if let Some(refused) = results.iter().find(|one| !is_done(one)) {
-                    self.error.send_replace(Some(not_released(refused)));
+                if let Some(rejected) = results.iter().find(|one| !is_done(one)) {
+                    self.error.send_replace(Some(not_released(rejected)));
                     sleep(self.backoff().next(None)).await;
                 }
                 shard_tokens

@@ -13,10 +13,10 @@ use tokio::time::timeout;
 
 use crate::request::no_response_within;
 use crate::watch::wait_millis;
-use crate::{Answer, Call, Client, Error, path};
+use crate::{ApiResponse, Call, Client, Error, path};
 
 /// Time that a node gets to answer after the wait of a drain.
-const ANSWER_TIME: Duration = Duration::from_secs(2);
+const RESPONSE_TIME: Duration = Duration::from_secs(2);
 
 pub(super) fn draining() -> Health {
     Health::new(HealthStatus::Draining, "asked to stop")
@@ -52,11 +52,11 @@ impl Client {
         let health = HealthBody::from(&draining());
         let call = Call::put(path(&["v1", "apps", app, "instances", id, "health"])?);
         let call = call.params(&IncarnationParams { incarnation })?.json(&health)?;
-        let limit = wait.max(self.options.retry_timeout).saturating_add(ANSWER_TIME);
-        let answer = timeout(limit, self.send_drain(call, wait)).await;
-        let answer = answer.map_err(|_| no_response_within(&*self.endpoints, limit))??;
-        let drain = answer.json::<ChangedView>()?.drain;
-        drain.ok_or_else(|| answer.invalid_response("the field `drain` is missing".into()))
+        let limit = wait.max(self.options.retry_timeout).saturating_add(RESPONSE_TIME);
+        let response = timeout(limit, self.send_drain(call, wait)).await;
+        let response = response.map_err(|_| no_response_within(&*self.endpoints, limit))??;
+        let drain = response.json::<ChangedView>()?.drain;
+        drain.ok_or_else(|| response.invalid_response("the field `drain` is missing".into()))
     }
 
     /// Waits until every subscriber of an app has all changes so far, but at most for `wait`: the drain
@@ -70,9 +70,9 @@ impl Client {
         wait: Duration,
     ) -> Result<DrainView, Error> {
         let call = Call::get(path(&["v1", "apps", app, "subscribers"])?);
-        let answer = self.send_drain(call, wait).await?;
-        let drain = answer.json::<SubscriberList>()?.drain;
-        drain.ok_or_else(|| answer.invalid_response("the field `drain` is missing".into()))
+        let response = self.send_drain(call, wait).await?;
+        let drain = response.json::<SubscriberList>()?.drain;
+        drain.ok_or_else(|| response.invalid_response("the field `drain` is missing".into()))
     }
 
     /// Sends a change of an instance's health or override, and has the node wait for the subscribers.
@@ -80,7 +80,7 @@ impl Client {
     ///
     /// # Errors
     /// See [`Client::send`]. Failures are retried for at least `wait`.
-    pub async fn send_drain(&self, call: Call, wait: Duration) -> Result<Answer, Error> {
+    pub async fn send_drain(&self, call: Call, wait: Duration) -> Result<ApiResponse, Error> {
         let client = self.retrying_for(wait.max(self.options.retry_timeout));
         let call = |left| call.clone().params(&DrainWaitParams { wait: Some(wait_millis(left)) });
         client.send_waiting(wait, true, &call).await

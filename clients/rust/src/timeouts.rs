@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use crate::connections::CONNECT_TIMEOUT;
 
-/// Minimum time for a node to begin its answer, regardless of the number of nodes. This is longer
+/// Minimum time for a node to begin its response, regardless of the number of nodes. This is longer
 /// than [`CONNECT_TIMEOUT`], so that a connection that cannot be opened is reported as such, and
 /// not as a call with an unknown outcome.
 const FAILOVER_TIMEOUT_MIN: Duration = CONNECT_TIMEOUT.saturating_add(Duration::from_millis(500));
@@ -15,7 +15,7 @@ const FAILOVER_TIMEOUT_MIN: Duration = CONNECT_TIMEOUT.saturating_add(Duration::
 /// Time limits of a call or of the start of a watch.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Timeouts {
-    /// Time for a node to begin its answer, while there are other nodes to ask.
+    /// Time for a node to begin its response, while there are other nodes to ask.
     pub failover: Duration,
     /// Time for a node to answer when no other node will be asked.
     pub attempt: Duration,
@@ -46,7 +46,7 @@ impl RetryTimeout {
         Self { timeouts, until: now + timeouts.total, unasked: nodes }
     }
 
-    /// Returns how long the next node gets to begin its answer. That is normally
+    /// Returns how long the next node gets to begin its response. That is normally
     /// `timeouts.failover`. The node gets the longer `timeouts.attempt` if this is the last
     /// attempt, or if no other node could be reached (`is_alone`). The longer time lets a node
     /// without a leader run into its own timeout and answer with the reason.
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn after_quick_refusals_a_hanging_node_leaves_time_for_a_second_round() {
+    fn after_quick_rejections_a_hanging_node_leaves_time_for_a_second_round() {
         let start = Instant::now();
         let mut retry_timeout = walk(3, start);
         let asked = [0; 3].map(|_| retry_timeout.begin_attempt(start, false));

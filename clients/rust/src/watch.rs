@@ -152,7 +152,7 @@ impl Client {
         self.watch_as(request, false)
     }
 
-    /// A watch that counts as `started` never gives up for lack of an answer.
+    /// A watch that counts as `started` never gives up for lack of a response.
     pub(super) fn watch_as(&self, request: WatchRequest, started: bool) -> Watch {
         let position = request.from;
         let mut connection = WatchConnection::new(self.clone(), request);
@@ -180,7 +180,7 @@ impl Watch {
     ///
     /// # Errors
     /// Errors that the watch cannot recover from: [`Error::Compacted`] after every node was asked,
-    /// [`Error::TooLarge`], a refusal such as an unknown kind, or the last failure if the watch
+    /// [`Error::TooLarge`], a rejection such as an unknown kind, or the last failure if the watch
     /// could not start within [`Options::retry_timeout`](super::Options::retry_timeout). An error
     /// ends the watch, and later calls return the same error.
     pub async fn next(&mut self) -> Result<Item, Error> {
@@ -338,7 +338,7 @@ impl WatchConnection {
                 (self.stream, self.has_advanced) = (Some(lines), false);
                 self.connected = Some(Instant::now());
                 self.started = true;
-                self.client.answered();
+                self.client.responded();
                 if self.reported.take().is_some() {
                     let endpoint = self.endpoint();
                     let from = self.state.position();
@@ -346,7 +346,7 @@ impl WatchConnection {
                 }
                 Ok(())
             }
-            Err(Error::Refused(problem)) if problem.code == Code::Compacted => {
+            Err(Error::Rejected(problem)) if problem.code == Code::Compacted => {
                 let restart_from = problem.restart_from.unwrap_or_default();
                 self.compacted(restart_from, problem.detail, None)
             }
@@ -526,11 +526,11 @@ impl WatchConnection {
             // The connection worked for a while, so its end does not count as a repeated failure.
             // Proxies routinely close idle connections.
             self.backoff.reset();
-            self.client.endpoints.answered();
+            self.client.endpoints.responded();
         }
         let endpoint = self.endpoint();
         let outcome = Outcome::Nothing;
-        self.failed(Error::NoAnswer {
+        self.failed(Error::NoResponse {
             endpoint,
             detail: why.to_string(),
             is_closed: false,
@@ -546,7 +546,7 @@ impl WatchConnection {
         self.failures.record(self.at, &error);
         self.ask_next_for_compacted()?;
         let (endpoint, why) = match &error {
-            Error::NoAnswer { endpoint, detail, .. } => (endpoint.clone(), detail.clone()),
+            Error::NoResponse { endpoint, detail, .. } => (endpoint.clone(), detail.clone()),
             _ => (self.endpoint(), error.to_string()),
         };
         if self.started {

@@ -28,7 +28,7 @@ pub const LIMIT: Duration = Duration::from_secs(20);
 /// The reaction to a request.
 pub enum Action {
     /// A response with this status and JSON body.
-    Answer(u16, serde_json::Value),
+    ApiResponse(u16, serde_json::Value),
     /// A response that is sent exactly as given.
     Raw(Response),
     /// A watch stream that sends this text and then ends as given.
@@ -60,7 +60,7 @@ pub fn stream(lines: &[&str], then: Then) -> Action {
 /// Builds an error response in the API's problem+json format.
 pub fn problem(status: u16, code: &str, outcome: &str) -> Action {
     let retryable = [429, 503, 504].contains(&status);
-    Action::Answer(
+    Action::ApiResponse(
         status,
         json!({"code": code, "detail": format!("said {code}"), "outcome": outcome, "retryable": retryable}),
     )
@@ -244,7 +244,7 @@ async fn play(
     // Clients also read the list of nodes in the background. These requests are not part of a
     // script.
     if line == "GET /v1/cluster" && !state.has_topic(&line) {
-        return Ok(answer(503, "application/json", Body::from("{}")));
+        return Ok(respond(503, "application/json", Body::from("{}")));
     }
     state.received.lock().push(received);
     state.arrival.notify_waiters();
@@ -258,17 +258,19 @@ async fn play(
         action = *then;
     }
     Ok(match action {
-        Action::Answer(status, body) => answer(status, "application/json", body.to_string().into()),
+        Action::ApiResponse(status, body) => {
+            respond(status, "application/json", body.to_string().into())
+        }
         Action::Raw(response) => response,
-        Action::Stream(text, then) => answer(200, "application/x-ndjson", streamed(text, then)),
-        Action::Broken => answer(200, "application/json", broken(String::new())),
+        Action::Stream(text, then) => respond(200, "application/x-ndjson", streamed(text, then)),
+        Action::Broken => respond(200, "application/json", broken(String::new())),
         Action::Silence => std::future::pending().await,
         Action::After(..) => unreachable!("waited for above"),
         Action::Always(..) => unreachable!("made by its topic"),
     })
 }
 
-fn answer(status: u16, kind: &str, body: Body) -> Response {
+fn respond(status: u16, kind: &str, body: Body) -> Response {
     Response::builder().status(status).header("content-type", kind).body(body).expect("a response")
 }
 

@@ -1,4 +1,4 @@
-# Settings of Consul's agent usually share the folder with the services.
+# Settings of Consul's agent usually share the directory with the services.
 log_level = "err"
 enable_local_script_checks = true
 telemetry {

@@ -74,7 +74,7 @@ struct Simulation {
     network: Network,
     clocks: BTreeMap<Host, Clock>,
     trace: Trace,
-    folder: TempDir,
+    dir: TempDir,
 }
 
 thread_local! {
@@ -101,9 +101,9 @@ pub fn host() -> Host {
     with(|simulation| simulation.processes[simulation.current.index()].host)
 }
 
-/// Returns a real folder that is removed after the run. The trace does not show its name.
-pub fn folder() -> PathBuf {
-    with(|simulation| simulation.folder.path().to_owned())
+/// Returns a real directory that is removed after the run. The trace does not show its name.
+pub fn dir() -> PathBuf {
+    with(|simulation| simulation.dir.path().to_owned())
 }
 
 /// Runs `main` as the first process, until it ends or anything panics.
@@ -134,9 +134,9 @@ fn record_panics() {
 }
 
 fn drive<F: Future<Output = ()> + 'static>(seed: u64, main: impl FnOnce() -> F) -> Run {
-    // A folder in memory needs no time for its fsyncs.
-    let folder = TempDir::with_prefix_in("simulation-", "/dev/shm");
-    let folder = folder.or_else(|_| TempDir::with_prefix("simulation-")).expect("a folder");
+    // A directory in memory needs no time for its fsyncs.
+    let dir = TempDir::with_prefix_in("simulation-", "/dev/shm");
+    let dir = dir.or_else(|_| TempDir::with_prefix("simulation-")).expect("a directory");
     fastrand::seed(seed);
     SIMULATION.set(Some(Simulation {
         now: Duration::ZERO,
@@ -145,7 +145,7 @@ fn drive<F: Future<Output = ()> + 'static>(seed: u64, main: impl FnOnce() -> F) 
         network: Network::default(),
         clocks: BTreeMap::new(),
         trace: Trace::default(),
-        folder,
+        dir,
     }));
     let mut main = Some(main().map(|()| Exit::Code(0)));
     spawn(MAIN_HOST, MAIN_NAME, move || main.take().expect("it does not restart"));

@@ -46,7 +46,7 @@ pub enum Impairment {
     /// Each packet takes a random time up to this much longer.
     Jitter(Duration),
     /// New connections are refused, as by a firewall.
-    Refusal,
+    Rejection,
 }
 
 /// An [`Impairment`] in force. Dropping this value ends it.

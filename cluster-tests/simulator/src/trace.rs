@@ -88,7 +88,7 @@ pub fn log(line: impl fmt::Display) {
     with(|simulation| {
         let process = &mut simulation.processes[simulation.current.index()];
         process.output.extend([&line, "\n"]);
-        let line = line.replace(&*simulation.folder.path().to_string_lossy(), "FOLDER");
+        let line = line.replace(&*simulation.dir.path().to_string_lossy(), "DIRECTORY");
         let seconds = simulation.now.as_secs_f64();
         simulation.trace.lines.push(format!("{seconds:8.3} {:<9} {line}", process.name));
     });

@@ -34,9 +34,9 @@ async fn connect() -> io::Result<Box<dyn Socket>> {
     roster_world::connect(&[address(SERVER, 7)], SECOND).await
 }
 
-async fn answer(socket: &mut Box<dyn Socket>) -> Result<u8, ErrorKind> {
-    let answer = timeout(5 * SECOND, socket.read_u8()).await;
-    answer.map_err(|_| ErrorKind::WouldBlock)?.map_err(|e| e.kind())
+async fn respond(socket: &mut Box<dyn Socket>) -> Result<u8, ErrorKind> {
+    let response = timeout(5 * SECOND, socket.read_u8()).await;
+    response.map_err(|_| ErrorKind::WouldBlock)?.map_err(|e| e.kind())
 }
 
 #[test]
@@ -46,20 +46,20 @@ fn a_partition_is_silent_and_its_data_arrives_when_it_has_ended() {
         let mut socket = connect().await.expect("it listens");
         let partition = impair(Impairment::Cut, |_, to| to == SERVER);
         socket.write_u8(42).await.expect("the buffer takes it");
-        assert_eq!(answer(&mut socket).await, Err(ErrorKind::WouldBlock));
-        assert_eq!(connect().await.expect_err("no answer").kind(), ErrorKind::TimedOut);
+        assert_eq!(respond(&mut socket).await, Err(ErrorKind::WouldBlock));
+        assert_eq!(connect().await.expect_err("no response").kind(), ErrorKind::TimedOut);
         drop(partition);
-        assert_eq!(answer(&mut socket).await, Ok(42));
+        assert_eq!(respond(&mut socket).await, Ok(42));
     });
 }
 
 #[test]
-fn a_killed_process_closes_its_connections_and_refuses_new_ones() {
+fn a_killed_process_closes_its_connections_and_rejects_new_ones() {
     passes(|| async {
         let server = echo_server().await;
         let mut socket = connect().await.expect("it listens");
         server.kill();
-        assert_eq!(answer(&mut socket).await, Err(ErrorKind::UnexpectedEof));
+        assert_eq!(respond(&mut socket).await, Err(ErrorKind::UnexpectedEof));
         assert_eq!(connect().await.expect_err("it is dead").kind(), ErrorKind::ConnectionRefused);
     });
 }
@@ -93,9 +93,9 @@ fn a_power_failure_is_noticed_only_when_the_host_is_back() {
         let mut socket = connect().await.expect("it listens");
         server.cut_power();
         socket.write_u8(42).await.expect("the buffer takes it");
-        assert_eq!(answer(&mut socket).await, Err(ErrorKind::WouldBlock));
+        assert_eq!(respond(&mut socket).await, Err(ErrorKind::WouldBlock));
         echo_server().await;
-        assert_eq!(answer(&mut socket).await, Err(ErrorKind::ConnectionReset));
+        assert_eq!(respond(&mut socket).await, Err(ErrorKind::ConnectionReset));
     });
 }
 
@@ -106,9 +106,9 @@ fn a_paused_process_gets_connections_and_answers_when_it_resumes() {
         server.pause();
         let mut socket = connect().await.expect("its host accepts");
         socket.write_u8(42).await.expect("the buffer takes it");
-        assert_eq!(answer(&mut socket).await, Err(ErrorKind::WouldBlock));
+        assert_eq!(respond(&mut socket).await, Err(ErrorKind::WouldBlock));
         server.resume();
-        assert_eq!(answer(&mut socket).await, Ok(42));
+        assert_eq!(respond(&mut socket).await, Ok(42));
     });
 }
 
@@ -119,13 +119,13 @@ fn a_held_request_can_be_delivered_without_what_follows_it() {
         let mut socket = connect().await.expect("it listens");
         let held = hold_request(simulator::MAIN_HOST, SERVER, "a");
         socket.write_u8(b'a').await.expect("the buffer takes it");
-        assert_eq!(answer(&mut socket).await, Err(ErrorKind::WouldBlock));
+        assert_eq!(respond(&mut socket).await, Err(ErrorKind::WouldBlock));
         socket.write_u8(b'b').await.expect("the buffer takes it");
         held.deliver();
-        assert_eq!(answer(&mut socket).await, Ok(b'a'));
-        assert_eq!(answer(&mut socket).await, Err(ErrorKind::WouldBlock));
+        assert_eq!(respond(&mut socket).await, Ok(b'a'));
+        assert_eq!(respond(&mut socket).await, Err(ErrorKind::WouldBlock));
         drop(held);
-        assert_eq!(answer(&mut socket).await, Ok(b'b'));
+        assert_eq!(respond(&mut socket).await, Ok(b'b'));
     });
 }
 

@@ -14,7 +14,7 @@ use async_trait::async_trait;
 use parking_lot::Mutex;
 use roster_client::{
     Chosen, Client, Ended, HeldLock, InstanceCache, KeepAlive, LockSettings, Options, Registration,
-    RingFollower, SessionSettings, ShardToken, ShardWork, ShardWorker, ShardWorkerSettings, Status,
+    RingWatcher, SessionSettings, ShardToken, ShardWork, ShardWorker, ShardWorkerSettings, Status,
     Token,
 };
 use tokio::task::block_in_place;
@@ -31,7 +31,7 @@ struct Driver {
     chosen: Option<Chosen>,
     lock: Option<HeldLock>,
     is_lost: bool,
-    ring: Option<RingFollower>,
+    ring: Option<RingWatcher>,
     worker: Option<ShardWorker>,
 }
 
@@ -97,7 +97,7 @@ impl Driver {
             ["drain", seconds] => {
                 let wait = Duration::from_secs(seconds.parse()?);
                 let drain = some(self.registration.as_ref())?.drain(wait).await?;
-                return Ok(format!("{} {}", drain.complete, drain.lacking.len()));
+                return Ok(format!("{} {}", drain.complete, drain.lagging.len()));
             }
             ["leave"] => some(self.registration.take())?.leave().await?,
             ["follow", app] => self.cache = Some(client.follow_instances(app).await?),
@@ -105,8 +105,10 @@ impl Driver {
                 let instances = some(self.cache.as_ref())?.instances();
                 return Ok(Vec::from_iter(instances.iter().map(|it| it.id.as_str())).join(" "));
             }
-            ["old"] => return Ok(some(self.cache.as_ref())?.is_old().to_string()),
-            ["refused"] => return Ok(some(self.cache.as_ref())?.refusal().is_some().to_string()),
+            ["old"] => return Ok(some(self.cache.as_ref())?.is_stale().to_string()),
+            ["rejected"] => {
+                return Ok(some(self.cache.as_ref())?.rejection().is_some().to_string());
+            }
             ["choose"] => {
                 self.chosen = some(self.cache.as_ref())?.choose();
                 return Ok(self.chosen.as_ref().map(|it| it.id.to_string()).unwrap_or_default());
@@ -172,15 +174,15 @@ async fn main() -> Result<(), Failure> {
     let mut driver = Driver::default();
     let mut lines = stdin().lines();
     while let Some(line) = block_in_place(|| lines.next()) {
-        let answer = driver.run(&client, &Vec::from_iter(line?.split(' '))).await;
-        let answer =
-            answer.unwrap_or_else(|why| match why.downcast_ref::<roster_client::Error>() {
+        let response = driver.run(&client, &Vec::from_iter(line?.split(' '))).await;
+        let response =
+            response.unwrap_or_else(|why| match why.downcast_ref::<roster_client::Error>() {
                 Some(error) => {
                     format!("error {} {error}", error.code().map_or("", |code| code.as_str()))
                 }
                 None => format!("error {why}"),
             });
-        writeln!(stdout(), "{answer}")?;
+        writeln!(stdout(), "{response}")?;
     }
     Ok(())
 }

@@ -20,7 +20,7 @@ use tokio::task::spawn_local;
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::checker::{ANSWERS_WITHIN, ASKED_EVERY, Checker, Departure};
+use super::checker::{ASKED_EVERY, Checker, Departure, RESPONSES_WITHIN};
 use super::model::{Key, Record, is_serving};
 use super::probe::Probe;
 use super::setup::DATACENTER;
@@ -31,8 +31,8 @@ use crate::simulation::addresses;
 pub const APP: &str = "on-hosts";
 
 const HOSTS: [Host; 2] = [106, 107];
-const TWIN_HOST: Host = 108;
-/// All services have it, so a question gets the same answer with it and without.
+const DUPLICATE_HOST: Host = 108;
+/// All services have it, so a question gets the same response with it and without.
 const TAG: &str = "Tagged";
 const AGENT_PORT: u16 = 8500;
 const TOKEN_PORT: u16 = 8501;
@@ -48,7 +48,7 @@ const REPORTING: &str = "reporting";
 /// The port of a service that each host puts into the catalogue, for one node that they share.
 const OUTSIDE_PORT: u16 = 6;
 
-/// The roles of a twin that may replace the service, and of one that must not.
+/// The roles of a duplicate that may replace the service, and of one that must not.
 const RIVAL: &str = "rival";
 const BYSTANDER: &str = "bystander";
 
@@ -78,7 +78,7 @@ struct Machine {
     present_since: Cell<Option<Duration>>,
     /// The services that its agent has last given by DNS and to a client of Consul, without a tag and a
     /// datacentre, and with them.
-    answers: RefCell<[Option<Targets>; 4]>,
+    responses: RefCell<[Option<Targets>; 4]>,
     has_faults: Cell<bool>,
     is_calm: Cell<bool>,
     checker: Checker,
@@ -104,7 +104,7 @@ impl Agents {
                 services: BTreeMap::from(SERVICES.map(|(id, _)| (id, Program::default()))).into(),
                 restarts: false.into(),
                 present_since: Some(Duration::ZERO).into(),
-                answers: RefCell::default(),
+                responses: RefCell::default(),
                 has_faults: true.into(),
                 is_calm: false.into(),
                 checker: checker.clone(),
@@ -129,7 +129,7 @@ impl Agents {
 }
 
 impl Fuzzer {
-    /// L8: the cluster and the answers of each agent have exactly the healthy services, as they are now.
+    /// L8: the cluster and the responses of each agent have exactly the healthy services, as they are now.
     pub(super) async fn check_agents(&mut self) {
         // A session may have no room for all services.
         if self.agents.0.is_empty() || self.probe.has_shrunk("SESSION_ATTACHMENTS_MAX") {
@@ -221,7 +221,7 @@ impl Machine {
     }
 
     fn plain_client(&self, nodes: impl IntoIterator<Item = (u64, SocketAddr)>) -> Client {
-        Client::new(nodes.into_iter().collect()).with_timeout(ANSWERS_WITHIN)
+        Client::new(nodes.into_iter().collect()).with_timeout(RESPONSES_WITHIN)
     }
 
     fn definition(id: &str, port: u16, version: u32, checked: SocketAddr) -> Service {
@@ -247,7 +247,7 @@ impl Machine {
 
     /// Runs the agent, gives it each change of its file, and asks it about the app.
     async fn run_agent(self: Rc<Self>) {
-        let data_dir = Some(simulator::folder().join(self.name()));
+        let data_dir = Some(simulator::dir().join(self.name()));
         let mut file = self.file();
         let agent = self.start_agent(Settings { data_dir, ..self.settings() }, file.clone());
         let zone = Zone::new(&agent, dns::Settings::of(vec!["*".into()])).expect("a zone");
@@ -257,13 +257,13 @@ impl Machine {
         let asking = async {
             let port = self.plain_client([(0, port)]);
             loop {
-                let answers = [
+                let responses = [
                     resolve(&zone, &format!("{APP}.service")).await,
                     passing(&port, "").await,
                     resolve(&zone, &format!("tagged.{APP}.service.{DATACENTER}")).await,
                     passing(&port, &format!("&tag={TAG}&dc={DATACENTER}")).await,
                 ];
-                *self.answers.borrow_mut() = answers;
+                *self.answers.borrow_mut() = responses;
                 sleep(ASKED_EVERY).await;
             }
         };
@@ -325,8 +325,8 @@ impl Machine {
     async fn intrude(self: Rc<Self>) {
         let client = self.caller_at(TOKEN_PORT).with_token(Some("rst_plain_wrong".into()));
         loop {
-            let answer = client.at(0).get("/v1/agent/services").await;
-            assert!(answer.is_err(), "S22: an agent has served a wrong token: {answer:?}");
+            let response = client.at(0).get("/v1/agent/services").await;
+            assert!(response.is_err(), "S22: an agent has served a wrong token: {response:?}");
             sleep(any_ms(0..=4_000)).await;
         }
     }
@@ -349,9 +349,9 @@ impl Machine {
         let client = self.plain_client([(node, addresses(node)[0])]).with_token(self.token.clone());
         loop {
             let sent = now();
-            let answer = client.at(node).get(&instance("none", "it")).await;
-            let has_answered = answer.is_err_and(|it| it.status() == Some(404));
-            self.checker.surveyed_from(self.host, node, sent, has_answered);
+            let response = client.at(node).get(&instance("none", "it")).await;
+            let has_responded = response.is_err_and(|it| it.status() == Some(404));
+            self.checker.surveyed_from(self.host, node, sent, has_responded);
             sleep(ASKED_EVERY).await;
         }
     }
@@ -366,8 +366,16 @@ impl Machine {
                 return self.is_calm.set(true);
             }
             let span = any([any_ms(0..=2_000), any_ms(0..=2_000), any_ms(0..=14_000)]);
-            let what =
-                any(["restart", "restart", "kill", "freeze", "cut", "twin", "twin", "drain"]);
+            let what = any([
+                "restart",
+                "restart",
+                "kill",
+                "freeze",
+                "cut",
+                "duplicate",
+                "duplicate",
+                "drain",
+            ]);
             log(format!("{}: {what}, {span:?}", self.name()));
             let is_noticed = ["kill", "freeze"].contains(&what) && span > UNNOTICED;
             self.present_since.set(self.present_since.get().filter(|_| !is_noticed));
@@ -397,7 +405,7 @@ impl Machine {
                     });
                     sleep(span).await;
                 }
-                "twin" => self.double(span).await,
+                "duplicate" => self.double(span).await,
                 _ => self.drain(span).await,
             }
             self.present_since.set(self.present_since.get().or(Some(now())));
@@ -427,7 +435,7 @@ impl Machine {
     /// Runs a second agent with the name of this host and one of its services. That is healthy elsewhere,
     /// or never healthy, or has the same address and ends before its probation.
     async fn double(self: &Rc<Self>, span: Duration) {
-        let elsewhere = address(TWIN_HOST, 4).ip();
+        let elsewhere = address(DUPLICATE_HOST, 4).ip();
         let here = address(self.host, 4);
         let (role, ip, checked, span) = any([
             (RIVAL, elsewhere, here, span),
@@ -435,7 +443,7 @@ impl Machine {
             (BYSTANDER, here.ip(), here, span.min(Duration::from_secs(2))),
         ]);
         let is_killed = fastrand::bool();
-        let twin = self.spawn(TWIN_HOST, role, move |machine| async move {
+        let duplicate = self.spawn(DUPLICATE_HOST, role, move |machine| async move {
             let settings = Settings { role: role.into(), ip: ip.to_string(), ..machine.settings() };
             let agent =
                 machine.start_agent(settings, vec![Self::definition(TWINNED, 4, 99, checked)]);
@@ -444,7 +452,7 @@ impl Machine {
                 agent.stop().await;
             }
         });
-        while twin.exit_code().is_none() {
+        while duplicate.exit_code().is_none() {
             sleep(TICK).await;
         }
     }
@@ -508,12 +516,13 @@ pub(super) async fn resolve(zone: &Zone, name: &str) -> Option<Targets> {
     let mut query = Message::query();
     let name = Name::from_ascii(format!("{name}.roster.")).expect("a name");
     query.add_query(Query::query(name, RecordType::SRV));
-    let answer = zone.answer(&query.to_vec().ok()?, [127, 0, 0, 1].into(), Transport::Tcp).await?;
+    let response =
+        zone.respond(&query.to_vec().ok()?, [127, 0, 0, 1].into(), Transport::Tcp).await?;
     let target = |data: &RData| {
         let RData::SRV(srv) = data else { return None };
         Some((Host::from_str_radix(&srv.target.to_ascii()[6..8], 16).ok()?, srv.port))
     };
-    Message::from_vec(&answer).ok()?.answers.iter().map(|record| target(&record.data)).collect()
+    Message::from_vec(&response).ok()?.answers.iter().map(|record| target(&record.data)).collect()
 }
 
 /// Returns the same as a client of Consul gets it.

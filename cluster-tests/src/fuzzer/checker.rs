@@ -24,12 +24,12 @@ use simulator::clocks::true_time;
 use simulator::{Host, now};
 
 use super::model::{
-    Answer, Author, Entry, Key, Lock, Model, Owner, Patch, Record, Records, Reply, Write,
+    ApiResponse, Author, Entry, Key, Lock, Model, Owner, Patch, Record, Records, Reply, Write,
     difference,
 };
 use super::setup::DRIFT_PPM_MAX;
 use crate::simulation::Disk;
-pub use callers::{ANSWERS_WITHIN, ASKED_EVERY};
+pub use callers::{ASKED_EVERY, RESPONSES_WITHIN};
 pub use departures::Departure;
 
 /// Shared by all processes of a run. Cheap to clone.
@@ -58,7 +58,7 @@ struct Seen {
     /// By term: its leader, and the time at which that began to count TTLs.
     leaders: BTreeMap<u64, Host>,
     leases_opened: BTreeMap<u64, Duration>,
-    /// The highest revision of any answer, or that a node has applied and so could answer with.
+    /// The highest revision of any response, or that a node has applied and so could answer with.
     newest: u64,
     /// The times of the restores, in microseconds. Revisions of later clusters are above them.
     restores: Vec<u64>,
@@ -97,7 +97,7 @@ struct Step {
     applied: Option<(LogId, Catalog)>,
     time: Duration,
     write: Write,
-    answer: Answer,
+    response: ApiResponse,
     model: Model,
     /// Shared with the step before if they are the same.
     records: Arc<Records>,
@@ -166,7 +166,7 @@ impl Seen {
 }
 
 impl Seen {
-    /// Returns whether a request for a lock was refused `during` these revisions, or has left the
+    /// Returns whether a request for a lock was rejected `during` these revisions, or has left the
     /// queue. A waiter that gives up is told of the holder at a later revision. Whoever shares its
     /// owner can end its wait, or take its place.
     fn has_kept_out(
@@ -176,7 +176,9 @@ impl Seen {
         owner: &Owner,
         during: RangeInclusive<u64>,
     ) -> bool {
-        let got = |step: &Step, answer: Answer| step.write == *request && step.answer == answer;
+        let got = |step: &Step, response: ApiResponse| {
+            step.write == *request && step.response == response
+        };
         let has_left = |step: &Step| match &step.write {
             Write::Leave { lock: left, by, .. } if (left, by) == (lock, owner) => true,
             _ => step.model.request(lock, owner).is_none(),
@@ -226,34 +228,34 @@ impl Checker {
         seen.voting_disks.clear();
     }
 
-    /// Checks the revision of an answer. `known` is [`Self::newest`] from before its request.
-    pub fn answered(&self, request: &str, known: u64, revision: u64) {
+    /// Checks the revision of a response. `known` is [`Self::newest`] from before its request.
+    pub fn responded(&self, request: &str, known: u64, revision: u64) {
         let mut seen = self.0.lock();
         let invariant = if seen.generation(known) < seen.restores.len() { "S15" } else { "S2" };
         assert!(revision >= known, "{invariant}: {request} got revision {revision} after {known}");
         seen.newest = seen.newest.max(revision);
     }
 
-    /// Checks that an answer is that of this write at the last of the revisions `during` its request. A
-    /// node may also answer from the state of that revision, if the write would be refused or change
+    /// Checks that a response is that of this write at the last of the revisions `during` its request. A
+    /// node may also answer from the state of that revision, if the write would be rejected or change
     /// nothing.
     pub fn wrote(
         &self,
         write: &Write,
         token: Option<&str>,
         during: RangeInclusive<u64>,
-        answer: &Answer,
+        response: &ApiResponse,
     ) {
         let seen = self.0.lock();
         let revision = *during.end();
         let step = seen.log.get(&revision);
         let step = step
             .unwrap_or_else(|| panic!("S1: {write:?} got revision {revision}, which no node has"));
-        if step.write == *write && step.answer == *answer {
+        if step.write == *write && step.response == *response {
             return;
         }
         let model = &step.model;
-        let is_right = match (write, answer) {
+        let is_right = match (write, response) {
             (Write::Acquire { lock, by, waits: true, .. }, Ok(Reply::Holds(token))) => {
                 model.request(lock, by).is_some_and(|request| request.token == Some(*token))
             }
@@ -293,13 +295,13 @@ impl Checker {
                     write,
                     postponed: [].into(),
                 };
-                model.clone().apply(&entry).1 == *answer
+                model.clone().apply(&entry).1 == *response
             }
         };
         assert!(
             is_right,
-            "S1: {write:?} got {answer:?} at revision {revision}, which has {:?} for {:?}",
-            step.answer, step.write
+            "S1: {write:?} got {response:?} at revision {revision}, which has {:?} for {:?}",
+            step.response, step.write
         );
     }
 
@@ -346,7 +348,7 @@ impl Checker {
         );
     }
 
-    /// Returns what is certain about a session to a client that knows the newest answer: the model
+    /// Returns what is certain about a session to a client that knows the newest response: the model
     /// of that revision, and the time before which the session does not expire.
     pub fn certain(&self, session: u64) -> Option<(Model, Duration)> {
         let seen = self.0.lock();
@@ -375,9 +377,9 @@ impl Checker {
 
     /// The same for a heartbeat that names only an instance, if that has had one session from the
     /// first of these revisions to the second.
-    pub fn renewed_instance(&self, key: &Key, (known, answered): (u64, u64), sent: Duration) {
+    pub fn renewed_instance(&self, key: &Key, (known, responded): (u64, u64), sent: Duration) {
         let session_at = |at| Some(self.0.lock().log.get(&at)?.model.instances.get(key)?.session);
-        let session = session_at(known).filter(|it| Some(*it) == session_at(answered.max(known)));
+        let session = session_at(known).filter(|it| Some(*it) == session_at(responded.max(known)));
         session.inspect(|session| self.renewed(*session, sent));
     }
 
@@ -397,7 +399,7 @@ impl Checker {
     }
 
     /// Acts as a store that checks fencing tokens. A client calls this only while it is sure to be
-    /// the holder, so any refusal means that there are two.
+    /// the holder, so any rejection means that there are two.
     pub fn work(&self, invariant: &str, object: &str, fencing_token: u64, who: &str) {
         let mut seen = self.0.lock();
         let Some((highest, holder)) =

@@ -22,8 +22,8 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use reqwest::Method;
 use roster_client::{
-    AcquiredLock, Answer, Call, Client, Code, Error, Item, LockSettings, OpenedSession, Options,
-    Outcome, Registered, Registration, Revision, SessionSettings, ShardToken, ShardWork,
+    AcquiredLock, ApiResponse, Call, Client, Code, Error, Item, LockSettings, OpenedSession,
+    Options, Outcome, Registered, Registration, Revision, SessionSettings, ShardToken, ShardWork,
     ShardWorkerSettings, Status, Token, WatchRequest, new_idempotency_key,
 };
 use serde_json::{Value, json};
@@ -255,7 +255,7 @@ impl Clients {
     }
 
     /// Starts a watch of everything, which no fault of the network affects. Right after it has seen
-    /// a change, any node is often asked, and must not give an older answer (S2).
+    /// a change, any node is often asked, and must not give an older response (S2).
     pub fn start_auditor(&mut self) {
         let shared = self.shared.clone();
         let main = move || {
@@ -387,7 +387,7 @@ impl Program {
             Job::Administer => self.administer().await,
             Job::CompareViews => self.compare_views().await,
             Job::GiveUp => self.give_up().await,
-            Job::Read => self.with_twins(async || self.read_any().await).await,
+            Job::Read => self.with_duplicates(async || self.read_any().await).await,
             Job::WatchPlainly => self.watch_plainly().await,
             Job::Dawdle => self.dawdle().await,
             Job::Drain => self.drain().await,
@@ -395,7 +395,7 @@ impl Program {
             Job::Call => self.call_servers().await,
             Job::Serve => self.serve().await,
             Job::Revoke => self.revoke().await,
-            Job::Consul => self.with_twins(async || self.use_consul().await).await,
+            Job::Consul => self.with_duplicates(async || self.use_consul().await).await,
             Job::Eureka => self.use_eureka().await,
             Job::Sentinel => self.use_sentinel().await,
             Job::Stay(held) => self.stay(held).await,
@@ -416,13 +416,13 @@ impl Program {
 
     /// At times runs a job several times, shortly after each other and with the same random choices.
     /// So a node gets a question while it still works on the same one.
-    async fn with_twins(&self, job: impl AsyncFn() -> Option<()>) -> Option<()> {
+    async fn with_duplicates(&self, job: impl AsyncFn() -> Option<()>) -> Option<()> {
         let choices = fastrand::u64(..).to_string();
-        let twin = async |_| {
+        let duplicate = async |_| {
             sleep(any_ms(0..=50)).await;
             self.shared.probe.apart(&choices, job()).await
         };
-        join_all((0..any([1, 1, 4])).map(twin)).await.into_iter().flatten().next()
+        join_all((0..any([1, 1, 4])).map(duplicate)).await.into_iter().flatten().next()
     }
 
     fn name(&self, job: Job) -> String {
@@ -437,14 +437,14 @@ impl Program {
         fastrand::choice(&self.nodes).expect("a node")
     }
 
-    /// Sends a call, and checks the revision of its answer.
-    async fn send(&self, client: &Client, call: Call) -> Result<Answer, Error> {
+    /// Sends a call, and checks the revision of its response.
+    async fn send(&self, client: &Client, call: Call) -> Result<ApiResponse, Error> {
         let known = self.checker.newest();
-        let answer = client.send(call.clone()).await?;
-        let revision = answer.revision.expect("every answer has a revision").0;
+        let response = client.send(call.clone()).await?;
+        let revision = response.revision.expect("every response has a revision").0;
         log(format!("{call:?}: at {revision}"));
-        self.checker.answered(&self.who, known, revision);
-        Ok(answer)
+        self.checker.responded(&self.who, known, revision);
+        Ok(response)
     }
 
     async fn keep_alive(&self) -> Result<(), Error> {
@@ -503,11 +503,11 @@ impl Program {
         record.metadata.insert("write".into(), mark.clone());
         record.takeover = one_in(4);
         self.checker.sends(&mark);
-        let answer = self.send(self.any_node(), record.call("pay", &id)?).await;
-        if answer.as_ref().is_err_and(|e| e.outcome() == Outcome::Nothing) {
+        let response = self.send(self.any_node(), record.call("pay", &id)?).await;
+        if response.as_ref().is_err_and(|e| e.outcome() == Outcome::Nothing) {
             self.checker.must_not_be_applied(&mark, "S1: its error said that it had no effect");
         }
-        answer?.json()
+        response?.json()
     }
 
     async fn deregister(&self) -> Result<(), Error> {
@@ -634,7 +634,7 @@ impl Program {
         loop {
             let acquire = post("acquire", json!({"session": opened.session, "wait": "1m"}))?;
             let token = match self.any_node().send(acquire).await {
-                Ok(answer) => answer.json::<AcquiredLock>()?.fencing_token.0,
+                Ok(response) => response.json::<AcquiredLock>()?.fencing_token.0,
                 Err(e) if e.is(Code::UnknownSession) => return Err(e),
                 Err(_) => {
                     sleep(WORK_EVERY).await;
@@ -649,7 +649,7 @@ impl Program {
             let release = post("release", json!({"fencing_token": token}))?;
             let release = release.idempotency_key(&new_idempotency_key())?;
             while let Err(e) = self.any_node().send(release.clone()).await {
-                if let Error::Refused(problem) = e
+                if let Error::Rejected(problem) = e
                     && problem.code == Code::StaleToken
                 {
                     let now = self.checker.generation(problem.revision.unwrap_or_default().0);

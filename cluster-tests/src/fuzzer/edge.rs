@@ -183,7 +183,7 @@ impl Edge {
             client: roster_client::Client::new(&url(&FAR)).expect("a client"),
         };
         let settings = Settings {
-            data_dir: Some(simulator::folder().join("edge")),
+            data_dir: Some(simulator::dir().join("edge")),
             remotes: self.far.iter().map(|_| far()).collect(),
             ..Settings::new("edge", address(HOST, 0).ip().to_string())
         };
@@ -318,9 +318,9 @@ impl Edge {
             sleep(any_ms(0..=2_000)).await;
             let drained =
                 at.put(&format!("{path}/health?wait=40s"), &json!({"status": "draining"})).await;
-            let is_in_touch =
+            let holds_lease =
                 self.cut_off_until.get().is_none_or(|end| end + FINDS_NODE_WITHIN < now());
-            if drained.expect("it has no faults").json()["drain"]["complete"] == true && is_in_touch
+            if drained.expect("it has no faults").json()["drain"]["complete"] == true && holds_lease
             {
                 self.stopped.borrow_mut().insert(port);
             }

@@ -45,8 +45,8 @@ pub enum Fault {
     SlowDisk(Duration),
     FullDisk,
     FailingDisk,
-    RefusingLog,
-    RefusingHistory,
+    RejectingLog,
+    RejectingHistory,
     /// Lets some tasks of a node, or of all nodes, stand still at their next marked place.
     Stall {
         span: Duration,
@@ -91,7 +91,7 @@ pub const KINDS: &[DrawFault] = &[
     || Fault::SlowDisk(any_ms(5..=any([50, 1_000]))),
     || Fault::FullDisk,
     || Fault::FailingDisk,
-    || any([Fault::RefusingLog, Fault::RefusingHistory]),
+    || any([Fault::RejectingLog, Fault::RejectingHistory]),
     any_stall,
     any_stall,
     any_stall,
@@ -104,8 +104,8 @@ fn any_impairment() -> Impairment {
     any([
         Impairment::Cut,
         Impairment::Cut,
-        Impairment::Refusal,
-        Impairment::Refusal,
+        Impairment::Rejection,
+        Impairment::Rejection,
         Impairment::Loss(any([0.01, 0.1, 0.4])),
         Impairment::Delay(any_ms(5..=400)),
         Impairment::Jitter(any_ms(5..=1_000)),
@@ -199,8 +199,8 @@ impl Fuzzer {
             }
             Fault::Firewall => {
                 others.iter().for_each(|other| reset(node, *other));
-                let is_refused = move |from, to| from == node && others.contains(&to);
-                self.faults().impaired.push(impair(Impairment::Refusal, is_refused));
+                let is_rejected = move |from, to| from == node && others.contains(&to);
+                self.faults().impaired.push(impair(Impairment::Rejection, is_rejected));
             }
             Fault::Reset => {
                 all.iter().filter(|_| fastrand::bool()).for_each(|host| reset(node, *host));
@@ -210,8 +210,8 @@ impl Fuzzer {
             Fault::SlowDisk(by) => self.cluster.disk(node).slow_down(by),
             Fault::FullDisk => self.cluster.disk(node).set_full(true),
             Fault::FailingDisk => self.cluster.disk(node).set_failing(true),
-            Fault::RefusingLog => self.cluster.disk(node).refuse_log(true),
-            Fault::RefusingHistory => self.cluster.disk(node).refuse_history(true),
+            Fault::RejectingLog => self.cluster.disk(node).reject_log(true),
+            Fault::RejectingHistory => self.cluster.disk(node).reject_history(true),
             Fault::Stall { span, is_everywhere } => {
                 self.probe.stall((!is_everywhere).then_some(node), span);
             }
@@ -267,7 +267,7 @@ impl Fuzzer {
             std::mem::swap(&mut these, &mut those);
         }
         log(format!("{these:?} {} {those:?}", if is_one_way { "->" } else { "<->" }));
-        if impairment == Impairment::Refusal {
+        if impairment == Impairment::Rejection {
             these.iter().for_each(|a| those.iter().for_each(|b| reset(*a, *b)));
         }
         let leads = move |from, to| these.contains(&from) && those.contains(&to);
@@ -321,8 +321,8 @@ impl Fuzzer {
             disk.slow_down(Duration::ZERO);
             disk.set_full(false);
             disk.set_failing(false);
-            disk.refuse_log(false);
-            disk.refuse_history(false);
+            disk.reject_log(false);
+            disk.reject_history(false);
             clocks::set_offset(id, 0);
             if self.cluster.runs(id) {
                 self.cluster.resume_node(id);

@@ -56,7 +56,7 @@ impl Fuzzer {
     }
 
     /// Waits until all nodes are ready, and lets the clients work for a while. Unless a node is broken
-    /// or refuses much, that time is calm.
+    /// or rejects much, that time is calm.
     pub(super) async fn calm_down(&mut self) {
         self.settle().await;
         for id in Vec::from_iter(self.members.keys().copied()) {
@@ -142,9 +142,9 @@ impl Fuzzer {
     async fn check_shards(&mut self) {
         for (set, imbalance_max) in [("poll", 1.0), (STEADY, 0.0), ("b", f64::MAX)] {
             self.until("L5: shards have to be shared", async |it: &Self| {
-                let answer =
+                let response =
                     it.client().at(it.any_member()).get(&format!("/v1/shard-sets/{set}")).await;
-                let view = answer.map_err(|e| e.to_string())?.json();
+                let view = response.map_err(|e| e.to_string())?.json();
                 let counts = &view["counts"];
                 let is_shared =
                     counts["unassigned"] == 0 && view["imbalance"].as_f64() <= Some(imbalance_max);
@@ -214,7 +214,7 @@ impl Fuzzer {
         heartbeat.expect("L3: a heartbeat succeeds beside searches and watches");
     }
 
-    /// L4: a node with a full disk refuses writes while the others take them, and then recovers.
+    /// L4: a node with a full disk rejects writes while the others take them, and then recovers.
     async fn check_full_disk(&mut self) {
         let full = self.any_member();
         let write =
@@ -222,7 +222,7 @@ impl Fuzzer {
         self.cluster.disk(full).set_full(true);
         self.until("L4: a full node has to be read-only", async |it: &Self| {
             match write(it, full).await {
-                Err(refused) if refused.code() == "read-only" => Ok(()),
+                Err(rejected) if rejected.code() == "read-only" => Ok(()),
                 other => Err(format!("{other:?}")),
             }
         })

@@ -19,7 +19,7 @@ use locks::Request;
 pub use locks::{Lock, Owner};
 pub use records::{Record, Records, difference, document_text, instance_text, is_serving};
 pub use writes::{
-    Answer, Author, Condition, Entry, Key, Patch, Quotas, Register, Repeatable, Reply, Write,
+    ApiResponse, Author, Condition, Entry, Key, Patch, Quotas, Register, Repeatable, Reply, Write,
 };
 
 /// The TTL of a session that names none, and that of a persistent instance.
@@ -47,7 +47,7 @@ pub struct Model {
     shard_sets: OrdMap<String, ShardSet>,
     host_drains: OrdMap<String, Payer>,
     /// The first answers to requests with an idempotency key. No run outlasts them.
-    answers: OrdMap<String, (Repeatable, u64, Answer)>,
+    responses: OrdMap<String, (Repeatable, u64, ApiResponse)>,
     limits: Limits,
     began_after: u64,
     time_ms: u64,
@@ -59,7 +59,7 @@ pub struct Model {
 pub struct Limits {
     pub session_attachments: usize,
     pub lock_requests: usize,
-    pub keeps_one_answer: bool,
+    pub keeps_one_response: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -175,7 +175,7 @@ impl Model {
     }
 
     /// Returns the entry's answer with its revision, which is an earlier one for a repeated request.
-    pub fn apply(&mut self, entry: &Entry) -> (u64, Answer) {
+    pub fn apply(&mut self, entry: &Entry) -> (u64, ApiResponse) {
         self.time_ms = self.time_ms.max(entry.time_ms);
         // What expires is not to be attributed to a token.
         if entry.author.is_none() {
@@ -184,13 +184,13 @@ impl Model {
                 it.until_ms.is_none_or(|until| until > now) || entry.postponed.contains(key)
             });
         }
-        let answer = self.answer_once(entry);
+        let response = self.respond_once(entry);
         self.grant_locks();
-        answer
+        response
     }
 
-    fn answer_once(&mut self, entry: &Entry) -> (u64, Answer) {
-        let here = |answer| (entry.revision, answer);
+    fn respond_once(&mut self, entry: &Entry) -> (u64, ApiResponse) {
+        let here = |response| (entry.revision, response);
         self.revision = entry.revision;
         if let Some(Author { name, known_at }) = &entry.author
             && self.tokens.get(name).is_none_or(|it| it.granted > *known_at || !it.has_grants)
@@ -198,27 +198,32 @@ impl Model {
             return here(Err(Code::Unauthenticated));
         }
         let repeatable = entry.repeatable.as_ref();
-        if let Some((first, revision, answer)) = repeatable.and_then(|it| self.answers.get(&it.key))
+        if let Some((first, revision, response)) =
+            repeatable.and_then(|it| self.responses.get(&it.key))
         {
             let is_same = repeatable == Some(first);
-            return if is_same { (*revision, answer.clone()) } else { here(Err(Code::KeyReused)) };
+            return if is_same {
+                (*revision, response.clone())
+            } else {
+                here(Err(Code::KeyReused))
+            };
         }
-        if repeatable.is_some() && self.limits.keeps_one_answer && !self.answers.is_empty() {
+        if repeatable.is_some() && self.limits.keeps_one_response && !self.responses.is_empty() {
             return here(Err(Code::RateLimited));
         }
         let author = entry.author.as_ref().map(|author| author.name.clone());
         if let Err(full) = self.check_quota(&entry.write, &author) {
             return here(Err(full));
         }
-        let answer = self.answer(entry, &entry.write, &author);
+        let response = self.respond(entry, &entry.write, &author);
         if let Some(request) = repeatable {
-            self.answers
-                .insert(request.key.clone(), (request.clone(), entry.revision, answer.clone()));
+            self.responses
+                .insert(request.key.clone(), (request.clone(), entry.revision, response.clone()));
         }
-        here(answer)
+        here(response)
     }
 
-    fn answer(&mut self, entry: &Entry, write: &Write, author: &Payer) -> Answer {
+    fn respond(&mut self, entry: &Entry, write: &Write, author: &Payer) -> ApiResponse {
         let revision = self.revision;
         let payer = author.clone();
         match write {
@@ -243,7 +248,7 @@ impl Model {
             Write::Batch(items) => {
                 let each = items.iter().map(|item| {
                     self.check_quota(item, author)
-                        .and_then(|()| self.answer(entry, item, author))
+                        .and_then(|()| self.respond(entry, item, author))
                         .err()
                 });
                 return Ok(Reply::Each(each.collect()));
@@ -418,7 +423,7 @@ impl Model {
         if live.incarnation == self.revision { Err(Code::StaleIncarnation) } else { Ok(()) }
     }
 
-    fn register(&mut self, register: &Register, author: &Payer) -> Answer {
+    fn register(&mut self, register: &Register, author: &Payer) -> ApiResponse {
         let Register { key, session, ttl_ms, takeover, creates_app, condition, health, metadata } =
             register;
         self.may_write_to(&key.app, *creates_app)?;
@@ -464,7 +469,7 @@ impl Model {
         Ok(Reply::Registered { created: staying.is_none(), incarnation })
     }
 
-    fn patch(&mut self, patch: &Patch) -> Answer {
+    fn patch(&mut self, patch: &Patch) -> ApiResponse {
         let mut live = self.live(&patch.key, patch.incarnation)?.clone();
         patch.condition.check(Some(live.revision), Code::InstanceExists)?;
         live.metadata.retain(|name, _| !patch.clears && !patch.metadata.contains_key(name));
@@ -572,7 +577,7 @@ impl Model {
         payers.filter(|it| *it == payer).count() as u64
     }
 
-    /// Refuses a write that would give a token a further object, if that token or the author has
+    /// Rejects a write that would give a token a further object, if that token or the author has
     /// reached its quota.
     fn check_quota(&self, write: &Write, author: &Payer) -> Result<(), Code> {
         let is_new = |payer: Option<&Payer>| (payer != Some(author)).then(|| author.clone());

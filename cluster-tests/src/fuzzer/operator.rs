@@ -247,7 +247,7 @@ impl Fuzzer {
         self.cluster.start(id, &[]);
     }
 
-    /// Sends a request once, and does not wait for the answer. The cluster may refuse it.
+    /// Sends a request once, and does not wait for the response. The cluster may reject it.
     fn ask(&self, method: Method, path: String, body: Option<Value>) {
         self.ask_after(Duration::ZERO, method, path, body);
     }
@@ -295,7 +295,7 @@ impl Fuzzer {
             response.map_err(|e| e.to_string())?.bytes().await.map_err(|e| e.to_string())
         };
         let bytes = self.until("L5: a node has to send a backup", download).await;
-        let file = simulator::folder().join("backup");
+        let file = simulator::dir().join("backup");
         fs::write(&file, bytes).expect("it is written");
         let revision = Backup::open(&file).expect("S8: a backup is intact").summary.revision.0;
         Operation::Restore { file, revision }

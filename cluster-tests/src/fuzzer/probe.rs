@@ -18,7 +18,7 @@ use super::edge::FAR;
 /// A mark counts as rare until a node has reached it this often.
 const RARE_UNTIL: u32 = 4;
 
-/// Nodes refuse heartbeats, keyed writes or watches all the time if one of these limits is small, so
+/// Nodes reject heartbeats, keyed writes or watches all the time if one of these limits is small, so
 /// few seeds shrink them.
 const STARVING: [&str; 3] = ["waiting_max", "IDEMPOTENCY_BYTES_MAX", "watchers_max"];
 const STARVING_ONE_IN: u64 = 8;
@@ -235,7 +235,7 @@ impl simulation::Probe for Installed {
         Some(Box::pin(tokio::time::sleep(span)))
     }
 
-    fn levels_ahead(&self) -> u32 {
+    fn versions_ahead(&self) -> u32 {
         let state = self.0.0.lock();
         state.releases - u32::from(state.outdated.contains(&simulator::host()))
     }

@@ -136,7 +136,7 @@ impl Setup {
 
     /// The file from which the Rust client reads its token, which is rotated.
     pub fn token_file(&self) -> Option<PathBuf> {
-        self.has_tokens().then(|| simulator::folder().join("token"))
+        self.has_tokens().then(|| simulator::dir().join("token"))
     }
 }
 

@@ -40,7 +40,7 @@ impl Connections {
                 Err(CallError::NotApplied(Problem::unanswered("broken", e)))
             }
             Ok(Err(e)) => Err(CallError::Unknown(Problem::unanswered("broken", e))),
-            Err(late) => Err(CallError::Unknown(Problem::unanswered("no-answer", late))),
+            Err(late) => Err(CallError::Unknown(Problem::unanswered("no-response", late))),
         }
     }
 }

@@ -1,7 +1,7 @@
 //! A disk in memory, with the Raft log and the history of a simulated node.
 //!
-//! The real folder of a log or a history has only a file with its number on this disk. So the data
-//! goes along when the folder is moved or removed.
+//! The real directory of a log or a history has only a file with its number on this disk. So the data
+//! goes along when the directory is moved or removed.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::{RangeBounds, RangeInclusive};
@@ -42,8 +42,8 @@ struct State {
     slowness: Duration,
     is_full: bool,
     is_failing: bool,
-    refuses_log: bool,
-    refuses_history: Arc<AtomicBool>,
+    rejects_log: bool,
+    rejects_history: Arc<AtomicBool>,
     /// True if a write or a sync has failed since the log was opened.
     has_failed: bool,
     votes: u64,
@@ -66,13 +66,13 @@ impl Disk {
     }
 
     /// Makes the writes to the log fail, as if somebody had taken the reserve, too.
-    pub fn refuse_log(&self, refuses: bool) {
-        self.0.lock().refuses_log = refuses;
+    pub fn reject_log(&self, rejects: bool) {
+        self.0.lock().rejects_log = rejects;
     }
 
     /// Makes the writes to the history fail.
-    pub fn refuse_history(&self, refuses: bool) {
-        self.0.lock().refuses_history.store(refuses, Ordering::Relaxed);
+    pub fn reject_history(&self, rejects: bool) {
+        self.0.lock().rejects_history.store(rejects, Ordering::Relaxed);
     }
 
     /// Returns whether this vote, or a later one, would survive a power failure.
@@ -120,20 +120,20 @@ impl Disk {
 
     /// Takes the last entries out of a stopped node's log, although they were synced. If that
     /// `leaves_trace`, it looks like a write that a power failure has torn. Otherwise it looks like a
-    /// folder that was put back.
+    /// directory that was put back.
     pub fn lose_entries(&self, entries: u64, leaves_trace: bool) {
         self.with_log(|log| {
             log.unsynced.clear();
             let end = log.durable.last().map_or(0, |last| last.index + 1);
             log.durable.remove(end.saturating_sub(entries)..);
             log.durable.committed = log.durable.committed.min(log.durable.last());
-            log.is_in_doubt |= leaves_trace;
+            log.is_unverified |= leaves_trace;
         });
     }
 
     /// Returns whether the node would not vote by its log after a restart (S18).
-    pub fn has_log_in_doubt(&self) -> bool {
-        self.0.lock().logs.last().is_some_and(|log| log.lock().is_in_doubt)
+    pub fn has_unverified_log(&self) -> bool {
+        self.0.lock().logs.last().is_some_and(|log| log.lock().is_unverified)
     }
 
     /// Records that the node must never open its present log again (S18).
@@ -147,11 +147,11 @@ pub fn voting_disks(stored: &StoredMembership) -> Vec<String> {
     members.voter_ids().filter_map(|id| Some(members.get_node(&id)?.disk_id.clone())).collect()
 }
 
-/// Returns the item whose number is in `folder`. Adds one if there is none.
-fn item_of<T: Clone + Default>(folder: &Path, items: &mut Vec<T>) -> T {
-    let file = folder.join("simulated");
+/// Returns the item whose number is in `dir`. Adds one if there is none.
+fn item_of<T: Clone + Default>(dir: &Path, items: &mut Vec<T>) -> T {
+    let file = dir.join("simulated");
     if !file.exists() {
-        fs::create_dir_all(folder).expect("a folder");
+        fs::create_dir_all(dir).expect("a directory");
         fs::write(&file, items.len().to_string()).expect("a file");
         items.push(T::default());
     }
@@ -162,12 +162,12 @@ fn item_of<T: Clone + Default>(folder: &Path, items: &mut Vec<T>) -> T {
 impl Volume for Disk {
     fn open_log(
         &self,
-        folder: &Path,
+        dir: &Path,
         _: LogOptions,
     ) -> Result<(Box<dyn Log>, Vec<Repair>), DiskError> {
         let mut disk = self.0.lock();
         disk.has_failed = false;
-        let state = item_of(folder, &mut disk.logs);
+        let state = item_of(dir, &mut disk.logs);
         assert!(!state.lock().is_condemned, "S18: a node opens a log that it knew to be outdated");
         state.lock().recover();
         let (syncs, requested) = mpsc::unbounded_channel();
@@ -175,9 +175,9 @@ impl Volume for Disk {
         Ok((Box::new(MemoryLog { disk: self.clone(), state, syncs }), Vec::new()))
     }
 
-    fn open_store(&self, folder: &Path, _: usize) -> Result<Box<dyn Store>, StoreError> {
+    fn open_store(&self, dir: &Path, _: usize) -> Result<Box<dyn Store>, StoreError> {
         let mut disk = self.0.lock();
-        Ok(Box::new(MemoryStore(item_of(folder, &mut disk.stores), disk.refuses_history.clone())))
+        Ok(Box::new(MemoryStore(item_of(dir, &mut disk.stores), disk.rejects_history.clone())))
     }
 
     fn free_bytes(&self, _: &Path) -> io::Result<u64> {
@@ -251,7 +251,7 @@ struct LogState {
     /// The number of changes that have become durable.
     synced: usize,
     ever_synced: BTreeSet<LogId>,
-    is_in_doubt: bool,
+    is_unverified: bool,
     is_condemned: bool,
 }
 
@@ -302,7 +302,7 @@ async fn write(
             let result = if has_failed { Err(io::Error::other("the sync failed")) } else { Ok(()) };
             let result = result.map(|()| log.lock().sync(count));
             if let Some(ack) = ack {
-                ack.answer(result);
+                ack.respond(result);
             }
         }
     }
@@ -320,7 +320,7 @@ impl MemoryLog {
         if disk.has_failed {
             return Err(io::Error::other("an earlier sync failed"));
         }
-        if disk.refuses_log {
+        if disk.rejects_log {
             disk.has_failed = true;
             return Err(io::ErrorKind::StorageFull.into());
         }
@@ -392,19 +392,19 @@ impl Log for MemoryLog {
         self.state.lock().current.bytes
     }
 
-    fn is_in_doubt(&self) -> bool {
-        self.state.lock().is_in_doubt
+    fn is_unverified(&self) -> bool {
+        self.state.lock().is_unverified
     }
 
-    fn end_doubt(&self) -> io::Result<()> {
-        self.state.lock().is_in_doubt = false;
+    fn mark_verified(&self) -> io::Result<()> {
+        self.state.lock().is_unverified = false;
         Ok(())
     }
 }
 
 type StoreContents = Arc<Mutex<BTreeMap<Vec<u8>, Vec<u8>>>>;
 
-/// A store whose batches are durable at once, and a switch that makes it refuse them.
+/// A store whose batches are durable at once, and a switch that makes it reject them.
 #[derive(Debug)]
 struct MemoryStore(StoreContents, Arc<AtomicBool>);
 

@@ -76,7 +76,7 @@ impl WatchHistory {
         seen.snapshots.extend(snapshots);
     }
 
-    /// Records an answer of `GET /v1/apps/{app}/instances`.
+    /// Records a response of `GET /v1/apps/{app}/instances`.
     pub fn listed(&self, node: u64, app: &str, list: &Value) {
         let revision = list["revision"].as_u64().expect("a list has a revision");
         let instances = list["instances"].as_array().expect("a list has instances").clone();

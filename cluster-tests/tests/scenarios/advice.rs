@@ -15,8 +15,8 @@ use crate::{three_nodes, wait_until_voter};
 /// Waits until both commands give this advice, and returns all that they print.
 async fn advised(cluster: &Cluster, advice: &str) -> String {
     until(&format!("both commands say {advice:?}"), READY_WITHIN, async || {
-        let folder = TempDir::new().expect("a folder");
-        let file = folder.path().join("diagnosis.json").display().to_string();
+        let dir = TempDir::new().expect("a directory");
+        let file = dir.path().join("diagnosis.json").display().to_string();
         let mut printed = String::new();
         for command in [&["diagnose", "--out", &file][..], &["cluster", "show"]] {
             let text = String::from_utf8(cluster.run(command).await.stdout).expect("a text");
@@ -59,9 +59,9 @@ async fn is_mended(cluster: &mut Cluster) {
         let (_, listed) = cluster.client().at(id).list("pay").await.expect("listed");
         assert_eq!(listed.len(), 1, "at node {id}");
     }
-    let folder = TempDir::new().expect("a folder");
+    let dir = TempDir::new().expect("a directory");
     until("no problem is found", READY_WITHIN, async || {
-        let file = folder.path().join("diagnosis.json");
+        let file = dir.path().join("diagnosis.json");
         let text = run(cluster, &["roster", "diagnose", "--out", &file.to_string_lossy()]).await;
         fs::remove_file(file).expect("it was written");
         if text.starts_with("Writes succeed.\n\nNo cause") { Ok(()) } else { Err(text) }
@@ -119,10 +119,10 @@ async fn a_cluster_that_lost_two_disks_is_restored_from_the_third() {
     cluster.start(2, &[]);
     for id in [1, 2] {
         until("the node names the remedy", READY_WITHIN, async || {
-            let refused = cluster.client().at(id).ready().await.expect_err("it has no data");
+            let rejected = cluster.client().at(id).ready().await.expect_err("it has no data");
             let log = cluster.last_log(id);
-            let is_named = refused.to_string().contains(REMEDY) && log.contains(REMEDY);
-            if is_named { Ok(()) } else { Err(refused) }
+            let is_named = rejected.to_string().contains(REMEDY) && log.contains(REMEDY);
+            if is_named { Ok(()) } else { Err(rejected) }
         })
         .await;
     }
@@ -132,8 +132,8 @@ async fn a_cluster_that_lost_two_disks_is_restored_from_the_third() {
     for id in cluster.ids() {
         cluster.stop(id).await;
     }
-    let folder = TempDir::new().expect("a folder");
-    let backups = folder.path().to_string_lossy();
+    let dir = TempDir::new().expect("a directory");
+    let backups = dir.path().to_string_lossy();
     let data = cluster.data_dir(3).to_string_lossy();
     let command = quoted(&advice, "roster backup").into_iter().map(|word| match word {
         "BACKUPS" => &backups,
@@ -150,7 +150,7 @@ async fn a_cluster_that_lost_two_disks_is_restored_from_the_third() {
 }
 
 #[tokio::test]
-async fn one_of_two_empty_nodes_is_started_with_its_misplaced_folder() {
+async fn one_of_two_empty_nodes_is_started_with_its_misplaced_directory() {
     let mut cluster = with_an_instance().await;
     let elsewhere = cluster.data_dir(1).with_file_name("elsewhere");
     cluster.kill(1);

@@ -3,11 +3,11 @@
 mod cache;
 mod datacenter;
 mod dns;
-mod guests;
+mod duplicates;
 mod hosts;
 mod outside;
 mod remotes;
-mod twins;
+mod tenants;
 mod xds;
 
 use std::fs;
@@ -117,12 +117,9 @@ fn settings(number: usize) -> Settings {
     Settings::new(format!("host-{number}"), format!("10.0.0.{number}"))
 }
 
-/// Returns the settings of a host with a data folder.
+/// Returns the settings of a host with a data directory.
 fn lasting(number: usize) -> Settings {
-    Settings {
-        data_dir: Some(simulator::folder().join(format!("host-{number}"))),
-        ..settings(number)
-    }
+    Settings { data_dir: Some(simulator::dir().join(format!("host-{number}"))), ..settings(number) }
 }
 
 fn service(definition: Value) -> Service {
@@ -154,9 +151,9 @@ async fn put_secret(cluster: &Cluster, name: &str, letter: &str, mut body: Value
     token
 }
 
-/// Returns the status of an answer.
-fn status<T>(answer: Result<T, CallError>) -> u16 {
-    answer.map_or_else(|failure| failure.status().expect("an answer"), |_| 200)
+/// Returns the status of a response.
+fn status<T>(response: Result<T, CallError>) -> u16 {
+    response.map_or_else(|failure| failure.status().expect("a response"), |_| 200)
 }
 
 async fn until_listed(cluster: &Cluster, limit: Duration, expected: &[&str]) {
@@ -212,7 +209,7 @@ async fn dns_leaves_a_node_that_is_cut_off_and_starts_without_a_leader() {
         .await;
 }
 
-/// Lets the node of an agent fail while it holds blocking queries, and then changes their answer.
+/// Lets the node of an agent fail while it holds blocking queries, and then changes their response.
 async fn blocking_queries_move_when(fail: impl FnOnce(&mut Cluster, u64)) {
     let mut cluster = three_nodes().start().await;
     let (leader, followers) = cluster.leader_and_followers().await;
@@ -234,8 +231,8 @@ async fn blocking_queries_move_when(fail: impl FnOnce(&mut Cluster, u64)) {
     };
     let (one, other, changed) = tokio::join!(at.get(&query), at.get(&stale), change);
     assert!(changed.elapsed() < LEASE, "they were answered after {:?}", changed.elapsed());
-    for answer in [one, other] {
-        assert_eq!(answer.expect("a list").json().as_array().map(Vec::len), Some(2));
+    for response in [one, other] {
+        assert_eq!(response.expect("a list").json().as_array().map(Vec::len), Some(2));
     }
 }
 
@@ -312,7 +309,7 @@ async fn a_new_and_a_restored_cluster_get_what_the_agents_have_now() {
     let one = Host::with_pay(&cluster, 1).await;
     let two = Host::with_pay(&cluster, 2).await;
     let client = cluster.client();
-    let backup = simulator::folder().join("backup");
+    let backup = simulator::dir().join("backup");
     let download = client.at(1).begin(client.at(1).request(Method::GET, "/v1/backup")).await;
     fs::write(&backup, download.expect("it begins").bytes().await.expect("it ends"))
         .expect("written");

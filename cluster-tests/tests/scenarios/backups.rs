@@ -47,16 +47,16 @@ fn failed(output: Output, code: i32) -> String {
     problem
 }
 
-/// Writes a backup into the folder, and returns its path.
-async fn back_up(cluster: &Cluster, folder: &Path) -> PathBuf {
-    let printed = succeeded(cluster.run(&["backup", text(folder)]).await);
+/// Writes a backup into the directory, and returns its path.
+async fn back_up(cluster: &Cluster, dir: &Path) -> PathBuf {
+    let printed = succeeded(cluster.run(&["backup", text(dir)]).await);
     PathBuf::from(printed.lines().next().expect("the path"))
 }
 
 /// Like [`back_up`], without the command line.
-async fn download_backup(cluster: &Cluster, folder: &Path) -> PathBuf {
+async fn download_backup(cluster: &Cluster, dir: &Path) -> PathBuf {
     let client = cluster.client();
-    let file = folder.join("backup");
+    let file = dir.join("backup");
     let at = client.at(1);
     let backup = at.begin(at.request(Method::GET, "/v1/backup")).await.expect("it begins");
     fs::write(&file, backup.bytes().await.expect("all of it")).expect("written");
@@ -99,7 +99,7 @@ async fn ids(client: &Client, app: &str) -> Vec<String> {
 async fn numbers_of_the_earlier_cluster_mean_nothing_after_a_restore() {
     let mut cluster = three_nodes().start().await;
     let client = cluster.client();
-    let folder = TempDir::new().expect("a folder");
+    let dir = TempDir::new().expect("a directory");
     let at = client.at(1);
     let ttl = "10m";
     let old = at.register("pay", "a", ttl).await.expect("registered");
@@ -116,7 +116,7 @@ async fn numbers_of_the_earlier_cluster_mean_nothing_after_a_restore() {
         lockers: 0,
     };
     let load = Load::start(&client, &History::new(), &load, &mut Seed::from_env("backups"));
-    let backup = back_up(&cluster, folder.path()).await;
+    let backup = back_up(&cluster, dir.path()).await;
     let at_backup = fs::read(&backup).expect("a file").len();
     assert!(at_backup > 0);
     load.stop().await;
@@ -125,7 +125,7 @@ async fn numbers_of_the_earlier_cluster_mean_nothing_after_a_restore() {
     let revision = page.revision;
     let cursor = page.json()["next_cursor"].clone();
     let cursor = cursor.as_str().expect("more pages");
-    let earlier_disk = folder.path().join("earlier");
+    let earlier_disk = dir.path().join("earlier");
     cluster.kill_all();
     fs::rename(cluster.data_dir(3), &earlier_disk).expect("it is moved");
     for id in [1, 2] {
@@ -145,7 +145,7 @@ async fn numbers_of_the_earlier_cluster_mean_nothing_after_a_restore() {
     let of_a = format!("{}/heartbeat?incarnation=", instance("pay", "a"));
     for node in cluster.ids() {
         let at = client.at(node);
-        for (method, path, body, refusal) in [
+        for (method, path, body, rejection) in [
             (&put, format!("/v1/sessions/{session}/heartbeat"), &empty, "404 unknown-session"),
             (
                 &put,
@@ -160,17 +160,17 @@ async fn numbers_of_the_earlier_cluster_mean_nothing_after_a_restore() {
         ] {
             let request = at.request(method.clone(), &path);
             let request = if body.is_null() { request } else { request.json(body) };
-            let refused = at.send(request).await.expect_err(&path);
-            let status = refused.status().expect("an answer");
-            assert_eq!(format!("{status} {}", refused.code()), refusal, "{path}");
+            let rejected = at.send(request).await.expect_err(&path);
+            let status = rejected.status().expect("a response");
+            assert_eq!(format!("{status} {}", rejected.code()), rejection, "{path}");
         }
         let watch = format!("from={revision}&wait=10m");
-        let watch = Stream::open(&at, &watch, Form::Lines).await.err().expect("it is refused");
+        let watch = Stream::open(&at, &watch, Form::Lines).await.err().expect("it is rejected");
         assert_eq!((watch.status(), watch.code()), (Some(410), "compacted"));
         let again = at.get("/v1/apps/pay/ring").await.expect("it is restored").json();
         assert!(again["epoch"].as_u64() > Some(revision), "{ring}, then {again}");
         let unchanged = at.get(&format!("/v1/apps/pay?index={revision}&wait=10m")).await;
-        assert!(unchanged.expect("an answer at once").revision > revision);
+        assert!(unchanged.expect("a response at once").revision > revision);
     }
 
     // The restore gave the instance a new incarnation, so its process got `unknown-instance` for
@@ -190,7 +190,7 @@ async fn numbers_of_the_earlier_cluster_mean_nothing_after_a_restore() {
     cluster.start(3, &[]);
     until("the node reports the other cluster", READY_WITHIN, async || {
         match client.at(3).ready().await.err() {
-            Some(e) if e.problem().detail.contains("refuses node") => Ok(()),
+            Some(e) if e.problem().detail.contains("rejects node") => Ok(()),
             other => Err(format!("{other:?}")),
         }
     })
@@ -200,7 +200,7 @@ async fn numbers_of_the_earlier_cluster_mean_nothing_after_a_restore() {
 #[apply(simulated)]
 async fn clients_go_on_with_a_restored_cluster() {
     let mut cluster = three_nodes().set("--restore-grace", "5s").start().await;
-    let folder = TempDir::new().expect("a folder");
+    let dir = TempDir::new().expect("a directory");
     let app_client = RosterClient::new(&cluster.endpoints(0)).expect("a client");
     let registration =
         |ip: &str| Registration { ip: ip.into(), ttl: Some(TTL), ..Registration::default() };
@@ -211,7 +211,7 @@ async fn clients_go_on_with_a_restored_cluster() {
     let lock = SessionSettings { name: "holder".into(), ttl: Some(TTL), ..Default::default() };
     let lock = LockSettings { session: lock, wait: RECOVERS_WITHIN, ..LockSettings::default() };
     let mut held = app_client.lock("db", &lock).await.expect("it is free");
-    let backup = download_backup(&cluster, folder.path()).await;
+    let backup = download_backup(&cluster, dir.path()).await;
     // A second process takes over the instance `b` after the backup was made. So the backup has the
     // first process's record, and after the restore the second process has to replace it again.
     let mut successor =
@@ -246,8 +246,8 @@ async fn clients_go_on_with_a_restored_cluster() {
 #[apply(simulated)]
 async fn a_restored_cluster_grants_a_lock_only_after_its_earlier_holder_has_stopped() {
     let mut cluster = three_nodes().start().await;
-    let folder = TempDir::new().expect("a folder");
-    let backup = download_backup(&cluster, folder.path()).await;
+    let dir = TempDir::new().expect("a directory");
+    let backup = download_backup(&cluster, dir.path()).await;
     let balancer = Balancer::start(vec![cluster.api(1)], READY_WITHIN, Silent::Closed).await;
     let only_this_address = Options { retry_timeout: Duration::ZERO, ..Options::default() };
     let cut_off = RosterClient::with(&balancer.address.to_string(), only_this_address);
@@ -269,7 +269,7 @@ async fn a_restored_cluster_grants_a_lock_only_after_its_earlier_holder_has_stop
 #[tokio::test]
 async fn no_heartbeat_keeps_the_record_of_a_backup_alive() {
     let mut cluster = three_nodes().set("--eureka", "true").start().await;
-    let folder = TempDir::new().expect("a folder");
+    let dir = TempDir::new().expect("a directory");
     let client = cluster.client();
     let at = client.at(2);
     let record = |ip: &str| json!({"ip": ip, "port": 80, "ttl": "1h"});
@@ -284,7 +284,7 @@ async fn no_heartbeat_keeps_the_record_of_a_backup_alive() {
     at.put(&machine, &weighted).await.expect("registered");
     let of_sentinel = "/registry/machine?app=web&ip=192.0.2.1&port=8719";
     at.get(of_sentinel).await.expect("renewed");
-    let backup = back_up(&cluster, folder.path()).await;
+    let backup = back_up(&cluster, dir.path()).await;
 
     restore(&mut cluster, &backup).await;
     let client = cluster.client();
@@ -297,8 +297,8 @@ async fn no_heartbeat_keeps_the_record_of_a_backup_alive() {
         format!("/v1/sessions/{host}/heartbeat"),
         "/eureka/apps/PAY/alone".to_owned(),
     ] {
-        let refused = at.send(at.request(Method::PUT, &path)).await.expect_err(&path);
-        assert_eq!(refused.status(), Some(404), "{path}: {refused}");
+        let rejected = at.send(at.request(Method::PUT, &path)).await.expect_err(&path);
+        assert_eq!(rejected.status(), Some(404), "{path}: {rejected}");
     }
 
     // Somebody who has read the restored record and reached its address may renew it.
@@ -318,9 +318,9 @@ async fn no_heartbeat_keeps_the_record_of_a_backup_alive() {
 #[tokio::test]
 async fn a_restore_goes_on_after_crashes_and_ignores_the_flag_later() {
     let mut cluster = three_nodes().start().await;
-    let folder = TempDir::new().expect("a folder");
+    let dir = TempDir::new().expect("a directory");
     cluster.client().at(1).register("pay", "a", "10m").await.expect("registered");
-    let backup = back_up(&cluster, folder.path()).await;
+    let backup = back_up(&cluster, dir.path()).await;
     cluster.kill_all();
     for id in cluster.ids() {
         cluster.wipe(id);
@@ -360,14 +360,14 @@ async fn a_restore_goes_on_after_crashes_and_ignores_the_flag_later() {
 }
 
 #[tokio::test]
-async fn an_unusable_backup_or_folder_is_refused_and_nothing_is_written() {
+async fn an_unusable_backup_or_directory_is_rejected_and_nothing_is_written() {
     let mut cluster = three_nodes().start().await;
-    let folder = TempDir::new().expect("a folder");
+    let dir = TempDir::new().expect("a directory");
     cluster.client().at(1).register("pay", "a", "10m").await.expect("registered");
-    let backup = back_up(&cluster, folder.path()).await;
+    let backup = back_up(&cluster, dir.path()).await;
     let bytes = fs::read(&backup).expect("a file");
-    let flipped = folder.path().join("flipped");
-    let cut = folder.path().join("cut");
+    let flipped = dir.path().join("flipped");
+    let cut = dir.path().join("cut");
     fs::write(&flipped, &bytes).expect("written");
     flip_a_bit(&flipped, bytes.len() / 2);
     fs::write(&cut, &bytes[..bytes.len() - 5]).expect("written");
@@ -377,7 +377,7 @@ async fn an_unusable_backup_or_folder_is_refused_and_nothing_is_written() {
     cluster.start(1, &["--restore", text(&backup)]);
     let (status, log) = cluster.ends(1, READY_WITHIN).await;
     assert_eq!(status.code(), Some(2));
-    assert!(log.contains("only into empty folders"), "{log}");
+    assert!(log.contains("only into empty directories"), "{log}");
     cluster.start(1, &[]);
     cluster.ready().await;
 
@@ -406,21 +406,21 @@ async fn an_unusable_backup_or_folder_is_refused_and_nothing_is_written() {
 #[tokio::test]
 async fn the_last_disk_of_a_cluster_is_backed_up_and_restored() {
     let mut cluster = three_nodes().start().await;
-    let folder = TempDir::new().expect("a folder");
+    let dir = TempDir::new().expect("a directory");
     let client = cluster.client();
     client.at(1).register("pay", "a", "10m").await.expect("registered");
     cluster.converged().await;
     let data = cluster.data_dir(3).to_owned();
-    let new_folder = folder.path().join("backups");
-    let arguments = ["backup", text(&new_folder), "--data-dir", text(&data)];
+    let new_dir = dir.path().join("backups");
+    let arguments = ["backup", text(&new_dir), "--data-dir", text(&data)];
     let why = failed(cluster.run(&arguments).await, 1);
-    assert!(why.contains("another roster process uses this folder"), "{why}");
-    assert!(files_in(&new_folder).is_empty(), "no file is left behind");
+    assert!(why.contains("another roster process uses this directory"), "{why}");
+    assert!(files_in(&new_dir).is_empty(), "no file is left behind");
 
     cluster.kill_all();
     let printed = succeeded(cluster.run(&arguments).await);
     assert!(printed.contains("1 instances"), "{printed}");
-    let backup = files_in(&new_folder).pop().expect("a backup");
+    let backup = files_in(&new_dir).pop().expect("a backup");
     cluster.start_all();
     cluster.ready().await;
     // Each restore of the same backup gives the instance a new incarnation, higher than all
@@ -449,8 +449,8 @@ async fn a_backup_has_no_secret_and_its_tokens_can_be_left_out() {
     let at = client.at(1);
     let backup = at.begin(at.request(Method::GET, "/v1/backup")).await.expect("it begins");
     let backup = backup.bytes().await.expect("all of it");
-    let folder = TempDir::new().expect("a folder");
-    let file = folder.path().join("backup");
+    let dir = TempDir::new().expect("a directory");
+    let file = dir.path().join("backup");
     fs::write(&file, &backup).expect("written");
     let state = Backup::open(&file).and_then(|file| file.read()).expect("it is sound").catalog;
     assert!(state.access().tokens.len() == 1 && state.access().session_key.is_none());
@@ -465,14 +465,14 @@ async fn a_backup_has_no_secret_and_its_tokens_can_be_left_out() {
         cluster.kill(1);
         cluster.start(1, &["--certs", text(&own)]);
         cluster.ready().await;
-        let answer = at.get("/v1/tokens").await;
-        let found = answer.as_ref().map_or_else(|e| e.status(), |answer| Some(answer.status));
-        assert_eq!(found, Some(status), "{answer:?}");
+        let response = at.get("/v1/tokens").await;
+        let found = response.as_ref().map_or_else(|e| e.status(), |response| Some(response.status));
+        assert_eq!(found, Some(status), "{response:?}");
         // Use this cluster's snapshot as the backup for the next iteration. The third iteration
         // thus checks that tokens dropped by the second (`--restore-tokens false`) do not come
         // back.
         let mut snapshots =
-            fs::read_dir(cluster.data_dir(1).join(SNAPSHOTS_DIR)).expect("a folder");
+            fs::read_dir(cluster.data_dir(1).join(SNAPSHOTS_DIR)).expect("a directory");
         fs::copy(snapshots.next().expect("one").expect("a file").path(), &file).expect("copied");
     }
 }
@@ -482,15 +482,15 @@ async fn a_follower_serves_the_backup_and_only_the_newest_ones_are_kept() {
     let cluster = three_nodes().set("--election-timeout", "2s").start().await;
     let client = cluster.client();
     let leader = cluster.leader().await;
-    let folder = TempDir::new().expect("a folder");
+    let dir = TempDir::new().expect("a directory");
     let mut backups = Vec::new();
     for id in ["a", "b", "c"] {
         client.at(leader).register("pay", id, "10m").await.expect("registered");
-        let printed = succeeded(cluster.run(&["backup", text(folder.path()), "--keep", "2"]).await);
+        let printed = succeeded(cluster.run(&["backup", text(dir.path()), "--keep", "2"]).await);
         backups.push(PathBuf::from(printed.lines().next().expect("the path")));
     }
     assert_eq!(backups.iter().map(|file| file.exists()).collect::<Vec<_>>(), [false, true, true]);
-    let view = client.at(leader).get("/v1/cluster").await.expect("an answer").json();
+    let view = client.at(leader).get("/v1/cluster").await.expect("a response").json();
     let nodes = view["nodes"].as_array().expect("a list").iter();
     let served = nodes.filter(|node| !node["last_backup"].is_null());
     let roles: Vec<_> = served.map(|node| node["role"].as_str()).collect();
@@ -500,8 +500,8 @@ async fn a_follower_serves_the_backup_and_only_the_newest_ones_are_kept() {
 #[tokio::test]
 async fn a_cluster_that_began_anew_or_was_restored_deletes_no_backup_of_an_earlier_one() {
     let mut cluster = three_nodes().start().await;
-    let folder = TempDir::new().expect("a folder");
-    let arguments = ["backup", text(folder.path()), "--keep", "1"];
+    let dir = TempDir::new().expect("a directory");
+    let arguments = ["backup", text(dir.path()), "--keep", "1"];
     // Makes two backups, of which the second replaces the first. Returns the second.
     let back_up_twice = async |cluster: &Cluster| {
         let mut printed = String::new();
@@ -518,11 +518,11 @@ async fn a_cluster_that_began_anew_or_was_restored_deletes_no_backup_of_an_earli
     cluster.start_all();
     cluster.ready().await;
     let anew = back_up_twice(&cluster).await;
-    assert_eq!(files_in(folder.path()), [original.clone(), anew.clone()]);
+    assert_eq!(files_in(dir.path()), [original.clone(), anew.clone()]);
 
     restore(&mut cluster, &original).await;
     let restored = back_up_twice(&cluster).await;
-    assert_eq!(files_in(folder.path()), [original, anew, restored]);
+    assert_eq!(files_in(dir.path()), [original, anew, restored]);
     let noted = String::from_utf8(cluster.run(&arguments).await.stderr).expect("a text");
     assert!(noted.contains("of another cluster, or unreadable ones: 2 here"), "{noted}");
 }
@@ -551,7 +551,7 @@ async fn a_node_sends_one_backup_at_a_time() {
     }
     let first = at.begin(at.request(Method::GET, "/v1/backup")).await.expect("it begins");
     sleep(Duration::from_secs(1)).await;
-    let second = at.get("/v1/backup").await.expect_err("it is refused");
+    let second = at.get("/v1/backup").await.expect_err("it is rejected");
     assert_eq!((second.status(), second.code()), (Some(429), "rate-limited"));
     drop(first);
     let backup = until("the slot is free again", READY_WITHIN, async || {
@@ -576,7 +576,7 @@ async fn a_restored_persistent_instance_is_there_without_registering_again() {
     let path = instance("pay", "database");
     let body = json!({"ip": "192.0.2.1", "persistent": true});
     client.at(1).put(&path, &body).await.expect("registered");
-    let backup = download_backup(&cluster, cluster.folder()).await;
+    let backup = download_backup(&cluster, cluster.dir()).await;
     restore(&mut cluster, &backup).await;
 
     let (client, incarnation) = (cluster.client(), async |client: &Client| {

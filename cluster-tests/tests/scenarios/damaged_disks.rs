@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use cluster_tests::client::Client;
 use cluster_tests::cluster::{Cluster, READY_WITHIN};
-use cluster_tests::faults::{copy_folder, files_in, newest_log_file, zero_a_sector};
+use cluster_tests::faults::{copy_dir, files_in, newest_log_file, zero_a_sector};
 use cluster_tests::history::{History, Sent};
 use cluster_tests::wait::{holds_throughout, until};
 use cluster_tests::{apply, simulated};
@@ -116,7 +116,7 @@ async fn a_node_that_cannot_list_its_log_does_not_take_that_for_damage() {
     let log = cluster.data_dir(3).join("log");
     let moved = cluster.data_dir(3).join("moved");
     fs::rename(&log, &moved).expect("it is moved");
-    fs::write(&log, "no folder").expect("it is written");
+    fs::write(&log, "no directory").expect("it is written");
     cluster.start(3, &[]);
     let (_, error) = cluster.ends(3, READY_WITHIN).await;
     assert!(error.contains("cannot list"), "{error}");
@@ -186,8 +186,8 @@ async fn a_power_failure_that_tears_all_logs_needs_no_operator() {
 
     // The doubt has ended: two nodes are enough again.
     until("no log is in doubt", READY_WITHIN, async || {
-        let is_in_doubt = |id: &u64| cluster.data_dir(*id).join("log/IN_DOUBT").exists();
-        cluster.ids().into_iter().find(is_in_doubt).map_or(Ok(()), Err)
+        let is_unverified = |id: &u64| cluster.data_dir(*id).join("log/UNVERIFIED").exists();
+        cluster.ids().into_iter().find(is_unverified).map_or(Ok(()), Err)
     })
     .await;
     cluster.kill_all();
@@ -228,7 +228,7 @@ async fn snapshot_of_machine(
 ) -> impl Fn(&mut Cluster) + use<> {
     let copy = cluster.data_dir(id).with_extension("copy");
     cluster.stop(id).await;
-    copy_folder(cluster.data_dir(id), &copy);
+    copy_dir(cluster.data_dir(id), &copy);
     cluster.start(id, &[]);
     cluster.ready().await;
     register(&cluster.client(), id, history, "pay").await;
@@ -236,12 +236,12 @@ async fn snapshot_of_machine(
     move |cluster| {
         cluster.kill(id);
         cluster.wipe(id);
-        copy_folder(&copy, cluster.data_dir(id));
+        copy_dir(&copy, cluster.data_dir(id));
     }
 }
 
 #[tokio::test]
-async fn a_follower_whose_folder_is_put_back_heals_itself_each_time() {
+async fn a_follower_whose_directory_is_put_back_heals_itself_each_time() {
     let mut cluster = with_a_lasting_leader().await;
     let history = History::new();
     let follower = cluster.leader_and_followers().await.1[0];
@@ -255,7 +255,7 @@ async fn a_follower_whose_folder_is_put_back_heals_itself_each_time() {
 }
 
 #[tokio::test]
-async fn a_follower_whose_folder_is_put_back_makes_no_majority_and_remembers_that() {
+async fn a_follower_whose_directory_is_put_back_makes_no_majority_and_remembers_that() {
     let mut cluster = with_a_lasting_leader().await;
     let (leader, followers) = cluster.leader_and_followers().await;
     let history = History::new();

@@ -83,18 +83,18 @@ async fn of_two_writers_with_the_same_etag_exactly_one_succeeds() {
             let value = json!({"race": race, "writer": writer});
             (writer, client.at(1 + (race + writer) % 3).put_if(FLOW, &tag, &value).await)
         };
-        let answers: [_; 2] = tokio::join!(write(0), write(1)).into();
+        let responses: [_; 2] = tokio::join!(write(0), write(1)).into();
         let won: Vec<_> =
-            answers.iter().filter_map(|(w, a)| Some((*w, a.as_ref().ok()?))).collect();
-        let [(winner, answer)] = won.as_slice() else { panic!("race {race}: {answers:?}") };
-        for (_, lost) in answers.iter().filter(|(writer, _)| writer != winner) {
+            responses.iter().filter_map(|(w, a)| Some((*w, a.as_ref().ok()?))).collect();
+        let [(winner, response)] = won.as_slice() else { panic!("race {race}: {responses:?}") };
+        for (_, lost) in responses.iter().filter(|(writer, _)| writer != winner) {
             let lost = lost.as_ref().expect_err("only one wins");
             assert_eq!((lost.status(), lost.code()), (Some(412), "precondition-failed"));
         }
         for node in cluster.ids() {
             let now = client.at(node).get(FLOW).await.expect("read").json();
             assert_eq!(now["value"], json!({"race": race, "writer": winner}), "node {node}");
-            assert_eq!(now["revision"], answer.revision);
+            assert_eq!(now["revision"], response.revision);
         }
     }
     same_state(&cluster).await;

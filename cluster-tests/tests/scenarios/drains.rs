@@ -60,8 +60,9 @@ async fn drain(cluster: &Cluster, node: u64, id: &str) -> (DrainView, Duration) 
     let began = Instant::now();
     let path = format!("/v1/apps/pay/instances/{id}/health?wait=30s");
     let client = cluster.client().with_timeout(LIMIT * 2);
-    let answer = client.at(node).put(&path, &json!({"status": "draining"})).await.expect("a drain");
-    (serde_json::from_value(answer.json()["drain"].take()).expect("its end"), began.elapsed())
+    let response =
+        client.at(node).put(&path, &json!({"status": "draining"})).await.expect("a drain");
+    (serde_json::from_value(response.json()["drain"].take()).expect("its end"), began.elapsed())
 }
 
 async fn leader_and_followers(cluster: &Cluster) -> (u64, [u64; 2]) {
@@ -139,15 +140,15 @@ async fn a_subscriber_that_hangs_delays_drains_for_three_leases_and_is_named_unt
     for (id, expected) in [("a", 3 * LEASE), ("b", Duration::ZERO)] {
         let (drain, took) = drain(&cluster, 1, id).await;
         assert!(drain.complete && (expected..expected + AT_ONCE).contains(&took), "{took:?}");
-        let [lacking] = &drain.lacking[..] else { panic!("{drain:?}") };
+        let [lagging] = &drain.lagging[..] else { panic!("{drain:?}") };
         assert_eq!(
-            (lacking.id.as_deref(), &*lacking.node, lacking.stalled),
+            (lagging.id.as_deref(), &*lagging.node, lagging.stalled),
             (Some("hangs"), "3", true)
         );
         assert!(is_counted().await);
     }
     let (revision, _) = cluster.client().at(1).list("pay").await.expect("a list");
-    client(&cluster, &[1]).acknowledge("hangs", Revision(revision)).await.expect("an answer");
+    client(&cluster, &[1]).acknowledge("hangs", Revision(revision)).await.expect("a response");
     assert!(!is_counted().await);
 }
 
@@ -184,7 +185,7 @@ async fn caller_moves_when<T>(fail: impl AsyncFnOnce(&mut Cluster, u64, u64) -> 
     let _fault = fail(&mut cluster, node, leader).await;
     let (drain, took) = drain(&cluster, leader, "a").await;
     assert!(drain.complete && took < LEASE + 2 * AT_ONCE, "{drain:?} after {took:?}");
-    assert_eq!((ids(&cache), cache.is_old()), (vec!["b".into()], false));
+    assert_eq!((ids(&cache), cache.is_stale()), (vec!["b".into()], false));
 }
 
 fn cut_off(cluster: &Cluster, node: u64) {
@@ -210,7 +211,7 @@ async fn a_drain_waits_for_the_callers_of_a_node_that_is_cut_off_and_removed() {
 async fn a_drain_waits_for_the_callers_of_a_node_that_the_leader_cannot_call() {
     caller_moves_when(async |_, node, leader| {
         reset(leader, node);
-        impair(Impairment::Refusal, move |from, to| (from, to) == (leader, node))
+        impair(Impairment::Rejection, move |from, to| (from, to) == (leader, node))
     })
     .await;
 }
@@ -253,8 +254,9 @@ async fn a_node_that_is_cut_off_takes_no_acknowledgement_for_another_one() {
     let (_, [node, _]) = leader_and_followers(&cluster).await;
     cut_off(&cluster, node);
     sleep(LEASE).await;
-    let answer = cluster.client().at(node).put("/v1/subscribers/s", &json!({"revision": 1})).await;
-    assert_eq!(answer.expect_err("it cannot pass that on").problem().code.as_str(), "no-leader");
+    let response =
+        cluster.client().at(node).put("/v1/subscribers/s", &json!({"revision": 1})).await;
+    assert_eq!(response.expect_err("it cannot pass that on").problem().code.as_str(), "no-leader");
 }
 
 #[apply(simulated)]
@@ -268,7 +270,7 @@ async fn a_dead_connection_to_its_former_node_does_not_make_a_caller_stalled() {
     sleep(3 * LEASE).await;
     let _call = cache.choose().expect("an instance");
     let (drain, took) = drain(&cluster, 3, "b").await;
-    assert!(drain.lacking.is_empty() && took >= LEASE, "{drain:?} after {took:?}");
+    assert!(drain.lagging.is_empty() && took >= LEASE, "{drain:?} after {took:?}");
 }
 
 #[apply(simulated)]
@@ -297,14 +299,14 @@ async fn a_node_that_has_been_down_for_a_lease_is_named_and_delays_no_drain_even
     sleep(LEASE).await;
     let (first, took) = drain(&cluster, other, "a").await;
     assert!(first.complete && took < AT_ONCE / 10, "{first:?} after {took:?}");
-    assert_eq!(first.unanswered_nodes, [node.to_string()]);
+    assert_eq!(first.unresponsive_nodes, [node.to_string()]);
 
     cluster.start(node, &[]);
     cluster.converged().await;
     sleep(2 * AT_ONCE).await;
     let (second, took) = drain(&cluster, leader, "b").await;
     assert!(second.complete && took < AT_ONCE / 10, "{second:?} after {took:?}");
-    assert_eq!(second.unanswered_nodes, [""; 0]);
+    assert_eq!(second.unresponsive_nodes, [""; 0]);
 }
 
 #[apply(simulated)]
@@ -312,14 +314,14 @@ async fn without_a_leader_a_cache_keeps_its_list_and_says_that_it_is_old() {
     let cluster = cluster_with(&["a"]).await;
     let cache = follow(&cluster, &[1, 2, 3]).await;
     sleep(2 * LEASE).await;
-    assert!(!cache.is_old());
+    assert!(!cache.is_stale());
     cluster.network().cut([(1, 2), (1, 3), (2, 3)]);
     sleep(2 * LEASE).await;
-    assert_eq!((ids(&cache), cache.is_old()), (vec!["a".into()], true));
+    assert_eq!((ids(&cache), cache.is_stale()), (vec!["a".into()], true));
     cluster.network().cut([]);
     cluster.leader_and_followers().await;
     sleep(LEASE).await;
-    assert!(!cache.is_old());
+    assert!(!cache.is_stale());
 }
 
 #[apply(simulated)]

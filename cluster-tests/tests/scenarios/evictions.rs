@@ -114,7 +114,7 @@ async fn a_deregistered_instance_disappears_with_its_shard_and_is_not_evicted_la
     }
     // Repeating the deregistration has no effect. The instance then registers again, and must not
     // be evicted when the TTL of its first registration runs out.
-    let again = client.at(followers[1]).delete(&path).await.expect_err("is refused");
+    let again = client.at(followers[1]).delete(&path).await.expect_err("is rejected");
     assert_eq!(again.code(), "unknown-instance");
     let next = client.at(leader).register("pay", "leaves", "1m").await.expect("registered again");
     assert!(next.incarnation > registered.incarnation);

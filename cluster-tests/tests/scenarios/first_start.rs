@@ -76,7 +76,11 @@ async fn a_bootstrap_node_that_lost_its_disk_before_the_first_entry_reports_what
     until("the node reports what to do", READY_WITHIN, async || {
         let not_ready = client.at(1).ready().await.expect_err("it is not ready");
         let detail = &not_ready.problem().detail;
-        if detail.contains("move their data folders away") { Ok(()) } else { Err(detail.clone()) }
+        if detail.contains("move their data directories away") {
+            Ok(())
+        } else {
+            Err(detail.clone())
+        }
     })
     .await;
     cluster.kill_all();
@@ -87,13 +91,13 @@ async fn a_bootstrap_node_that_lost_its_disk_before_the_first_entry_reports_what
     cluster.ready().await;
 }
 
-/// Resets a node's data folder to the moment when the node had recorded the cluster id but had no
+/// Resets a node's data directory to the moment when the node had recorded the cluster id but had no
 /// log entry yet.
 async fn without_log(cluster: &Cluster, id: u64) {
     cluster.change_identity(id, |identity| identity.log_begun = false).await;
-    let folder = cluster.data_dir(id);
+    let dir = cluster.data_dir(id);
     for part in ["log", "snapshots"] {
-        fs::remove_dir_all(folder.join(part)).expect("it goes");
+        fs::remove_dir_all(dir.join(part)).expect("it goes");
     }
 }
 

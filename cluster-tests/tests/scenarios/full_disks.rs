@@ -1,4 +1,4 @@
-//! Nearly full disks. A node refuses writes when its free disk space falls below
+//! Nearly full disks. A node rejects writes when its free disk space falls below
 //! `--disk-reserve-mib`.
 
 use std::time::Duration;
@@ -22,7 +22,7 @@ async fn alarms(client: &Client, node: u64) -> Vec<Value> {
 }
 
 #[apply(simulated)]
-async fn a_node_with_a_nearly_full_disk_refuses_writes_and_recovers_by_itself() {
+async fn a_node_with_a_nearly_full_disk_rejects_writes_and_recovers_by_itself() {
     let mut seed = Seed::from_env("a_nearly_full_disk");
     let cluster = three_nodes().start().await;
     let client = cluster.client();
@@ -45,8 +45,8 @@ async fn a_node_with_a_nearly_full_disk_refuses_writes_and_recovers_by_itself() 
     println!("filling the disk of node 1; the leader is node {leader_id}");
 
     cluster.disk(1).set_full(true);
-    until("node 1 refuses writes", Duration::from_secs(5), async || {
-        match client.at(1).register("pay", "refused", "1m").await {
+    until("node 1 rejects writes", Duration::from_secs(5), async || {
+        match client.at(1).register("pay", "rejected", "1m").await {
             Ok(_) => Err("a write was accepted".to_owned()),
             Err(e) if e.code() == "read-only" => {
                 assert!(e.status() == Some(503) && !e.is_unknown(), "{e}");
@@ -96,16 +96,16 @@ async fn a_node_with_a_nearly_full_disk_refuses_writes_and_recovers_by_itself() 
     heartbeats(&client, "orders", "i1").await;
     let (_, listed) = client.at(2).list("orders").await.expect("listed");
     assert_eq!(listed.len(), 20);
-    // Node 1 cannot store these writes until it has space. It refuses linearizable reads
+    // Node 1 cannot store these writes until it has space. It rejects linearizable reads
     // immediately, instead of letting them wait for the writes.
-    let refused = client.at(1).list("orders").await.expect_err("it lacks them");
-    assert_eq!((refused.status(), refused.code()), (Some(503), "not-ready"), "{refused}");
+    let rejected = client.at(1).list("orders").await.expect_err("it lacks them");
+    assert_eq!((rejected.status(), rejected.code()), (Some(503), "not-ready"), "{rejected}");
     let checks = client.at(1).get("/readyz?verbose").await.expect_err("it is not ready");
     assert!(checks.problem().detail.contains("[-] caught_up: "), "{checks}");
     let watched = watch.text().await.expect("it ends");
     assert!(watched.contains(r#""event":"bye""#), "{watched}");
-    let refused = client.at(1).get("/v1/watch").await.expect_err("it has nothing to send");
-    assert_eq!(refused.code(), "not-ready", "{refused}");
+    let rejected = client.at(1).get("/v1/watch").await.expect_err("it has nothing to send");
+    assert_eq!(rejected.code(), "not-ready", "{rejected}");
 
     cluster.disk(1).set_full(false);
     until("node 1 accepts writes again", Duration::from_secs(10), async || {
@@ -126,13 +126,13 @@ async fn heartbeats(client: &Client, app: &str, id: &str) {
 }
 
 #[apply(simulated)]
-async fn without_disk_space_on_a_majority_every_node_refuses_writes_and_names_the_full_disks() {
+async fn without_disk_space_on_a_majority_every_node_rejects_writes_and_names_the_full_disks() {
     // The nodes' request timeout is longer than the client's. So a request that the nodes leave
-    // waiting, instead of refusing it, times out at the client and fails the test.
+    // waiting, instead of rejecting it, times out at the client and fails the test.
     let mut cluster = three_nodes().set("--request-timeout", "1m").start().await;
     let client = cluster.client();
     let kept = client.at(3).register("pay", "kept", "4s").await.expect("registered");
-    let writer = tokio::spawn(write_until_refused(client.clone()));
+    let writer = tokio::spawn(write_until_rejected(client.clone()));
     println!("filling the disks of nodes 1 and 2; the leader is node {}", cluster.leader().await);
 
     [1, 2].into_iter().for_each(|id| cluster.disk(id).set_full(true));
@@ -160,9 +160,10 @@ async fn without_disk_space_on_a_majority_every_node_refuses_writes_and_names_th
             if here == reported { Ok(()) } else { Err(format!("{here:?}")) }
         })
         .await;
-        let refused = client.at(node).register("pay", "refused", "1m").await.expect_err("refused");
-        assert_eq!((refused.status(), refused.code()), (Some(503), "read-only"), "{refused}");
-        assert!(!refused.is_unknown(), "{refused}");
+        let rejected =
+            client.at(node).register("pay", "rejected", "1m").await.expect_err("rejected");
+        assert_eq!((rejected.status(), rejected.code()), (Some(503), "read-only"), "{rejected}");
+        assert!(!rejected.is_unknown(), "{rejected}");
         // Reads still succeed, except on a node that lacks the last changes because its disk was
         // too full to store them.
         if let Err(e) = client.at(node).list("pay").await {
@@ -176,7 +177,7 @@ async fn without_disk_space_on_a_majority_every_node_refuses_writes_and_names_th
     // and must still be registered when writes resume.
     client.at(1).heartbeat("pay", "kept", kept.incarnation).await.expect("heartbeats continue");
     holds_throughout("nothing is written", Duration::from_secs(5), async || {
-        match client.at(3).register("pay", "refused", "1m").await {
+        match client.at(3).register("pay", "rejected", "1m").await {
             Ok(_) => Err("a write was accepted".to_owned()),
             Err(_) => Ok(()),
         }
@@ -195,7 +196,7 @@ async fn without_disk_space_on_a_majority_every_node_refuses_writes_and_names_th
 }
 
 /// Registers one instance after the other, until a write fails.
-async fn write_until_refused(client: Client) -> CallError {
+async fn write_until_rejected(client: Client) -> CallError {
     for i in 0_u64.. {
         if let Err(e) = client.at(3).register("orders", &format!("i{i}"), "10m").await {
             return e;

@@ -30,13 +30,13 @@ async fn heartbeats_that_share_a_batch_get_their_own_answers_at_every_node() {
     .unzip();
     for node in cluster.ids() {
         let at = client.at(node);
-        let answers = paths.iter().map(async |path| {
+        let responses = paths.iter().map(async |path| {
             match at.send(at.request(Method::PUT, &format!("/v1/{path}"))).await {
                 Ok(renewed) => renewed.json()["ttl"].as_str().expect("a TTL").to_owned(),
-                Err(refused) => refused.code().to_owned(),
+                Err(rejected) => rejected.code().to_owned(),
             }
         });
-        assert_eq!(join_all(answers).await, expected, "node {node}");
+        assert_eq!(join_all(responses).await, expected, "node {node}");
     }
 }
 

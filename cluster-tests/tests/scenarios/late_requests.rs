@@ -54,7 +54,7 @@ async fn a_late_request_does_not_take_a_lock_from_its_holder() {
     });
     let token = token.expect("it is granted");
     holds_throughout("the lock stays held", EFFECT_WITHIN, async || {
-        holds(&at, "db", token).await.expect("an answer").then_some(()).ok_or("it was released")
+        holds(&at, "db", token).await.expect("a response").then_some(()).ok_or("it was released")
     })
     .await;
 }
@@ -86,8 +86,8 @@ async fn a_node_that_stood_still_drops_the_writes_whose_clients_have_gone() {
     cluster.pause(followers[0]);
     let impatient = client.with_timeout(PATIENCE);
     let hanging = impatient.at(followers[0]);
-    let answers = join_all(writes.iter().map(|write| send(&hanging, write))).await;
-    assert!(answers.iter().all(Result::is_err));
+    let responses = join_all(writes.iter().map(|write| send(&hanging, write))).await;
+    assert!(responses.iter().all(Result::is_err));
     let events = async || at.events("").await.expect("a history");
     let before = events().await;
     cluster.resume_node(followers[0]);

@@ -58,7 +58,7 @@ async fn a_cluster_whose_leaders_keep_crashing_is_not_called_healthy() {
         cluster.start(leader, &[]);
         cluster.ready().await;
         // This makes the restarted node ask the others, as it does by itself twice a second.
-        cluster.client().at(leader).get("/v1/cluster").await.expect("an answer");
+        cluster.client().at(leader).get("/v1/cluster").await.expect("a response");
     }
     until("`roster cluster show` reports the elections", READY_WITHIN, async || {
         let shown = cluster.run(&["cluster", "show"]).await;
@@ -102,8 +102,8 @@ async fn a_request_retried_after_the_leaders_death_gets_its_first_answer() {
         assert_eq!(again.status, first.status);
         assert_eq!(again.revision, first.revision);
         let other = json!({"ttl": "2m", "name": "worker"});
-        let refused = client.at(node).post_once("/v1/sessions", "key-1", &other).await;
-        assert_eq!(refused.expect_err("is refused").code(), "key-reused");
+        let rejected = client.at(node).post_once("/v1/sessions", "key-1", &other).await;
+        assert_eq!(rejected.expect_err("is rejected").code(), "key-reused");
     }
 }
 

@@ -41,12 +41,12 @@ async fn a_loading_node_answers_only_health_checks_and_metrics() {
     .await;
     at.get("/livez").await.expect("it is live");
     at.get("/metrics").await.expect("it has metrics");
-    for refused in [
+    for rejected in [
         at.heartbeat("pay", "one", one.incarnation).await.expect_err("it is down"),
         at.get("/v1/apps/pay/instances?limit=1").await.expect_err("there is no list yet"),
         at.get("/readyz").await.expect_err("it is not ready"),
     ] {
-        assert_eq!((refused.status(), refused.code()), (Some(503), "not-ready"), "{refused}");
+        assert_eq!((rejected.status(), rejected.code()), (Some(503), "not-ready"), "{rejected}");
     }
     at_leader.heartbeat("pay", "one", one.incarnation).await.expect("the others serve");
 

@@ -33,7 +33,7 @@ async fn failed_requests_are_logged_once_with_their_id_and_ordinary_ones_are_not
     let client = cluster.client();
     let at = client.at(1);
     ask(&at, Method::GET, "/v1/apps", "ordinary").await;
-    ask(&at, Method::GET, "/v1/apps/none", "refused").await;
+    ask(&at, Method::GET, "/v1/apps/none", "rejected").await;
     cluster.kill(2);
     cluster.kill(3);
     until("no leader is known", READY_WITHIN, async || match at.ready().await {
@@ -49,7 +49,7 @@ async fn failed_requests_are_logged_once_with_their_id_and_ordinary_ones_are_not
     assert_eq!((&line["level"], &line["route"]), (&json!("WARN"), &json!("/v1/apps")));
     assert_eq!((&line["code"], &line["status"]), (&json!("no-leader"), &json!(503)));
     assert!(line["revision"].as_u64().is_some_and(|revision| revision > 0), "{line}");
-    assert!(of_request(&lines, "ordinary").is_empty() && of_request(&lines, "refused").is_empty());
+    assert!(of_request(&lines, "ordinary").is_empty() && of_request(&lines, "rejected").is_empty());
     let probes = lines.iter().filter(|line| line["route"] == "/readyz");
     assert_eq!(probes.count(), 0, "a probe's answer is no failure");
 }

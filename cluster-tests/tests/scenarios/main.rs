@@ -114,14 +114,14 @@ async fn operate(client: &Client, node: u64, action: &str) {
 }
 
 /// Returns the log index of the newest complete snapshot.
-fn newest_snapshot(folder: &Path) -> Option<u64> {
-    index_of_whole(&newest_snapshot_file(folder)?)
+fn newest_snapshot(dir: &Path) -> Option<u64> {
+    index_of_whole(&newest_snapshot_file(dir)?)
 }
 
 /// Returns the newest complete snapshot. Ignores unfinished ones, and `snapshot.spare`, an old file
 /// that the next snapshot overwrites.
-fn newest_snapshot_file(folder: &Path) -> Option<PathBuf> {
-    let files = if folder.exists() { files_in(folder) } else { Vec::new() };
+fn newest_snapshot_file(dir: &Path) -> Option<PathBuf> {
+    let files = if dir.exists() { files_in(dir) } else { Vec::new() };
     files.into_iter().rfind(|file| index_of_whole(file).is_some())
 }
 

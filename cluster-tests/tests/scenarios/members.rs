@@ -33,8 +33,8 @@ async fn register(client: &Client, at: u64, history: &History, id: &str) {
 /// Waits until the node `asked` reports exactly the voters in `wanted`.
 async fn wait_for_voters(client: &Client, asked: u64, wanted: &[u64]) {
     until(&format!("nodes {wanted:?} vote"), READY_WITHIN, async || {
-        let answer = client.at(asked).get("/v1/cluster").await.map_err(|e| e.to_string())?;
-        let cluster = answer.json();
+        let response = client.at(asked).get("/v1/cluster").await.map_err(|e| e.to_string())?;
+        let cluster = response.json();
         let nodes = cluster["nodes"].as_array().expect("a list").iter();
         let voters: Vec<u64> = nodes
             .filter(|node| node["votes"] == true)
@@ -50,8 +50,8 @@ async fn change(client: &Client, at: u64, method: Method, path: &str) -> Result<
     node.send(node.request(method, path)).await.map(drop)
 }
 
-fn refusal(refused: Result<(), CallError>) -> String {
-    refused.expect_err("it is refused").code().to_owned()
+fn rejection(rejected: Result<(), CallError>) -> String {
+    rejected.expect_err("it is rejected").code().to_owned()
 }
 
 #[apply(simulated)]
@@ -169,19 +169,19 @@ async fn the_only_voter_can_be_replaced_by_another_node() {
 }
 
 #[apply(simulated)]
-async fn removing_an_unknown_node_during_an_election_is_refused() {
+async fn removing_an_unknown_node_during_an_election_is_rejected() {
     let mut cluster = three_nodes().start().await;
     let client = cluster.client();
     let (leader, followers) = cluster.leader_and_followers().await;
     cluster.kill(leader);
-    let answer = until("the new leader answers", READY_WITHIN, async || {
+    let response = until("the new leader answers", READY_WITHIN, async || {
         match change(&client, followers[0], Method::DELETE, "/v1/cluster/nodes/9").await {
             Err(error) if error.code() != "unknown-node" => Err(error),
-            answer => Ok(answer),
+            response => Ok(response),
         }
     })
     .await;
-    assert_eq!(refusal(answer), "unknown-node");
+    assert_eq!(rejection(response), "unknown-node");
 }
 
 #[apply(simulated)]
@@ -193,19 +193,19 @@ async fn no_change_of_the_nodes_costs_the_majority() {
     let down = followers[1];
     let removal = format!("/v1/cluster/nodes/{up}");
     let removed = change(&client, leader, Method::DELETE, &removal).await;
-    assert_eq!(refusal(removed), "quorum-at-risk", "two voters tolerate no loss");
+    assert_eq!(rejection(removed), "quorum-at-risk", "two voters tolerate no loss");
     let one = client.at(leader).put("/v1/cluster/voters", &json!({"count": 1})).await;
-    assert_eq!(refusal(one.map(drop)), "quorum-at-risk");
+    assert_eq!(rejection(one.map(drop)), "quorum-at-risk");
     let even = client.at(leader).put("/v1/cluster/voters", &json!({"count": 4})).await;
-    assert_eq!(refusal(even.map(drop)), "invalid-count");
+    assert_eq!(rejection(even.map(drop)), "invalid-count");
 
     cluster.kill(down);
     let forced = change(&client, up, Method::DELETE, &format!("{removal}?shrink=true")).await;
-    assert_eq!(refusal(forced), "quorum-at-risk", "the leader would be left with a dead node");
+    assert_eq!(rejection(forced), "quorum-at-risk", "the leader would be left with a dead node");
     let drained = change(&client, up, Method::POST, &format!("{removal}/drain")).await;
-    assert_eq!(refusal(drained), "quorum-at-risk");
+    assert_eq!(rejection(drained), "quorum-at-risk");
     let unknown = change(&client, up, Method::DELETE, "/v1/cluster/nodes/9").await;
-    assert_eq!(refusal(unknown), "unknown-node");
+    assert_eq!(rejection(unknown), "unknown-node");
 
     // The dead node can be removed.
     let removal = format!("/v1/cluster/nodes/{down}?shrink=true");
@@ -258,7 +258,7 @@ async fn a_drained_node_does_not_lead_until_it_is_resumed() {
     assert_eq!(not_ready.problem().body["failed_checks"], json!(["in_service"]));
 
     let lead = change(&client, next, Method::POST, &path("lead")).await;
-    assert_eq!(refusal(lead), "cannot-lead");
+    assert_eq!(rejection(lead), "cannot-lead");
     change(&client, leader, Method::POST, &path("resume")).await.expect("it is resumed");
     until("it leads again", READY_WITHIN, async || {
         change(&client, leader, Method::POST, &path("lead")).await.map_err(|e| e.to_string())
@@ -300,7 +300,7 @@ async fn a_leader_leads_on_if_the_node_that_should_take_over_dies() {
     let transfer = cluster.network().hold_request(leader, dying, "from_leader");
     let lead = format!("/v1/cluster/nodes/{dying}/lead");
     tokio::select! {
-        answer = change(&client, leader, Method::POST, &lead) => panic!("no transfer: {answer:?}"),
+        response = change(&client, leader, Method::POST, &lead) => panic!("no transfer: {response:?}"),
         () = transfer.caught() => cluster.kill(dying),
     }
     until("writes go on", READY_WITHIN, async || {
@@ -333,7 +333,7 @@ async fn nodes_join_and_are_replaced_while_a_node_with_a_replaced_disk_leads() {
 }
 
 /// If the target of a leadership transfer does not respond, Raft accepts no writes until the next
-/// election. So the leader has to refuse such a transfer.
+/// election. So the leader has to reject such a transfer.
 #[apply(simulated)]
 async fn the_leadership_is_not_transferred_to_a_frozen_node() {
     let cluster = three_nodes().set("--election-timeout", "2s").start().await;
@@ -342,8 +342,8 @@ async fn the_leadership_is_not_transferred_to_a_frozen_node() {
     let term = client.at(leader).node().await.expect("its status").term;
     cluster.pause(followers[0]);
     let lead = format!("/v1/cluster/nodes/{}/lead", followers[0]);
-    let refused = change(&client, leader, Method::POST, &lead).await.expect_err("it is frozen");
-    assert!(refused.problem().detail.contains("does not answer"), "{refused}");
+    let rejected = change(&client, leader, Method::POST, &lead).await.expect_err("it is frozen");
+    assert!(rejected.problem().detail.contains("does not answer"), "{rejected}");
     client.at(leader).register("pay", "a", "10m").await.expect("writes go on");
     assert_eq!(client.at(leader).node().await.expect("its status").term, term);
 }
@@ -394,11 +394,11 @@ async fn two_operators_cannot_remove_more_nodes_together_than_one_could() {
     };
     // The standby can take the place of one removed voter, but not of two.
     let (first, second) = tokio::join!(remove(others[0]), remove(others[1]));
-    let (refused, left) = match first {
+    let (rejected, left) = match first {
         Ok(()) => (second, others[1]),
         Err(_) => (first.and(second), others[0]),
     };
-    assert_eq!(refusal(refused), "quorum-at-risk");
+    assert_eq!(rejection(rejected), "quorum-at-risk");
     let mut voters = vec![leader, left, standby];
     voters.sort_unstable();
     wait_for_voters(&client, leader, &voters).await;
@@ -406,7 +406,7 @@ async fn two_operators_cannot_remove_more_nodes_together_than_one_could() {
 
 /// A new node first receives the cluster's initial snapshot, which does not list it as a member. An
 /// old node that is cut off from the leader has not heard of the new member either. When the new
-/// node contacts that outdated node, it must not get the answer that it was removed.
+/// node contacts that outdated node, it must not get the response that it was removed.
 #[apply(simulated)]
 async fn a_node_that_was_just_added_is_not_taken_for_a_removed_one() {
     let plan = three_nodes().apart(Duration::from_millis(200)).set("--election-timeout", "2s");
@@ -426,7 +426,7 @@ async fn a_node_that_was_just_added_is_not_taken_for_a_removed_one() {
 
     let client = cluster.client();
     until("the outdated node answers the new one", READY_WITHIN, async || {
-        role(&client, added, outdated).await.ok_or("no answer")
+        role(&client, added, outdated).await.ok_or("no response")
     })
     .await;
     cluster.network().cut([]);
@@ -471,7 +471,7 @@ async fn a_disk_that_is_replaced_while_the_voters_change_removes_no_other_node()
 
     cluster.replace_disk(5, 2);
     cluster.ready().await;
-    let view = client.at(2).get("/v1/cluster").await.expect("an answer").json();
+    let view = client.at(2).get("/v1/cluster").await.expect("a response").json();
     assert_eq!(view["nodes"].as_array().map(Vec::len), Some(5), "{view}");
 }
 

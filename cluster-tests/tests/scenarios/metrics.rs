@@ -87,9 +87,9 @@ async fn metrics_follow_the_naming_conventions() {
     let form = async |accept: &str| {
         let at = client.at(leader);
         let request = at.request(Method::GET, "/metrics").header("accept", accept);
-        let answer = request.send().await.expect("an answer");
-        let form = answer.headers()["content-type"].to_str().expect("text").to_owned();
-        (form, answer.text().await.expect("a body"))
+        let response = request.send().await.expect("a response");
+        let form = response.headers()["content-type"].to_str().expect("text").to_owned();
+        (form, response.text().await.expect("a body"))
     };
     let (open, text) = form("application/openmetrics-text;version=1.0.0,text/plain;q=0.3").await;
     assert_eq!(open, "application/openmetrics-text; version=1.0.0; charset=utf-8");
@@ -146,10 +146,10 @@ async fn counters_count_what_happens() {
     assert!(more("roster_forwarded_requests_total", &[("purpose", "heartbeats")]) >= 2.0);
     assert!(more("roster_forwarded_requests_total", &[("purpose", "writes")]) >= 1.0);
     assert_eq!(more("roster_proposals_total", &[("result", "decided")]), 1.0);
-    assert_eq!(more("roster_proposals_total", &[("result", "refused")]), 1.0);
+    assert_eq!(more("roster_proposals_total", &[("result", "rejected")]), 1.0);
     let instance = "/v1/apps/{app}/instances/{id}";
-    let of = |route, method, answer| {
-        let labels = [("route", route), ("method", method), ("status", answer)];
+    let of = |route, method, response| {
+        let labels = [("route", route), ("method", method), ("status", response)];
         more("roster_http_requests_total", &labels)
     };
     assert_eq!(of(instance, "PUT", "2xx"), 1.0);

@@ -75,9 +75,9 @@ async fn a_node_that_has_not_got_the_state_yet_gives_readers_no_empty_lists() {
     client.at(1).register("pay", "a", "1m").await.expect("registered");
     cluster.kill_all();
     // Node 2 becomes a node that has joined, but lost its leader before the state arrived.
-    let folder = cluster.data_dir(2);
+    let dir = cluster.data_dir(2);
     for part in [LOG_DIR, SNAPSHOTS_DIR, "history"] {
-        fs::remove_dir_all(folder.join(part)).expect("it is removed");
+        fs::remove_dir_all(dir.join(part)).expect("it is removed");
     }
     cluster.change_identity(2, |identity| identity.log_begun = false).await;
     cluster.start(2, &[]);
@@ -92,8 +92,8 @@ async fn a_node_that_has_not_got_the_state_yet_gives_readers_no_empty_lists() {
         "/v1/instances?consistency=stale",
         "/readyz?stale",
     ] {
-        let refused = client.at(2).get(path).await.expect_err(path);
-        assert_eq!((refused.status(), refused.code()), (Some(503), "not-ready"), "{path}");
+        let rejected = client.at(2).get(path).await.expect_err(path);
+        assert_eq!((rejected.status(), rejected.code()), (Some(503), "not-ready"), "{path}");
     }
 }
 
@@ -147,9 +147,9 @@ async fn serves_only_stale_reads(cluster: &mut Cluster, alone: u64) {
 
     let stale: CallResult = at.get("/v1/apps/pay/instances?consistency=stale").await;
     let stale = stale.expect("a stale read is served");
-    assert_eq!(stale.consistency.as_deref(), Some("stale"), "the answer is marked as stale");
+    assert_eq!(stale.consistency.as_deref(), Some("stale"), "the response is marked as stale");
     assert_eq!(stale.json()["instances"][0]["id"], "a");
-    assert!(stale.revision > 0, "the answer has its revision");
+    assert!(stale.revision > 0, "the response has its revision");
     at.get("/livez").await.expect("the process is alive");
     until("it is not ready", Duration::from_secs(5), async || match at.ready().await {
         Ok(()) => Err("it is ready"),

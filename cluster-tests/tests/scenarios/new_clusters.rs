@@ -108,7 +108,7 @@ async fn numbers_of_an_earlier_cluster_are_lower_and_mean_nothing_in_the_new_one
     let token = json!({"fencing_token": fencing_token});
     for node in cluster.ids() {
         let at = client.at(node);
-        for (method, path, body, refusal) in [
+        for (method, path, body, rejection) in [
             (&put, format!("/v1/sessions/{session}/heartbeat"), &empty, "404 unknown-session"),
             (&put, heartbeat.clone(), &empty, "409 stale-incarnation"),
             (&post, "/v1/locks/db/release".into(), &token, "409 stale-fencing-token"),
@@ -117,12 +117,12 @@ async fn numbers_of_an_earlier_cluster_are_lower_and_mean_nothing_in_the_new_one
         ] {
             let request = at.request(method.clone(), &path);
             let request = if body.is_null() { request } else { request.json(body) };
-            let refused = at.send(request).await.expect_err(&path);
-            let status = refused.status().expect("an answer");
-            assert_eq!(format!("{status} {}", refused.code()), refusal, "{path}");
+            let rejected = at.send(request).await.expect_err(&path);
+            let status = rejected.status().expect("a response");
+            assert_eq!(format!("{status} {}", rejected.code()), rejection, "{path}");
         }
         let watch = format!("from={revision}&wait=10m");
-        let watch = Stream::open(&at, &watch, Form::Lines).await.err().expect("it is refused");
+        let watch = Stream::open(&at, &watch, Form::Lines).await.err().expect("it is rejected");
         assert_eq!((watch.status(), watch.code()), (Some(410), "compacted"));
         // These reads wait for a revision of the earlier cluster. The new cluster's revisions are
         // higher, so the node must answer immediately with its current state.
@@ -130,8 +130,8 @@ async fn numbers_of_an_earlier_cluster_are_lower_and_mean_nothing_in_the_new_one
             format!("/v1/apps/pay?index={revision}&wait=10m"),
             format!("/v1/apps/pay?consistency=stale&min_revision={revision}"),
         ] {
-            let answer = at.get(&path).await.unwrap_or_else(|e| panic!("{path}: {e}"));
-            assert!(answer.revision >= new.revision, "{path}: {answer:?}");
+            let response = at.get(&path).await.unwrap_or_else(|e| panic!("{path}: {e}"));
+            assert!(response.revision >= new.revision, "{path}: {response:?}");
         }
     }
 }

@@ -26,7 +26,7 @@ const PATH: &str = "/v1/locks/db";
 
 /// Longest wait for a lock.
 const WAIT: Duration = Duration::from_secs(600);
-/// Time limit for a command, an answer or another expected change, on a busy machine.
+/// Time limit for a command, a response or another expected change, on a busy machine.
 const ENDS_WITHIN: Duration = Duration::from_secs(60);
 
 async fn balancer(cluster: &Cluster, silence: Duration, then: Silent) -> (Balancer, Client) {
@@ -182,7 +182,7 @@ fn waits_for_lock(client: Client, session: String) -> Waits {
 }
 
 async fn fencing_token_of(waits: Waits) -> u64 {
-    let acquired = timeout(ENDS_WITHIN, waits).await.expect("an answer in time");
+    let acquired = timeout(ENDS_WITHIN, waits).await.expect("a response in time");
     acquired.expect("no panic").expect("the lock").fencing_token.0
 }
 

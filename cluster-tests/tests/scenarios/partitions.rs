@@ -80,7 +80,7 @@ async fn a_node_that_is_cut_off_sends_its_watchers_away_unless_they_want_stale_d
 }
 
 #[apply(simulated)]
-async fn a_node_that_is_cut_off_refuses_long_polls_unless_they_want_stale_data() {
+async fn a_node_that_is_cut_off_rejects_long_polls_unless_they_want_stale_data() {
     let cluster = three_nodes().start().await;
     let client = cluster.client();
     let (leader, followers) = cluster.leader_and_followers().await;
@@ -121,7 +121,7 @@ async fn a_node_that_reaches_the_leader_but_gets_no_entries_sends_its_watchers_a
     for _ in 0..3 {
         assert!(matches!(watch.next().await, Ok(Line::Bookmark(_))), "a healthy node keeps it");
     }
-    let _firewall = impair(Impairment::Refusal, move |from, to| (from, to) == (leader, walled));
+    let _firewall = impair(Impairment::Rejection, move |from, to| (from, to) == (leader, walled));
     reset(leader, walled);
     client.at(leader).register("pay", "missed", "10m").await.expect("registered");
 

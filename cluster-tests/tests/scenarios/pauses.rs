@@ -98,18 +98,18 @@ async fn a_resumed_leader_evicts_no_live_instance_and_serves_no_stale_read() {
     for _ in 0..WAITING_READS {
         reads.spawn(read(client.clone(), paused));
     }
-    none_is_answered(&mut reads, Duration::from_millis(800)).await;
+    none_is_responded(&mut reads, Duration::from_millis(800)).await;
     let mut heartbeats = JoinSet::new();
     for incarnation in late.clone() {
         heartbeats.spawn(heartbeat(client.clone(), history.clone(), paused, incarnation));
     }
-    none_is_answered(&mut heartbeats, Duration::from_millis(200)).await;
+    none_is_responded(&mut heartbeats, Duration::from_millis(200)).await;
     cluster.resume_node(paused);
     let renewed = heartbeats.join_all().await.into_iter().filter(|renewed| *renewed).count();
     println!("the resumed node acknowledged {renewed} of {WAITING_HEARTBEATS} waiting heartbeats");
     let mut served = 0;
-    while let Some(answer) = reads.join_next().await {
-        let Some((revision, ids)) = answer.expect("it read") else { continue };
+    while let Some(response) = reads.join_next().await {
+        let Some((revision, ids)) = response.expect("it read") else { continue };
         served += 1;
         assert!(
             revision >= marker.revision.0,
@@ -155,14 +155,14 @@ async fn heartbeat(client: Client, history: History, node: u64, incarnation: Inc
     response.is_ok()
 }
 
-/// Lists the instances at a node (a linearizable read); returns `None` if the node refuses.
+/// Lists the instances at a node (a linearizable read); returns `None` if the node rejects.
 async fn read(client: Client, node: u64) -> Option<(u64, Vec<String>)> {
     let (revision, listed) = client.at(node).list("pay").await.ok()?;
     Some((revision, listed.into_iter().map(|instance| instance.id.into()).collect()))
 }
 
 /// Checks that a paused node answers none of these requests during `span`.
-async fn none_is_answered<T: 'static>(requests: &mut JoinSet<T>, span: Duration) {
+async fn none_is_responded<T: 'static>(requests: &mut JoinSet<T>, span: Duration) {
     sleep(span).await;
     assert!(requests.try_join_next().is_none(), "a paused node has answered");
 }

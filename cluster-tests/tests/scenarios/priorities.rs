@@ -49,7 +49,7 @@ const WITHIN: Duration = Duration::from_secs(240);
 #[derive(Default)]
 struct LoadTasks {
     tasks: JoinSet<()>,
-    answered: Arc<AtomicU64>,
+    responded: Arc<AtomicU64>,
     stop: Arc<AtomicBool>,
 }
 
@@ -62,19 +62,19 @@ impl LoadTasks {
         let mut load = Self::default();
         for number in 0..count {
             let work = work.clone();
-            let answered = load.answered.clone();
+            let responded = load.responded.clone();
             let stop = load.stop.clone();
             load.tasks.spawn(async move {
                 while !stop.load(Ordering::Relaxed) {
-                    answered.fetch_add(work(number).await.into(), Ordering::Relaxed);
+                    responded.fetch_add(work(number).await.into(), Ordering::Relaxed);
                 }
             });
         }
         load
     }
 
-    fn answered(&self) -> u64 {
-        self.answered.load(Ordering::Relaxed)
+    fn responded(&self) -> u64 {
+        self.responded.load(Ordering::Relaxed)
     }
 
     /// Stops the tasks, and waits until each has completed its current request.
@@ -98,9 +98,9 @@ async fn register(client: &Client, app: &str, ids: impl Iterator<Item = usize>, 
     };
     let items: Vec<Value> = ids.map(item).collect();
     let batch = client.at(node_of(client, 0)).request(reqwest::Method::POST, "/v1/instances:batch");
-    let answer = client.at(node_of(client, 0)).send(batch.json(&json!({"items": items}))).await;
-    let answer = answer.expect("it is accepted").json();
-    let results = answer["results"].as_array().expect("results");
+    let response = client.at(node_of(client, 0)).send(batch.json(&json!({"items": items}))).await;
+    let response = response.expect("it is accepted").json();
+    let results = response["results"].as_array().expect("results");
     assert!(results.iter().all(|result| result["code"].is_null()), "{results:?}");
 }
 
@@ -110,7 +110,7 @@ async fn succeeded(result: CallResult) -> bool {
     match result {
         Ok(_) => true,
         Err(failed) => {
-            assert!(["overloaded", "no-answer"].contains(&failed.code()), "{failed}");
+            assert!(["overloaded", "no-response"].contains(&failed.code()), "{failed}");
             sleep(Duration::from_millis(100)).await;
             false
         }
@@ -211,8 +211,8 @@ async fn heavy_reads_fail_no_heartbeat_and_cause_no_election() {
     let others = [readers(&client), churn(&client)];
     let searching = searchers(&client);
     until("enough searches and heartbeats were answered", WITHIN, async || {
-        let searches = searching.answered();
-        let rounds = heartbeat_load.answered() / SINGLE as u64;
+        let searches = searching.responded();
+        let rounds = heartbeat_load.responded() / SINGLE as u64;
         let is_enough = searches >= SEARCHES && rounds >= ROUNDS;
         if is_enough { Ok(()) } else { Err(format!("{searches} searches, {rounds} rounds")) }
     })

@@ -43,7 +43,7 @@ async fn a_registration_is_readable_on_all_nodes_at_once() {
     assert!(states.iter().all(|state| state.state_hash == states[0].state_hash), "{states:?}");
 }
 
-/// Nodes apply the log at different times. Every answer, even a 404, has to show the result of all
+/// Nodes apply the log at different times. Every response, even a 404, has to show the result of all
 /// writes up to the revision that it names.
 #[apply(simulated)]
 async fn answers_of_all_nodes_fit_their_revisions() {

@@ -9,10 +9,10 @@ use std::sync::Arc;
 
 use cluster_tests::client::Credentials;
 use cluster_tests::cluster::{Cluster, READY_WITHIN, TOKEN};
-use cluster_tests::faults::{copy_folder, files_in};
+use cluster_tests::faults::{copy_dir, files_in};
 use cluster_tests::wait::until;
 use roster_registry::catalog::{At, Record};
-use roster_registry::command::{Command, EncodedCommand, LEVEL};
+use roster_registry::command::{CLUSTER_VERSION, Command, EncodedCommand};
 use roster_registry::events::{Change, Event, EventFilter, Kind};
 use roster_registry::names::Revision;
 use roster_storage::disk::{Backup, Disk, LOG_DIR, LogOptions};
@@ -29,13 +29,13 @@ use crate::three_nodes;
 const PEER: &str = "127.72.0.1:7500";
 const API: &str = "127.72.0.1:7400";
 
-/// Returns a copy of each release's folder.
+/// Returns a copy of each release's directory.
 fn releases() -> Vec<TempDir> {
     let all = files_in(&Path::new(env!("CARGO_MANIFEST_DIR")).join("releases"));
     let copy = |release: &PathBuf| {
         let name = release.file_name().expect("a version");
-        let copy = TempDir::with_prefix(name).expect("a folder");
-        copy_folder(release, copy.path());
+        let copy = TempDir::with_prefix(name).expect("a directory");
+        copy_dir(release, copy.path());
         copy
     };
     let copies = Vec::from_iter(all.iter().filter(|path| path.is_dir()).map(copy));
@@ -91,7 +91,7 @@ fn every_kept_log_leads_from_its_snapshot_to_the_same_state_and_events() {
                 None => EncodedCommand::new(&command),
             };
             assert_eq!(again.expect("it is small").as_bytes(), proposal.command.as_bytes());
-            assert!(command.level() <= backup.summary.level, "{command:?}");
+            assert!(command.cluster_version() <= backup.summary.cluster_version, "{command:?}");
             seen.insert(variant(&command));
             let at = At { revision: Revision(revision), term, stamp: proposal.stamp };
             let (_, events) = catalog.apply_by(at, command, author.as_ref());
@@ -103,7 +103,7 @@ fn every_kept_log_leads_from_its_snapshot_to_the_same_state_and_events() {
         read.expect("it is read");
         assert_eq!(catalog.for_backup().state_hash(), expected.catalog.state_hash());
 
-        if backup.summary.level == LEVEL {
+        if backup.summary.cluster_version == CLUSTER_VERSION {
             assert_eq!(seen, variants::<Command>(), "the kept commands");
             let records = first.catalog.records().chain(expected.catalog.records());
             let records = BTreeSet::from_iter(records.map(|record| variant(&record)));
@@ -115,36 +115,36 @@ fn every_kept_log_leads_from_its_snapshot_to_the_same_state_and_events() {
     }
 }
 
-/// Returns whether an answer has all that `kept` has. It may have gained fields.
-fn has_all_of(kept: &Value, answer: &Value) -> bool {
-    match (kept, answer) {
-        (Value::Object(kept), _) => kept.iter().all(|(name, it)| has_all_of(it, &answer[name])),
+/// Returns whether a response has all that `kept` has. It may have gained fields.
+fn has_all_of(kept: &Value, response: &Value) -> bool {
+    match (kept, response) {
+        (Value::Object(kept), _) => kept.iter().all(|(name, it)| has_all_of(it, &response[name])),
         (Value::Array(kept), Value::Array(items)) => {
             kept.len() == items.len() && kept.iter().zip(items).all(|(a, b)| has_all_of(a, b))
         }
-        _ => kept == answer,
+        _ => kept == response,
     }
 }
 
 async fn started_with(release: &TempDir) -> Cluster {
     let plan = three_nodes().nodes(1).set("--advertise-peer", PEER).set("--advertise-api", API);
     let mut cluster = plan.prepare();
-    copy_folder(&release.path().join("node"), cluster.data_dir(1));
+    copy_dir(&release.path().join("node"), cluster.data_dir(1));
     cluster.start_with_setting(1, "--cluster", &format!("1={PEER}"));
     cluster.ready().await;
     cluster
 }
 
 #[tokio::test]
-async fn a_node_starts_with_every_kept_folder_and_answers_as_that_release_did() {
+async fn a_node_starts_with_every_kept_directory_and_answers_as_that_release_did() {
     for release in releases() {
         let cluster = started_with(&release).await;
         let kept = fs::read(release.path().join("answers.json")).expect("a file");
         let kept: serde_json::Map<_, _> = serde_json::from_slice(&kept).expect("JSON");
         for (path, mut kept) in kept {
-            let answer = cluster.client().at(1).get(&path).await.expect("answered").json();
-            kept["revision"] = answer["revision"].clone();
-            assert!(has_all_of(&kept, &answer), "{path}: {kept} has become {answer}");
+            let response = cluster.client().at(1).get(&path).await.expect("answered").json();
+            kept["revision"] = response["revision"].clone();
+            assert!(has_all_of(&kept, &response), "{path}: {kept} has become {response}");
         }
     }
 }
@@ -164,7 +164,8 @@ async fn every_kept_backup_is_restored() {
 }
 
 #[tokio::test]
-async fn an_agent_starts_with_every_kept_folder_and_registers_its_services_and_those_of_guests() {
+async fn an_agent_starts_with_every_kept_directory_and_registers_its_services_and_those_of_tenants()
+{
     for release in releases() {
         let mut cluster = three_nodes().nodes(1).prepare();
         let certs = cluster.create_certificates("certs", &[]);
@@ -172,9 +173,9 @@ async fn an_agent_starts_with_every_kept_folder_and_registers_its_services_and_t
         cluster.start(1, &["--certs", &certs.join("1").to_string_lossy()]);
         cluster.ready().await;
         cluster.create_token(1).await;
-        let folder = format!("--data-dir={}", release.path().join("agent").display());
-        let agent = cluster.spawn(&["agent", "--listen=0.0.0.0:0", &folder]);
-        for app in ["web", "guest"] {
+        let dir = format!("--data-dir={}", release.path().join("agent").display());
+        let agent = cluster.spawn(&["agent", "--listen=0.0.0.0:0", &dir]);
+        for app in ["web", "tenant"] {
             until("its service is registered", READY_WITHIN, async || {
                 let listed = cluster.client().at(1).list(app).await.map_err(|_| agent.log())?.1;
                 let listed = Vec::from_iter(listed.iter().map(|it| (it.port, it.state.as_str())));

@@ -54,11 +54,11 @@ async fn a_node_with_an_empty_disk_does_not_vote_and_reports_why() {
     assert_eq!((why.status(), why.code()), (Some(503), "not-ready"));
     let status = client.at(wiped).node().await.expect("its status");
     assert_eq!(status.role, Role::Outside);
-    let refused = client.at(wiped).list("pay").await.expect_err("it has nothing to read");
-    assert_eq!(refused.code(), "not-ready");
-    let refused =
+    let rejected = client.at(wiped).list("pay").await.expect_err("it has nothing to read");
+    assert_eq!(rejected.code(), "not-ready");
+    let rejected =
         client.at(wiped).register("pay", "x", "1m").await.expect_err("it accepts no writes");
-    assert!(refused.code() == "not-ready" && !refused.is_unknown(), "{refused}");
+    assert!(rejected.code() == "not-ready" && !rejected.is_unknown(), "{rejected}");
 
     // The other nodes keep working.
     let sent = Sent::now();

@@ -45,7 +45,7 @@ async fn same_everywhere(client: &Client, nodes: &[u64], app: &str) -> Value {
 /// Number of owners compared for each key.
 const COPIES: u8 = 3;
 
-/// Computes the owners as a client does, in the format of a node's answer.
+/// Computes the owners as a client does, in the format of a node's response.
 fn owners_by(description: &Value, keys: &[String]) -> Value {
     let description = RingDescription::deserialize(description).expect("a description");
     let view = RingView::try_from(description).expect("a ring");

@@ -39,18 +39,18 @@ use crate::three_nodes;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Folder of the certificates that a node uses.
+/// Directory of the certificates that a node uses.
 fn certs(live: &Path, id: u64) -> String {
     live.join(id.to_string()).display().to_string()
 }
 
-/// Copies each node's certificate and key from the folder `from` to the folder `live`, which the
+/// Copies each node's certificate and key from the directory `from` to the directory `live`, which the
 /// nodes read, and writes `cas` to each node's `ca.crt`.
 fn install(cluster: &Cluster, from: &Path, cas: &str, live: &Path) {
     for id in cluster.ids() {
         let from = from.join(id.to_string());
         let to = live.join(id.to_string());
-        fs::create_dir_all(&to).expect("a folder");
+        fs::create_dir_all(&to).expect("a directory");
         for name in ["tls.crt", "tls.key"] {
             fs::copy(from.join(name), to.join(name)).expect("it is copied");
         }
@@ -114,8 +114,8 @@ async fn an_open_cluster_is_secured_node_by_node_under_load() {
     restart_all(&mut cluster, &["--certs", &certificates()]).await;
     secured.stop().await;
     history.check(&cluster).await;
-    let refused = cluster.client().with_token(None).at(1).get("/v1/apps").await;
-    assert_eq!(refused.expect_err("it has no token").status(), Some(401));
+    let rejected = cluster.client().with_token(None).at(1).get("/v1/apps").await;
+    assert_eq!(rejected.expect_err("it has no token").status(), Some(401));
 }
 
 #[tokio::test]
@@ -123,7 +123,7 @@ async fn nodes_get_new_certificates_and_cas_while_clients_connect() {
     let mut cluster = three_nodes().prepare();
     let old = cluster.create_certificates("a", &[]);
     let new = cluster.create_certificates("b", &[]);
-    let ca_of = |folder: &Path| fs::read_to_string(folder.join("ca.crt")).expect("a CA");
+    let ca_of = |dir: &Path| fs::read_to_string(dir.join("ca.crt")).expect("a CA");
     let old_ca = ca_of(&old);
     let new_ca = ca_of(&new);
     let both_cas = format!("{old_ca}{new_ca}");
@@ -138,7 +138,7 @@ async fn nodes_get_new_certificates_and_cas_while_clients_connect() {
     let ca_file = live.join("clients-ca.crt");
     fs::write(&ca_file, &both_cas).expect("it is written");
     cluster.use_credentials(Credentials { ca_file, token: TOKEN.into() });
-    // Waits until all nodes know the token: `leader` needs an answer from each of them.
+    // Waits until all nodes know the token: `leader` needs a response from each of them.
     cluster.leader().await;
 
     let stop = Arc::new(AtomicBool::new(false));
@@ -204,17 +204,17 @@ struct Pair {
 }
 
 impl Pair {
-    fn write(&self, folder: &Path, name: &str) {
-        fs::write(folder.join(format!("{name}.crt")), &self.certificate).expect("it is written");
-        let key = folder.join(format!("{name}.key"));
+    fn write(&self, dir: &Path, name: &str) {
+        fs::write(dir.join(format!("{name}.crt")), &self.certificate).expect("it is written");
+        let key = dir.join(format!("{name}.key"));
         fs::write(&key, &self.key).expect("it is written");
         let private = std::os::unix::fs::PermissionsExt::from_mode(0o600);
         fs::set_permissions(key, private).expect("it becomes private");
     }
 }
 
-/// Sends an HTTP request and returns the first eight bytes of the answer, or an error if there is
-/// no answer.
+/// Sends an HTTP request and returns the first eight bytes of the response, or an error if there is
+/// no response.
 async fn ask(mut stream: impl AsyncRead + AsyncWrite + Unpin) -> std::io::Result<String> {
     stream
         .write_all(b"POST /peer/hello HTTP/1.1\r\nhost: node\r\ncontent-length: 0\r\n\r\n")
@@ -256,8 +256,8 @@ async fn a_web_page_cannot_use_a_browser_to_reach_the_peer_port() {
     for path in ["/peer/hello", "/leader/propose"] {
         let request = peer_port.at(1).request(reqwest::Method::POST, path);
         let request = request.header("origin", "http://example.org").header("roster-from", "1");
-        let refused = peer_port.at(1).send(request).await.expect_err("it is refused");
-        assert_eq!(refused.status(), Some(421), "{path}: {refused}");
+        let rejected = peer_port.at(1).send(request).await.expect_err("it is rejected");
+        assert_eq!(rejected.status(), Some(421), "{path}: {rejected}");
     }
 }
 
@@ -268,19 +268,19 @@ async fn strangers_neither_get_an_answer_from_the_peer_port_nor_keep_others_out(
     let api = cluster.api(1);
     let peer = cluster.peer(1);
     let plain = ports::free(api.ip(), 1)[0];
-    let folder = cluster.create_certificates("unused", &[]).with_file_name("certs");
-    fs::create_dir(&folder).expect("a folder");
+    let dir = cluster.create_certificates("unused", &[]).with_file_name("certs");
+    fs::create_dir(&dir).expect("a directory");
     let ca = Ca::new();
     let other_ca = Ca::new();
     let host = api.ip().to_string();
     let next_year = SystemTime::now() + DAY * 365;
     let node = ca.issue(&["node.roster"], next_year);
-    node.write(&folder, "tls");
-    ca.issue(&[&host], SystemTime::now() + DAY * 10).write(&folder, "api");
-    let ca_file = folder.join("ca.crt");
+    node.write(&dir, "tls");
+    ca.issue(&[&host], SystemTime::now() + DAY * 10).write(&dir, "api");
+    let ca_file = dir.join("ca.crt");
     fs::write(&ca_file, &ca.pem).expect("it is written");
     cluster.use_credentials(Credentials { ca_file: ca_file.clone(), token: TOKEN.into() });
-    let certs = folder.display().to_string();
+    let certs = dir.display().to_string();
     cluster.start(1, &["--certs", &certs, "--listen-plain", &plain.to_string()]);
     cluster.ready().await;
     cluster.create_token(1).await;
@@ -302,11 +302,11 @@ async fn strangers_neither_get_an_answer_from_the_peer_port_nor_keep_others_out(
 
     // Open more connections than `--max-connections`, and leave each open after a request without a
     // token. They must not lock out a client that has a token.
-    let mut refused = Vec::new();
+    let mut rejected = Vec::new();
     for _ in 0..500 {
         let mut stream = TcpStream::connect(plain).await.expect("it is open");
-        ask(&mut stream).await.expect("an answer");
-        refused.push(stream);
+        ask(&mut stream).await.expect("a response");
+        rejected.push(stream);
     }
     let plain = Client::new([(1, plain)].into());
     let request = plain.at(1).request(reqwest::Method::GET, "/v1/apps").bearer_auth(TOKEN);
@@ -325,12 +325,12 @@ async fn strangers_neither_get_an_answer_from_the_peer_port_nor_keep_others_out(
         (Some(&node), tls12, "it does not support TLS 1.3"),
     ];
     for (pair, version, why) in strangers {
-        let answer = ask_as_node(peer, &ca_file, pair, version).await;
-        assert!(answer.is_err(), "{why}: {answer:?}");
+        let response = ask_as_node(peer, &ca_file, pair, version).await;
+        assert!(response.is_err(), "{why}: {response:?}");
         wait_for_log(&cluster, 1, why, 1).await;
     }
-    let answer = ask(TcpStream::connect(peer).await.expect("it is open")).await;
-    assert!(answer.is_err(), "without TLS: {answer:?}");
+    let response = ask(TcpStream::connect(peer).await.expect("it is open")).await;
+    assert!(response.is_err(), "without TLS: {response:?}");
     wait_for_log(&cluster, 1, "it does not use TLS", 1).await;
 
     // Open more connections than the node accepts, and finish the TLS handshake on none of them.
@@ -348,26 +348,26 @@ async fn strangers_neither_get_an_answer_from_the_peer_port_nor_keep_others_out(
     renewed.expect("there is room for others");
     // A peer must still get through. The node may close the peer's connection to make room for
     // newer ones, so retry, as a real peer would.
-    let answer = until("a node gets an answer", Duration::from_secs(10), async || {
+    let response = until("a node gets a response", Duration::from_secs(10), async || {
         ask_as_node(peer, &ca_file, Some(&node), tls13).await
     })
     .await;
-    assert_eq!(answer, "HTTP/1.1");
+    assert_eq!(response, "HTTP/1.1");
 }
 
 /// Prepares a secured cluster of one node. Returns it with a function that writes a certificate for
-/// this time, and the folder for `--certs`, which has only `ca.crt` so far.
+/// this time, and the directory for `--certs`, which has only `ca.crt` so far.
 fn one_secured_node() -> (Cluster, impl Fn(SystemTime, SystemTime), String) {
     let mut cluster = three_nodes().nodes(1).prepare();
-    let folder = cluster.create_certificates("unused", &[]).with_file_name("certs");
-    fs::create_dir(&folder).expect("a folder");
-    let (ca, ca_file) = (Ca::new(), folder.join("ca.crt"));
+    let dir = cluster.create_certificates("unused", &[]).with_file_name("certs");
+    fs::create_dir(&dir).expect("a directory");
+    let (ca, ca_file) = (Ca::new(), dir.join("ca.crt"));
     fs::write(&ca_file, &ca.pem).expect("it is written");
     cluster.use_credentials(Credentials { ca_file, token: TOKEN.into() });
     let host = cluster.api(1).ip().to_string();
-    let certs = folder.display().to_string();
+    let certs = dir.display().to_string();
     let issue =
-        move |begin, end| ca.issue_from(&["node.roster", &host], begin, end).write(&folder, "tls");
+        move |begin, end| ca.issue_from(&["node.roster", &host], begin, end).write(&dir, "tls");
     (cluster, issue, certs)
 }
 

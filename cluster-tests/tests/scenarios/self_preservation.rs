@@ -61,9 +61,9 @@ impl InstanceGroup {
             })
             .collect();
         let batch = client.at(via).request(Method::POST, "/v1/instances:batch");
-        let answer = client.at(via).send(batch.json(&json!({"items": items}))).await;
+        let response = client.at(via).send(batch.json(&json!({"items": items}))).await;
         assert_eq!(
-            answer.expect("registered").json()["results"].as_array().map(Vec::len),
+            response.expect("registered").json()["results"].as_array().map(Vec::len),
             Some(count)
         );
         let silent = Arc::new(Mutex::new(BTreeSet::new()));

@@ -17,7 +17,7 @@ use tokio::time::timeout;
 
 use crate::{connect, three_nodes};
 
-/// Longest time that a real Sentinel client waits for the answer to a heartbeat.
+/// Longest time that a real Sentinel client waits for the response to a heartbeat.
 const SENDER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns a recorded heartbeat of Sentinel's simple-http transport, with another app and port.
@@ -49,8 +49,8 @@ fn netty_http(app: &str, port: u16) -> String {
     )
 }
 
-/// Sends a heartbeat as a real Sentinel client does: on a new connection, closed after the answer.
-/// Parses the answer by that client's rules: the status is the second word, and lines are short and
+/// Sends a heartbeat as a real Sentinel client does: on a new connection, closed after the response.
+/// Parses the response by that client's rules: the status is the second word, and lines are short and
 /// end in CRLF.
 async fn send(to: SocketAddr, request: &str) -> String {
     let exchange = async {
@@ -71,7 +71,7 @@ async fn send(to: SocketAddr, request: &str) -> String {
         reader.read_exact(&mut body).await.expect("the whole body");
         String::from_utf8(body).expect("text")
     };
-    timeout(SENDER_TIMEOUT, exchange).await.expect("an answer in time")
+    timeout(SENDER_TIMEOUT, exchange).await.expect("a response in time")
 }
 
 async fn line(reader: &mut BufReader<Box<dyn Socket>>) -> String {
@@ -83,9 +83,9 @@ async fn line(reader: &mut BufReader<Box<dyn Socket>>) -> String {
 
 /// Returns the machines of all apps in `briefinfos.json`: app, ip, port, healthy.
 async fn machines(client: &Client, node: u64) -> Vec<(String, String, u64, bool)> {
-    let answer = client.at(node).get("/app/briefinfos.json").await.expect("answered").json();
-    assert_eq!((&answer["success"], &answer["code"]), (&Value::Bool(true), &Value::from(0)));
-    let apps = answer["data"].as_array().expect("apps");
+    let response = client.at(node).get("/app/briefinfos.json").await.expect("answered").json();
+    assert_eq!((&response["success"], &response["code"]), (&Value::Bool(true), &Value::from(0)));
+    let apps = response["data"].as_array().expect("apps");
     let of_app = |app: &Value| app["machines"].as_array().expect("machines").clone();
     let summarize = |machine: &Value| {
         (
@@ -300,11 +300,11 @@ async fn heartbeats_by_others_keep_a_machine_registered_and_are_distinguished_by
     assert!(!last_heartbeat(&client, followers[0]).await.expect("it is registered").1);
 
     // Another app registers the same address. A Sentinel dashboard cannot tell which of the two
-    // instances answers there, so its heartbeats on the machine's behalf must be refused.
+    // instances answers there, so its heartbeats on the machine's behalf must be rejected.
     let newcomer = serde_json::json!({"ip": "192.0.2.3", "port": 8719, "ttl": "1h"});
     let registered = client.at(followers[0]).put("/v1/apps/new/instances/x", &newcomer).await;
     registered.expect("registered");
-    until("heartbeats by others are refused", TTL, async || {
+    until("heartbeats by others are rejected", TTL, async || {
         match observe(&client, followers[0]).await {
             Ok(409) => Ok(()),
             other => Err(format!("{other:?}")),

@@ -111,19 +111,19 @@ async fn a_sender_that_stops_in_the_middle_times_out() {
     let mut dead = send_snapshot(&cluster, "expect: 100-continue\r\n", b"2\r\n\x00\x00\r\n").await;
     // The node answers `100 Continue` when it is ready for the body. From then on, it accepts no
     // other snapshot.
-    assert_eq!(answer(&mut dead).await, "HTTP/1.1 100 Continue\r\n\r\n");
+    assert_eq!(respond(&mut dead).await, "HTTP/1.1 100 Continue\r\n\r\n");
     let mut other = send_snapshot(&cluster, "", b"2\r\n\x00\x00\r\n0\r\n\r\n").await;
     assert!(
-        answer(&mut other).await.starts_with("HTTP/1.1 503"),
+        respond(&mut other).await.starts_with("HTTP/1.1 503"),
         "two snapshots are received at once"
     );
     let begun = Instant::now();
-    let gave_up = answer(&mut dead).await;
+    let gave_up = respond(&mut dead).await;
     assert!(gave_up.starts_with("HTTP/1.1 408"), "{gave_up}");
     assert!(begun.elapsed() > Duration::from_secs(5), "a slow sender was not given enough time");
     let mut other = send_snapshot(&cluster, "", b"2\r\n\x00\x00\r\n0\r\n\r\n").await;
-    let refused = answer(&mut other).await;
-    assert!(refused.starts_with("HTTP/1.1 400") && refused.contains("its head"), "{refused}");
+    let rejected = respond(&mut other).await;
+    assert!(rejected.starts_with("HTTP/1.1 400") && rejected.contains("its head"), "{rejected}");
 }
 
 /// Starts to send a snapshot to node 1, as a node of its cluster would.
@@ -143,8 +143,8 @@ async fn send_snapshot(cluster: &Cluster, expect: &str, body: &[u8]) -> Box<dyn 
     stream
 }
 
-async fn answer(stream: &mut Box<dyn Socket>) -> String {
+async fn respond(stream: &mut Box<dyn Socket>) -> String {
     let mut bytes = vec![0; 4096];
-    let length = stream.read(&mut bytes).await.expect("an answer");
+    let length = stream.read(&mut bytes).await.expect("a response");
     String::from_utf8_lossy(&bytes[..length]).into_owned()
 }

@@ -48,7 +48,7 @@ async fn a_follower_that_cannot_call_the_leader_pauses_the_ttls_for_one_minute_o
     let walled = followers[0];
     let count = async || witness.list("pay").await.expect("listed").1.len();
     let own = witness.register("pay", "a", "8s").await.expect("registered");
-    let _firewall = impair(Impairment::Refusal, move |from, to| (from, to) == (walled, leader));
+    let _firewall = impair(Impairment::Rejection, move |from, to| (from, to) == (walled, leader));
     reset(walled, leader);
     let call_for = async |span, pause| {
         let calling = async {
@@ -63,7 +63,7 @@ async fn a_follower_that_cannot_call_the_leader_pauses_the_ttls_for_one_minute_o
 
     call_for(Duration::from_secs(50), Duration::ZERO).await;
     assert_eq!(count().await, 1, "it has expired although its heartbeats kept coming");
-    // Even between these calls, the node has a moment without a refusal.
+    // Even between these calls, the node has a moment without a rejection.
     call_for(Duration::from_secs(10) + TTL, Duration::from_secs(1)).await;
     assert_eq!(count().await, 0, "the node keeps it from expiring for more than a minute");
 }

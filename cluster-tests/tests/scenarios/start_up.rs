@@ -30,22 +30,22 @@ fn one_node() -> Plan {
 
 /// A single node that is expected to exit by itself.
 struct SingleNode {
-    folder: TempDir,
+    dir: TempDir,
     settings: Vec<(&'static str, String)>,
 }
 
 impl SingleNode {
     fn new() -> Self {
-        let folder = TempDir::with_prefix("roster-test-").expect("a folder");
+        let dir = TempDir::with_prefix("roster-test-").expect("a directory");
         let free = ports::free(ports::own_host(), 2);
         let settings = vec![
             ("--node-id", "1".into()),
-            ("--data-dir", folder.path().join("data").display().to_string()),
+            ("--data-dir", dir.path().join("data").display().to_string()),
             ("--listen", free[0].to_string()),
             ("--peer-listen", free[1].to_string()),
             ("--cluster", format!("1={}", free[1])),
         ];
-        Self { folder, settings }
+        Self { dir, settings }
     }
 
     fn with(mut self, flag: &'static str, value: impl ToString) -> Self {
@@ -92,7 +92,7 @@ async fn the_error_for_a_port_in_use_names_its_setting() {
     let address = taken.local_addr().expect("its address").to_string();
     let api = SingleNode::new().with("--listen", &address);
     assert_eq!(api.exits_with_error(&["--listen", &address, "in use"]).await, FAILED);
-    assert!(!api.folder.path().join("data/log").exists(), "nothing was written for Raft");
+    assert!(!api.dir.path().join("data/log").exists(), "nothing was written for Raft");
     let peer = SingleNode::new().with("--peer-listen", &address);
     assert_eq!(peer.exits_with_error(&["--peer-listen", &address, "in use"]).await, FAILED);
 }
@@ -118,7 +118,7 @@ async fn invalid_settings_are_named() {
         let single_node = SingleNode::new().with(flag, value);
         assert_eq!(single_node.exits_with_error(words).await, USAGE, "{flag} {value}");
         assert!(
-            !single_node.folder.path().join("data").exists(),
+            !single_node.dir.path().join("data").exists(),
             "{flag} {value}: the data directory was created"
         );
     }
@@ -127,21 +127,21 @@ async fn invalid_settings_are_named() {
 #[tokio::test]
 async fn an_unusable_data_directory_is_named() {
     let single_node = SingleNode::new();
-    let file = single_node.folder.path().join("file");
+    let file = single_node.dir.path().join("file");
     fs::write(&file, b"x").expect("written");
     let under_a_file = file.join("data");
     let single_node = single_node.with("--data-dir", under_a_file.display());
     single_node.exits_with_error(&["--data-dir", &under_a_file.display().to_string()]).await;
 
     let foreign = SingleNode::new();
-    let data = foreign.folder.path().join("data");
+    let data = foreign.dir.path().join("data");
     fs::create_dir(&data).expect("made");
     fs::write(data.join("holiday.jpg"), b"x").expect("written");
     foreign.exits_with_error(&["--data-dir", "identity.json"]).await;
     assert_eq!(fs::read(data.join("holiday.jpg")).expect("it is untouched"), b"x");
 
     let read_only = SingleNode::new();
-    let data = read_only.folder.path().join("data");
+    let data = read_only.dir.path().join("data");
     fs::create_dir(&data).expect("made");
     fs::set_permissions(&data, fs::Permissions::from_mode(0o500)).expect("set");
     if fs::write(data.join("probe"), b"x").is_ok() {
@@ -176,7 +176,7 @@ async fn nodes_with_different_cluster_lists_do_not_form_a_cluster() {
 }
 
 #[tokio::test]
-async fn a_data_directory_of_another_node_is_refused() {
+async fn a_data_directory_of_another_node_is_rejected() {
     let mut cluster = three_nodes().start().await;
     let (_, followers) = cluster.leader_and_followers().await;
     let one = followers[0];
@@ -223,7 +223,7 @@ async fn does_not_start(cluster: &mut Cluster, file: &Path, problem: &str) {
     let (status, log) = cluster.ends(1, ENDS_WITHIN).await;
     assert!(!status.success());
     let error = log.lines().last().unwrap_or_default();
-    for word in [&file.display().to_string(), problem, "move all data folders away"] {
+    for word in [&file.display().to_string(), problem, "move all data directories away"] {
         assert!(error.contains(word), "{word:?} is not in: {error}");
     }
 }
@@ -264,15 +264,15 @@ async fn a_node_with_a_damaged_log_names_it_and_does_not_start() {
     starts_with_everything(&mut cluster).await;
 }
 
-/// Moves `folder` away, checks that the node misses it, and moves it back.
-async fn does_not_start_without(cluster: &mut Cluster, folder: &Path) {
-    let moved_path = folder.with_file_name("aside");
-    fs::rename(folder, &moved_path).expect("it is moved");
-    does_not_start(cluster, folder, "is missing").await;
-    if folder.exists() {
-        fs::remove_dir_all(folder).expect("it goes");
+/// Moves `dir` away, checks that the node misses it, and moves it back.
+async fn does_not_start_without(cluster: &mut Cluster, dir: &Path) {
+    let moved_path = dir.with_file_name("aside");
+    fs::rename(dir, &moved_path).expect("it is moved");
+    does_not_start(cluster, dir, "is missing").await;
+    if dir.exists() {
+        fs::remove_dir_all(dir).expect("it goes");
     }
-    fs::rename(&moved_path, folder).expect("it is moved back");
+    fs::rename(&moved_path, dir).expect("it is moved back");
 }
 
 async fn starts_with_everything(cluster: &mut Cluster) {
@@ -289,14 +289,14 @@ async fn api_requests_to_the_peer_port_get_the_api_address() {
     let (_, peer) = list.split(',').next().and_then(|entry| entry.split_once('=')).expect("a node");
     let peers = Client::new([(1, peer.parse().expect("an address"))].into());
     for path in ["/v1/node", "/raft/append"] {
-        let refused = peers.at(1).get(path).await.expect_err("it is not the API");
-        assert_eq!(refused.status(), Some(421), "{refused}");
+        let rejected = peers.at(1).get(path).await.expect_err("it is not the API");
+        assert_eq!(rejected.status(), Some(421), "{rejected}");
         let api = cluster.api(1).to_string();
-        assert!(refused.problem().detail.contains(&format!("its API is at {api}")), "{refused}");
+        assert!(rejected.problem().detail.contains(&format!("its API is at {api}")), "{rejected}");
     }
     let log = cluster.last_log(1);
     assert!(
-        !log.contains("this node refuses"),
-        "an API client was logged as a refused node:\n{log}"
+        !log.contains("this node rejects"),
+        "an API client was logged as a rejected node:\n{log}"
     );
 }

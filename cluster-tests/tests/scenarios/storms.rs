@@ -23,7 +23,7 @@ const SESSIONS_TTL: &str = "30s";
 const ROUND: usize = 10 * SECOND;
 
 /// Time for which the cluster has no majority. This is longer than a node lets a heartbeat wait for
-/// a leader, so clients see their heartbeats refused.
+/// a leader, so clients see their heartbeats rejected.
 const OUTAGE: Duration = Duration::from_secs(6);
 
 /// Number of concurrent registrations.
@@ -38,7 +38,7 @@ async fn sessions_return_from_an_outage_without_a_thundering_herd() {
     wait_for_heartbeats(&fleet, SESSIONS as u64).await;
     let (_, followers) = cluster.leader_and_followers().await;
 
-    // Start the outage by pausing both followers. The leader then has no majority and refuses
+    // Start the outage by pausing both followers. The leader then has no majority and rejects
     // heartbeats, and the followers do not answer at all.
     followers.iter().for_each(|id| cluster.pause(*id));
     sleep(OUTAGE).await;

@@ -40,7 +40,7 @@ async fn a_restarted_instance_replaces_its_old_incarnation_at_once() {
         assert_eq!(shards.len(), 1);
         assert_eq!(shards[0].revision.0, second_incarnation);
         let old = client.at(node).heartbeat("pay", "a", first.incarnation).await;
-        let old = old.expect_err("the old incarnation is refused");
+        let old = old.expect_err("the old incarnation is rejected");
         assert_eq!((old.status(), old.code()), (Some(409), "stale-incarnation"));
         assert_eq!(
             old.problem().body["incarnation"],
@@ -54,8 +54,8 @@ async fn a_restarted_instance_replaces_its_old_incarnation_at_once() {
             .expect("the new incarnation is alive");
     }
     let removal = format!("{path}?incarnation={}", first.incarnation);
-    let refused = client.at(leader).delete(&removal).await.expect_err("is refused");
-    assert_eq!(refused.code(), "stale-incarnation");
+    let rejected = client.at(leader).delete(&removal).await.expect_err("is rejected");
+    assert_eq!(rejected.code(), "stale-incarnation");
 
     // Registering with another session replaces the instance too.
     let session = client.at(leader).post_once("/v1/sessions", "s", &json!({"ttl": "1m"})).await;
@@ -64,7 +64,7 @@ async fn a_restarted_instance_replaces_its_old_incarnation_at_once() {
     let third = client.at(followers[0]).put(&path, &record).await.expect("taken over").json();
     assert!(third["incarnation"].as_u64() > Some(second_incarnation));
     let old = client.at(followers[1]).heartbeat("pay", "a", Incarnation(second_incarnation)).await;
-    assert_eq!(old.expect_err("the old incarnation is refused").code(), "stale-incarnation");
+    assert_eq!(old.expect_err("the old incarnation is rejected").code(), "stale-incarnation");
 
     let expected = 2 * cluster.ids().len();
     until("each replaced incarnation is logged once", Duration::from_secs(5), async || {
@@ -121,7 +121,7 @@ async fn of_two_worker_processes_with_one_id_the_newer_one_gets_all_shards_for_g
 }
 
 #[apply(simulated)]
-async fn a_replaced_process_is_refused_even_if_only_followers_have_applied_the_takeover() {
+async fn a_replaced_process_is_rejected_even_if_only_followers_have_applied_the_takeover() {
     let cluster = three_nodes().start().await;
     let client = cluster.client();
     let (leader, followers) = cluster.leader_and_followers().await;

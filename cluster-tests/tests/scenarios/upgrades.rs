@@ -16,7 +16,7 @@ use cluster_tests::wait::until;
 use cluster_tests::{apply, simulated};
 use reqwest::Method;
 use roster_client::{Call, Client, Error, Incarnation, LockSettings, Registration};
-use roster_registry::command::{EncodedCommand, LEVEL, Proposal, Stamp};
+use roster_registry::command::{CLUSTER_VERSION, EncodedCommand, Proposal, Stamp};
 use roster_storage::disk::LOG_DIR;
 use roster_storage::history::OPENINGS_MAX;
 use roster_storage::raft_types::{Entry, EntryPayload};
@@ -31,7 +31,7 @@ async fn view(cluster: &Cluster, at: u64) -> ClusterView {
     cluster.client().at(at).get("/v1/cluster").await.expect("answered").parse()
 }
 
-async fn raise_level(cluster: &Cluster, at: u64) -> CallResult {
+async fn raise_cluster_version(cluster: &Cluster, at: u64) -> CallResult {
     let client = cluster.client();
     client.at(at).send(client.at(at).request(Method::POST, "/v1/cluster/upgrade")).await
 }
@@ -48,8 +48,10 @@ async fn needs_next_release(cluster: &mut Cluster, next: &NextRelease, id: u64, 
     let (status, log) = cluster.ends(id, READY_WITHIN).await;
     assert_eq!(status.code(), Some(2), "a service manager should not restart it:\n{log}");
     let error = log.lines().last().unwrap_or_default();
-    let writer = format!("(level {}) wrote it", LEVEL + 1);
-    for part in [data, &writer, &format!("(level {LEVEL}), which cannot"), "use the version"] {
+    let writer = format!("(level {}) wrote it", CLUSTER_VERSION + 1);
+    for part in
+        [data, &writer, &format!("(level {CLUSTER_VERSION}), which cannot"), "use the version"]
+    {
         assert!(error.contains(part), "{part:?} is not in: {error}");
     }
     next.set(id, true);
@@ -80,26 +82,27 @@ async fn the_level_is_raised_once_all_nodes_have_it_and_until_then_there_is_a_wa
         cluster.client().at(id).register("pay", &written, "1h").await.expect("registered");
     }
     for asked in [1, 3] {
-        let refused = raise_level(&cluster, asked).await.expect_err("node 1 has gone back");
-        assert!(refused.problem().detail.contains("node 1 runs version"), "{refused}");
+        let rejected =
+            raise_cluster_version(&cluster, asked).await.expect_err("node 1 has gone back");
+        assert!(rejected.problem().detail.contains("node 1 runs version"), "{rejected}");
     }
     assert!(!view(&cluster, 3).await.can_upgrade);
 
     restart(&mut cluster, &next, 1, true).await;
     cluster.ready().await;
     assert!(view(&cluster, 3).await.can_upgrade);
-    raise_level(&cluster, 3).await.expect("all nodes have it");
+    raise_cluster_version(&cluster, 3).await.expect("all nodes have it");
     cluster.converged().await;
-    assert_eq!(view(&cluster, 1).await.level, LEVEL + 1);
+    assert_eq!(view(&cluster, 1).await.cluster_version, CLUSTER_VERSION + 1);
     assert_eq!(cluster.client().at(1).list("pay").await.expect("listed").1.len(), 4);
 }
 
-/// Repeats a call to a node that is starting until the node decides, which must be a refusal.
-async fn first_refusal(call: impl AsyncFn() -> CallResult) -> String {
+/// Repeats a call to a node that is starting until the node decides, which must be a rejection.
+async fn first_rejection(call: impl AsyncFn() -> CallResult) -> String {
     loop {
-        let refused = call().await.expect_err("it is not allowed");
-        if refused.status().is_some_and(|status| status < 500) {
-            return refused.problem().detail.clone();
+        let rejected = call().await.expect_err("it is not allowed");
+        if rejected.status().is_some_and(|status| status < 500) {
+            return rejected.problem().detail.clone();
         }
         sleep(Duration::from_millis(1)).await;
     }
@@ -110,12 +113,12 @@ async fn a_node_that_does_not_know_the_members_yet_raises_no_level_and_leaves_no
     NextRelease::on([1, 3, 4, 5]);
     let mut cluster = three_nodes().start().await;
     let new = cluster.join(1);
-    let why = first_refusal(async || raise_level(&cluster, new).await).await;
+    let why = first_rejection(async || raise_cluster_version(&cluster, new).await).await;
     assert!(why.contains("node 2 runs version"), "{why}");
     let new = cluster.join(1);
     let client = cluster.client();
     let one = json!({"count": 1});
-    let why = first_refusal(async || client.at(new).put("/v1/cluster/voters", &one).await).await;
+    let why = first_rejection(async || client.at(new).put("/v1/cluster/voters", &one).await).await;
     assert!(why.contains("--shrink"), "{why}");
 }
 
@@ -133,7 +136,7 @@ async fn a_node_that_has_missed_the_joining_of_an_old_one_raises_no_level() {
     })
     .await;
     cluster.start(followers[0], &[]);
-    let why = first_refusal(async || raise_level(&cluster, followers[0]).await).await;
+    let why = first_rejection(async || raise_cluster_version(&cluster, followers[0]).await).await;
     assert!(why.contains("node 4 runs version"), "{why}");
 }
 
@@ -141,10 +144,14 @@ async fn a_node_that_has_missed_the_joining_of_an_old_one_raises_no_level() {
 async fn a_node_that_goes_back_too_late_stops_at_its_log_or_its_snapshot_and_keeps_its_data() {
     let next = NextRelease::on([2, 3]);
     let mut cluster = three_nodes().snapshot_every(100).start().await;
-    assert_eq!(view(&cluster, 2).await.level, LEVEL, "a new cluster has the lowest level");
+    assert_eq!(
+        view(&cluster, 2).await.cluster_version,
+        CLUSTER_VERSION,
+        "a new cluster has the lowest level"
+    );
     restart(&mut cluster, &next, 1, true).await;
     cluster.ready().await;
-    raise_level(&cluster, 1).await.expect("all nodes have it");
+    raise_cluster_version(&cluster, 1).await.expect("all nodes have it");
     cluster.converged().await;
 
     restart(&mut cluster, &next, 2, false).await;
@@ -164,7 +171,7 @@ async fn a_node_that_has_missed_the_new_level_and_goes_back_stops_at_the_leaders
     let asked = followers[0];
     let behind = followers[1];
     cluster.network().cut([(leader, behind)]);
-    raise_level(&cluster, asked).await.expect("all nodes answer that one");
+    raise_cluster_version(&cluster, asked).await.expect("all nodes answer that one");
     cluster.kill(behind);
     write_past_a_snapshot(&cluster, leader).await;
     cluster.network().cut([]);
@@ -186,8 +193,8 @@ async fn a_node_of_a_lower_level_cannot_join() {
 async fn starts_that_an_unknown_entry_ends_do_not_count_against_the_history() {
     let mut cluster = three_nodes().nodes(1).start().await;
     cluster.stop(1).await;
-    let folder = cluster.data_dir(1).to_owned();
-    let (log, _) = FileSystem.open_log(&folder.join(LOG_DIR), Default::default()).expect("opened");
+    let dir = cluster.data_dir(1).to_owned();
+    let (log, _) = FileSystem.open_log(&dir.join(LOG_DIR), Default::default()).expect("opened");
     let mut log_id = log.marks().last.expect("it has entries");
     log_id.index += 1;
     let command = EncodedCommand::from_bytes(b"\x01\xa3New"[..].into());
@@ -199,7 +206,7 @@ async fn starts_that_an_unknown_entry_ends_do_not_count_against_the_history() {
         cluster.start(1, &[]);
         let (status, log) = cluster.ends(1, READY_WITHIN).await;
         assert!(status.code() == Some(2) && log.contains("unknown variant `New`"), "{log}");
-        assert!(!folder.join("history.opening").exists());
+        assert!(!dir.join("history.opening").exists());
     }
 }
 
@@ -241,14 +248,14 @@ async fn nodes_and_an_agent_are_upgraded_and_downgraded_one_by_one_without_a_fai
     let upgraded = cluster.run(&["cluster", "upgrade"]).await;
     assert!(upgraded.status.success(), "{upgraded:?}");
     cluster.converged().await;
-    assert_eq!(view(&cluster, 1).await.level, LEVEL);
+    assert_eq!(view(&cluster, 1).await.cluster_version, CLUSTER_VERSION);
     history.check(&cluster).await;
 }
 
 /// Starts an agent of the version that the nodes were last started with. Its services are `web`
 /// and `other`.
 fn start_agent(cluster: &Cluster, other: &str) -> Program {
-    let [file, data] = ["agent.toml", "agent"].map(|name| cluster.folder().join(name));
+    let [file, data] = ["agent.toml", "agent"].map(|name| cluster.dir().join(name));
     let services = ["web", other].map(|name| format!("[[service]]\nname = '{name}'\n"));
     fs::write(&file, services.concat()).expect("it is written");
     let [file, data] = [&file, &data].map(|path| path.to_str().expect("UTF-8"));

@@ -138,7 +138,7 @@ async fn watch_from_snapshot(client: &Client, node: u64) -> (Stream, Listener) {
 }
 
 /// Opens one watch from each of these revisions. The node must deliver all changes up to the end of
-/// the range, or refuse because its history is compacted. Returns the number of refusals.
+/// the range, or reject because its history is compacted. Returns the number of rejections.
 async fn resume_from_each_revision(
     client: &Client,
     node: u64,
@@ -146,7 +146,7 @@ async fn resume_from_each_revision(
     watch_history: &WatchHistory,
 ) -> usize {
     let last = *revisions.end();
-    let mut refused = 0;
+    let mut rejected = 0;
     for from in revisions {
         match Stream::open(&client.at(node), &format!("from={from}"), Form::Lines).await {
             Ok(mut stream) => {
@@ -157,17 +157,17 @@ async fn resume_from_each_revision(
                         listener.is_compacted(),
                         "the stream ended, but not because of compaction"
                     );
-                    refused += 1;
+                    rejected += 1;
                 }
                 watch_history.record(listener);
             }
             Err(failed) => {
                 assert_eq!((failed.status(), failed.code()), (Some(410), "compacted"), "{failed}");
-                refused += 1;
+                rejected += 1;
             }
         }
     }
-    refused
+    rejected
 }
 
 /// Registers or updates `count` instances in one log entry, each with `bytes` of metadata.

@@ -4,7 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use cluster_tests::cluster::{Cluster, READY_WITHIN};
-use cluster_tests::faults::{copy_folder, files_in};
+use cluster_tests::faults::{copy_dir, files_in};
 use cluster_tests::wait::{holds_throughout, until};
 use cluster_tests::{apply, simulated};
 use roster_wire::cluster::Role;
@@ -57,9 +57,9 @@ async fn a_node_with_the_data_of_another_cluster_does_not_vote_and_reports_why()
     fs::rename(foreign, cluster.data_dir(2)).expect("it is moved");
     cluster.start(2, &[]);
     let client = cluster.client();
-    wait_for_reason(&client, 2, &["cluster: this node refuses node", &own_id, &foreign_id]).await;
+    wait_for_reason(&client, 2, &["cluster: this node rejects node", &own_id, &foreign_id]).await;
     does_not_vote(&mut cluster, 2).await;
-    wait_for_reason(&client, 2, &["cluster: this node refuses node"]).await;
+    wait_for_reason(&client, 2, &["cluster: this node rejects node"]).await;
     // The other nodes serve requests, and log the problem only once.
     for node in [1, 3] {
         client.at(node).register("pay", "i1", "1m").await.expect("the node accepts writes");
@@ -67,8 +67,8 @@ async fn a_node_with_the_data_of_another_cluster_does_not_vote_and_reports_why()
         let warning_count = warnings(&cluster, node, "node 2 at");
         assert!(warning_count <= 1, "node {node} logged it {warning_count} times");
     }
-    assert!(warnings(&cluster, 2, "refuses node 1") <= 1);
-    assert!(warnings(&cluster, 2, "refuses node") >= 1);
+    assert!(warnings(&cluster, 2, "rejects node 1") <= 1);
+    assert!(warnings(&cluster, 2, "rejects node") >= 1);
 }
 
 /// A healthy cluster must not lose a voter because another node has a wrong `--cluster` list.
@@ -143,7 +143,7 @@ async fn copies_of_the_disks_at_other_addresses_do_not_touch_the_original_cluste
     let mut copies = three_nodes().prepare();
     cluster.kill_all();
     for id in cluster.ids() {
-        copy_folder(cluster.data_dir(id), copies.data_dir(id));
+        copy_dir(cluster.data_dir(id), copies.data_dir(id));
     }
     cluster.start_all();
     cluster.ready().await;
@@ -156,8 +156,8 @@ async fn copies_of_the_disks_at_other_addresses_do_not_touch_the_original_cluste
         let deleted = at.delete("/v1/apps/pay?cascade=true").await;
         let read = at.get("/v1/apps/pay?consistency=stale").await;
         let renewed = at.put("/v1/apps/pay/instances/a/heartbeat", &serde_json::json!({})).await;
-        for answer in [deleted, read, renewed] {
-            assert_eq!(answer.expect_err("a copy serves nothing").code(), "not-ready");
+        for response in [deleted, read, renewed] {
+            assert_eq!(response.expect_err("a copy serves nothing").code(), "not-ready");
         }
     }
     assert_eq!(cluster.client().at(1).list("pay").await.expect("it still exists").1.len(), 1);
@@ -187,11 +187,11 @@ async fn emptied_nodes_that_are_called_as_members_create_no_cluster() {
 
     // Follows that advice.
     cluster.kill_all();
-    let folder = tempfile::tempdir().expect("a folder");
-    let [to, from] = [folder.path(), cluster.data_dir(4)].map(|it| it.display().to_string());
+    let dir = tempfile::tempdir().expect("a directory");
+    let [to, from] = [dir.path(), cluster.data_dir(4)].map(|it| it.display().to_string());
     let made = cluster.run(&["backup", &to, "--data-dir", &from]).await;
     assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
-    let backup = files_in(folder.path()).remove(0).display().to_string();
+    let backup = files_in(dir.path()).remove(0).display().to_string();
     first_three.iter().for_each(|id| cluster.start(*id, &["--restore", &backup]));
     cluster.ready().await;
     assert_eq!(client.at(2).list("pay").await.expect("it is restored").1.len(), 1);

@@ -128,7 +128,7 @@ struct App {
 
 #[derive(Clone, Copy, Default, PartialEq)]
 enum Stage {
-    /// It comes from the data folder.
+    /// It comes from the data directory.
     #[default]
     Kept,
     Loaded,
@@ -136,7 +136,7 @@ enum Stage {
     Watched,
 }
 
-/// How new an answer must be.
+/// How new a response must be.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Need {
     /// As new as the watch has made it.
@@ -151,7 +151,7 @@ pub(crate) enum Need {
 pub(crate) struct View {
     pub listing: Arc<Listing>,
     /// Set if no node has confirmed it for a lease: how long that is, as far as it is known.
-    pub old_for: Option<Duration>,
+    pub stale_for: Option<Duration>,
     /// False if none has done so since this agent started.
     pub was_confirmed: bool,
     pub stamp: Stamp,
@@ -161,7 +161,7 @@ pub(crate) struct View {
 #[derive(Clone, Debug, thiserror::Error)]
 pub(crate) enum Unknown {
     #[error("the token may not read it: {0}")]
-    Refused(String),
+    Rejected(String),
     #[error("no node of Roster answers: {0}")]
     Unreachable(String),
 }
@@ -176,7 +176,7 @@ impl Unknown {
 #[derive(Clone, Copy)]
 struct Question(Instant, u64);
 
-/// What the data folder has of the cache.
+/// What the data directory has of the cache.
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct KeptCache {
     began_after: Revision,
@@ -187,13 +187,13 @@ pub(crate) struct KeptCache {
 }
 
 #[derive(Default)]
-pub(crate) struct Figures {
+pub(crate) struct Stats {
     pub apps: usize,
     pub old_apps: usize,
     pub instances: usize,
     pub rounds: u64,
     /// The names that the token may not read.
-    pub refused_names: usize,
+    pub rejected_names: usize,
     /// Why the last round has failed.
     pub failure: Option<Unknown>,
 }
@@ -347,7 +347,7 @@ impl Cache {
                 let news =
                     state.entries.entry(key.clone()).or_insert_with(Entry::new).news.subscribe();
                 match self.read(&mut state, &key, need, &mut question) {
-                    Ok(answer) => return answer,
+                    Ok(response) => return response,
                     Err(until) => (news, until),
                 }
             };
@@ -426,13 +426,13 @@ impl Cache {
                 return Ok(Err(Unknown::late()));
             }
         }
-        let old_for = entry.apps.values().filter_map(|app| app.old_for(now)).max();
+        let stale_for = entry.apps.values().filter_map(|app| app.stale_for(now)).max();
         let wanted = self.wanted.borrow();
         let progress = self.progress.borrow();
         let own = Own {
             number: wanted.number,
             session: progress.session_number().filter(|_| self.remote.is_none()),
-            is_old: old_for.is_some(),
+            is_stale: stale_for.is_some(),
         };
         let listing = match entry.listing.take() {
             Some(listing) if entry.made_with == Some(own) => listing,
@@ -452,7 +452,7 @@ impl Cache {
         let was_confirmed = entry.apps.values().all(|app| app.confirmed.is_some());
         Ok(Ok(View {
             listing,
-            old_for,
+            stale_for,
             was_confirmed,
             stamp: Stamp { changes: entry.changes, as_of },
         }))
@@ -477,7 +477,7 @@ impl Cache {
             };
             let is_idle = !entry.is_pinned
                 && entry.asked_at + IDLE_MAX <= now
-                && entry.apps.values().all(|app| app.old_for(now).is_none());
+                && entry.apps.values().all(|app| app.stale_for(now).is_none());
             dropped.extend((is_too_much || is_idle).then(|| key.clone()));
         }
         for key in dropped {
@@ -492,17 +492,17 @@ impl Cache {
         self.changed.notify_one();
     }
 
-    pub fn figures(&self) -> Figures {
+    pub fn stats(&self) -> Stats {
         let state = self.state.lock();
         let now = Instant::now();
         let apps = || state.entries.values().flat_map(|entry| entry.apps.values());
         let failures =
             state.entries.values().filter_map(|it| it.last_round.as_ref()?.failure.as_ref());
-        Figures {
-            refused_names: failures.filter(|it| matches!(it, Unknown::Refused(_))).count(),
+        Stats {
+            rejected_names: failures.filter(|it| matches!(it, Unknown::Rejected(_))).count(),
             failure: state.failure.clone(),
             apps: apps().count(),
-            old_apps: apps().filter(|app| app.old_for(now).is_some()).count(),
+            old_apps: apps().filter(|app| app.stale_for(now).is_some()).count(),
             instances: apps().map(|app| app.instances.len()).sum(),
             rounds: state.round,
         }
@@ -553,7 +553,7 @@ impl Entry {
 }
 
 impl App {
-    fn old_for(&self, now: Instant) -> Option<Duration> {
+    fn stale_for(&self, now: Instant) -> Option<Duration> {
         self.confirmed.map_or(Some(LEASE), |at| Some(now - at).filter(|age| *age > LEASE))
     }
 }

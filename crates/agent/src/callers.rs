@@ -70,7 +70,7 @@ pub(crate) struct Callers {
     pub subscriber: String,
     host: String,
     /// The [`Store::identity`].
-    folder: String,
+    dir: String,
     /// By their ids.
     all: Mutex<BTreeMap<String, Caller>>,
     /// Notified when there is something new to keep.
@@ -89,7 +89,7 @@ struct Caller {
     owes_since: Option<Instant>,
     /// Set while it is away.
     expected_until: Option<Instant>,
-    /// True if only the data folder tells of it.
+    /// True if only the data directory tells of it.
     is_inherited: bool,
     /// The id by which it has come back. It gives that again until it has accepted a list under the new one.
     former: Option<String>,
@@ -100,13 +100,13 @@ struct List {
     acknowledged: Basis,
     sent: Basis,
     newest: Newest,
-    refusal: Option<String>,
+    rejection: Option<String>,
 }
 
-/// What the data folder has of the callers.
+/// What the data directory has of the callers.
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct KeptCallers {
-    folder: String,
+    dir: String,
     subscriber: String,
     callers: Vec<KeptCaller>,
 }
@@ -122,23 +122,23 @@ struct KeptCaller {
 }
 
 impl Callers {
-    /// Takes over the callers of the agent before. A copy of its folder does not count: that agent may still
+    /// Takes over the callers of the agent before. A copy of its directory does not count: that agent may still
     /// run, and two subscribers of one name would answer for each other.
     pub fn new(host: &str, store: &Store) -> Self {
         let kept = store.recall::<KeptCallers>(&CALLERS);
-        let folder = store.identity();
+        let dir = store.identity();
         let caller = |KeptCaller { id, former, who, lists, expected_for }| {
             let list = |(name, marks)| (name, List::of_unknown_age(marks));
             let lists = lists.into_iter().map(list).collect();
             let expected_until = Some(Instant::now() + expected_for.min(CALLERS_RETURN_WITHIN));
             (id, Caller { lists, expected_until, is_inherited: true, former, ..Caller::new(who) })
         };
-        let alive = kept.callers.into_iter().filter(|_| kept.folder == folder);
+        let alive = kept.callers.into_iter().filter(|_| kept.dir == dir);
         let all = BTreeMap::from_iter(alive.map(caller));
         Self {
             subscriber: if all.is_empty() { new_subscriber_id_on(host) } else { kept.subscriber },
             host: host.into(),
-            folder,
+            dir,
             all: all.into(),
             changed: Arc::default(),
             arrivals: watch::Sender::new(()),
@@ -159,10 +159,10 @@ impl Callers {
             }
         };
         let callers = self.all().iter().filter(|(_, it)| !it.lists.is_empty()).map(kept).collect();
-        KeptCallers { folder: self.folder.clone(), subscriber: self.subscriber.clone(), callers }
+        KeptCallers { dir: self.dir.clone(), subscriber: self.subscriber.clone(), callers }
     }
 
-    /// Has the data folder brought up to date while the time of an inherited caller runs.
+    /// Has the data directory brought up to date while the time of an inherited caller runs.
     pub fn count_down(&self) {
         if self.all().values().any(|caller| caller.is_inherited) {
             self.changed.notify_one();
@@ -202,12 +202,12 @@ impl Callers {
                     continue;
                 };
                 let has = list.has();
-                let refusal = list.refusal.as_ref();
+                let rejection = list.rejection.as_ref();
                 let revision = match has.marks.iter().find(is_here) {
                     Some(mark) if is_current(mark) => None,
                     mark => Some(Integer(mark.map_or(0, |it| it.stamp.as_of.0))),
                 };
-                let refusal = refusal.map(|why| format!("refuses the list: {why}"));
+                let rejection = rejection.map(|why| format!("rejects the list: {why}"));
                 report.push(CallerBody {
                     follows,
                     id: id.clone(),
@@ -217,7 +217,7 @@ impl Callers {
                     connected: expected_until.is_none(),
                     stalled: owes_since.is_some_and(|since| since.elapsed() >= STALLED_AFTER),
                     revision,
-                    detail: refusal.or_else(|| has.detail.as_deref().map(Into::into)),
+                    detail: rejection.or_else(|| has.detail.as_deref().map(Into::into)),
                 });
             }
         }
@@ -297,7 +297,7 @@ impl Presence {
         if all.values().map(|it| it.lists.len()).sum::<usize>() >= LISTS_MAX {
             return false;
         }
-        // It may have taken a list whose answer was lost.
+        // It may have taken a list whose response was lost.
         let unknown = |mark| Mark { stamp: Stamp::default(), ..mark };
         let marks = before.iter().flat_map(List::had).map(unknown).collect();
         all.entry(self.id.clone()).and_modify(|caller| {
@@ -328,7 +328,7 @@ impl Presence {
         self.callers.progress.send_replace(());
     }
 
-    /// Notes that it gets a list, and owes an answer.
+    /// Notes that it gets a list, and owes a response.
     pub fn gets(&self, name: &str, basis: Basis) {
         self.change(|caller| {
             caller.owes_since = Some(Instant::now());
@@ -342,18 +342,18 @@ impl Presence {
         });
     }
 
-    /// Notes its answer to the last list that it got.
-    pub fn answers(&self, name: &str, refusal: Option<String>) {
+    /// Notes its response to the last list that it got.
+    pub fn responses(&self, name: &str, rejection: Option<String>) {
         self.change(|caller| {
             caller.owes_since = None;
             let Some(list) = caller.lists.get_mut(name) else { return };
-            if refusal.is_none() {
+            if rejection.is_none() {
                 if list.acknowledged.marks.len() != list.sent.marks.len() {
                     self.callers.changed.notify_one();
                 }
                 list.acknowledged = list.sent.clone();
             }
-            list.refusal = refusal;
+            list.rejection = rejection;
         });
         self.callers.progress.send_replace(());
     }

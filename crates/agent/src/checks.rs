@@ -60,7 +60,7 @@ pub struct Check {
     pub notes: String,
     /// A URL that must answer with an expected status. It may have `USER:PASSWORD@`.
     pub http: Option<String>,
-    /// Up to 10 redirects are followed, and the last answer counts.
+    /// Up to 10 redirects are followed, and the last response counts.
     pub follow_redirects: bool,
     /// `GET` by default.
     pub method: Option<String>,
@@ -68,7 +68,7 @@ pub struct Check {
     pub body: String,
     /// The expected statuses; all from 200 to 299 if empty.
     pub status: Vec<u16>,
-    /// A text that the first 4 MiB of the answer's body must have.
+    /// A text that the first 4 MiB of the response's body must have.
     pub contains: Option<String>,
     /// `HOST:PORT`, which must accept a connection.
     pub tcp: Option<String>,
@@ -211,7 +211,7 @@ impl Check {
 impl Probe {
     /// Runs the check once. The text begins with what was checked.
     async fn run(&self, limit: Duration, resolver: &Resolver) -> Outcome {
-        let mut if_late = Err(format!("no answer within {}", String::from(Span(limit))));
+        let mut if_late = Err(format!("no response within {}", String::from(Span(limit))));
         let run = async {
             match self {
                 Self::Http(probe) => probe.run(resolver, &mut if_late).await,

@@ -34,7 +34,7 @@ pub(crate) const RETRY_AFTER: Duration = Duration::from_millis(200);
 /// Time for which an HTTP connection may stay open without a request. Longer than clients keep theirs.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
-/// Time for which a client may leave an answer unread.
+/// Time for which a client may leave a response unread.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The time from which a step of a task counts as costly.
@@ -45,16 +45,16 @@ const HEAD_BYTES_MAX: usize = 32 * 1024;
 
 /// Size of the different answers that may be on their way, beyond which only small ones are sent.
 const OUTBOX_BYTES_MAX: usize = 256 << 20;
-const SMALL_ANSWER_BYTES: usize = 128 << 10;
+const SMALL_RESPONSE_BYTES: usize = 128 << 10;
 
-/// The large answers that clients have not read yet. Equal ones take their memory once.
+/// The large responses that clients have not read yet. Equal ones take their memory once.
 #[derive(Default)]
 pub(crate) struct Outbox(Mutex<Vec<Weak<Bytes>>>);
 
 impl Outbox {
     /// Returns the body to send; `None` if there is no room for it.
     pub fn admit(&self, body: Bytes) -> Option<Bytes> {
-        if body.len() <= SMALL_ANSWER_BYTES {
+        if body.len() <= SMALL_RESPONSE_BYTES {
             return Some(body);
         }
         let mut known = self.0.lock();
@@ -151,14 +151,14 @@ impl Connection {
     /// Runs a request. Connections without one are closed first.
     pub async fn busy_with<T>(&self, request: impl Future<Output = T>) -> T {
         *self.activity.lock() = (true, Instant::now());
-        let answer = request.await;
+        let response = request.await;
         *self.activity.lock() = (false, Instant::now());
-        answer
+        response
     }
 }
 
 /// Serves each connection until the agent stops. Beyond `limit`, a new one takes the place of the most
-/// idle one of the client that has most. Refusing it would lock out all local programs together, since
+/// idle one of the client that has most. Rejecting it would lock out all local programs together, since
 /// they have one address.
 pub(crate) fn accept<F: Future<Output = ()> + Send + 'static>(
     agent: &Agent,
@@ -222,8 +222,8 @@ pub(crate) async fn serve_http(
     let service = service_fn(move |mut request: http::Request<_>| {
         request.extensions_mut().insert(Caller(connection.client));
         let connection = connection.clone();
-        let answer = router.call(request);
-        async move { connection.busy_with(answer).await }
+        let response = router.call(request);
+        async move { connection.busy_with(response).await }
     });
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT).max_buf_size(HEAD_BYTES_MAX);
@@ -240,9 +240,9 @@ mod tests {
         let large = Bytes::from(vec![0; OUTBOX_BYTES_MAX]);
         let unread = [outbox.admit(large.clone()), outbox.admit(large.clone())];
         assert!(unread.iter().all(Option::is_some));
-        assert!(outbox.admit(large.slice(..SMALL_ANSWER_BYTES)).is_some());
-        assert!(outbox.admit(large.slice(..=SMALL_ANSWER_BYTES)).is_none());
+        assert!(outbox.admit(large.slice(..SMALL_RESPONSE_BYTES)).is_some());
+        assert!(outbox.admit(large.slice(..=SMALL_RESPONSE_BYTES)).is_none());
         drop(unread);
-        assert!(outbox.admit(large.slice(..=SMALL_ANSWER_BYTES)).is_some());
+        assert!(outbox.admit(large.slice(..=SMALL_RESPONSE_BYTES)).is_some());
     }
 }

@@ -1,17 +1,17 @@
 //! Consul's agent API, for programs on this host: registrations, checks and maintenance are the
 //! agent's own, and reads come from its cache or the nodes. docs/guides/from-consul.md lists the differences.
 //!
-//! Whoever reaches a port on a loopback address acts with the agent's token. So such a port refuses what a
-//! browser sends for another site. At any other address, callers are `guests`, and bring their own tokens. No
+//! Whoever reaches a port on a loopback address acts with the agent's token. So such a port rejects what a
+//! browser sends for another site. At any other address, callers are `tenants`, and bring their own tokens. No
 //! port takes a check that runs a command.
 
 mod catalog;
 pub(crate) mod files;
-mod guests;
 mod messages;
 mod reads;
 mod relay;
 mod services;
+mod tenants;
 mod views;
 
 use std::net::{IpAddr, SocketAddr};
@@ -21,12 +21,12 @@ use axum::Router;
 use axum::extract::{DefaultBodyLimit, Request};
 use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
-pub(crate) use guests::Guest;
 use http::header::{HOST, ORIGIN};
 use http::{HeaderMap, Method, StatusCode, Uri};
 use roster_client::{Call, Client, Error};
 use roster_registry::access::Grants;
 use roster_wire::token::WhoamiView;
+pub(crate) use tenants::Tenant;
 use tokio::sync::oneshot;
 
 use crate::connections::{Outbox, Turns, accept, serve_http};
@@ -39,14 +39,14 @@ const BODY_BYTES_MAX: usize = 512 * 1024;
 const CONNECTIONS_MAX: u64 = 2_048;
 
 /// An error as Consul sends it: a status and a plain text.
-type Refusal = (StatusCode, String);
+type Rejection = (StatusCode, String);
 
 /// The API of an agent, for any number of ports. An agent has at most one.
 pub struct Server {
     agent: Agent,
     resources: Resources,
     for_host: OnceLock<Router>,
-    for_guests: OnceLock<Router>,
+    for_tenants: OnceLock<Router>,
 }
 
 /// What all callers share.
@@ -63,7 +63,7 @@ impl Server {
             agent: agent.clone(),
             resources,
             for_host: OnceLock::new(),
-            for_guests: OnceLock::new(),
+            for_tenants: OnceLock::new(),
         }
     }
 
@@ -76,7 +76,7 @@ impl Server {
         if !address.ip().is_loopback() {
             return self.listen_with_tokens(address);
         }
-        let for_host = || router(&self.agent, &self.resources).layer(from_fn(refuse_pages));
+        let for_host = || router(&self.agent, &self.resources).layer(from_fn(reject_pages));
         self.open(address, self.for_host.get_or_init(for_host), |client| client.is_loopback())
     }
 
@@ -85,8 +85,8 @@ impl Server {
     /// # Errors
     /// The port is not available.
     pub fn listen_with_tokens(&self, address: SocketAddr) -> Result<SocketAddr, AgentError> {
-        let for_guests = || guests::router(&self.agent, self.resources.clone());
-        self.open(address, self.for_guests.get_or_init(for_guests), |_| true)
+        let for_tenants = || tenants::router(&self.agent, self.resources.clone());
+        self.open(address, self.for_tenants.get_or_init(for_tenants), |_| true)
     }
 
     fn open(
@@ -134,7 +134,7 @@ fn router(agent: &Agent, Resources { turns, outbox }: &Resources) -> Router {
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
 }
 
-async fn refuse_pages(request: Request, next: Next) -> Response {
+async fn reject_pages(request: Request, next: Next) -> Response {
     match foreign_page(request.headers()) {
         Some(why) => (StatusCode::FORBIDDEN, why).into_response(),
         None => next.run(request).await,
@@ -160,7 +160,7 @@ fn foreign_page(headers: &HeaderMap) -> Option<&'static str> {
 
 /// The status is 500 because Consul's clients log the body only of that, and take a 404 for a key or
 /// a session that does not exist.
-async fn not_served(method: Method, uri: Uri) -> Refusal {
+async fn not_served(method: Method, uri: Uri) -> Rejection {
     let instead = match Vec::from_iter(uri.path().split('/').skip(2).take(2))[..] {
         ["kv" | "txn", ..] => "has no key-value store; Roster's documents may serve instead",
         ["session", ..] => "has no sessions of Consul; Roster has locks and elections of its own",
@@ -177,20 +177,20 @@ async fn not_served(method: Method, uri: Uri) -> Refusal {
     (StatusCode::INTERNAL_SERVER_ERROR, text)
 }
 
-fn bad_request(why: impl std::fmt::Display) -> Refusal {
+fn bad_request(why: impl std::fmt::Display) -> Rejection {
     (StatusCode::BAD_REQUEST, format!("{why}\n"))
 }
 
-fn forbidden(why: impl std::fmt::Display) -> Refusal {
+fn forbidden(why: impl std::fmt::Display) -> Rejection {
     (StatusCode::FORBIDDEN, format!("{why}\n"))
 }
 
-/// Returns the answer for a call to the nodes that has failed. Consul's clients know 403 for every problem
+/// Returns the response for a call to the nodes that has failed. Consul's clients know 403 for every problem
 /// with a token.
-fn failed(why: Error) -> Refusal {
+fn failed(why: Error) -> Rejection {
     match why {
-        Error::Refused(problem) if problem.status == 401 => forbidden(problem.detail),
-        Error::Refused(problem) if problem.status < 500 => {
+        Error::Rejected(problem) if problem.status == 401 => forbidden(problem.detail),
+        Error::Rejected(problem) if problem.status < 500 => {
             let status = StatusCode::from_u16(problem.status).unwrap_or(StatusCode::BAD_REQUEST);
             (status, format!("{}\n", problem.detail))
         }
@@ -209,15 +209,15 @@ async fn identify(client: &Client) -> Result<(Option<String>, Grants), Error> {
 /// Runs a change in a task of its own, since a client that hangs up cancels its request.
 async fn detached<T: Send + 'static>(
     agent: &Agent,
-    change: impl Future<Output = Result<T, Refusal>> + Send + 'static,
-) -> Result<T, Refusal> {
-    let (answer, answered) = oneshot::channel();
-    agent.spawn(async move { drop(answer.send(change.await)) });
-    answered.await.map_err(|_| (StatusCode::SERVICE_UNAVAILABLE, "the agent stops\n".into()))?
+    change: impl Future<Output = Result<T, Rejection>> + Send + 'static,
+) -> Result<T, Rejection> {
+    let (response, responded) = oneshot::channel();
+    agent.spawn(async move { drop(response.send(change.await)) });
+    responded.await.map_err(|_| (StatusCode::SERVICE_UNAVAILABLE, "the agent stops\n".into()))?
 }
 
 /// Spring Cloud Consul registers again if the text is this one.
-fn unknown(what: &str, id: &str) -> Refusal {
+fn unknown(what: &str, id: &str) -> Rejection {
     (
         StatusCode::NOT_FOUND,
         format!("Unknown {what} ID {id:?}. Register it with this agent first\n"),

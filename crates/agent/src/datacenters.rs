@@ -106,7 +106,7 @@ impl Datacenters {
         let mut unconfirmed = None;
         for place in (0..self.len()).filter(|place| *place != first) {
             match look(place)?.ok().filter(|far| has(far, is_up)) {
-                Some(far) if far.old_for.is_none() => return Some(Ok(far)),
+                Some(far) if far.stale_for.is_none() => return Some(Ok(far)),
                 far => unconfirmed = unconfirmed.or(far),
             }
         }

@@ -26,7 +26,7 @@ use crate::{Agent, AgentError};
 /// Maximum size of a query. One with the longest name and the usual options has a tenth of it.
 const QUERY_BYTES_MAX: usize = 4096;
 
-/// Maximum number of TCP connections, and the time that one gets for each query and its answer.
+/// Maximum number of TCP connections, and the time that one gets for each query and its response.
 const CONNECTIONS_MAX: u64 = 256;
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -48,7 +48,7 @@ pub struct Settings {
     pub apps: Vec<String>,
     /// Time for which resolvers may keep the instances of an app, in whole seconds.
     pub ttl: Duration,
-    /// Whether an answer that is too long for UDP tells the resolver to ask again by TCP.
+    /// Whether a response that is too long for UDP tells the resolver to ask again by TCP.
     pub truncates: bool,
 }
 
@@ -129,7 +129,7 @@ async fn serve_udp(agent: Agent, socket: Arc<Udp>, zone: Arc<Zone>) {
         };
         let query = &packet[..length];
         let asker = route.asker.ip();
-        let Some(reply) = zone.answer_at_once(query, asker, Transport::Udp) else { continue };
+        let Some(reply) = zone.respond_at_once(query, asker, Transport::Udp) else { continue };
         let has_room = || {
             Arc::strong_count(&all) <= WAITING_MAX
                 && askers.get(&asker).is_none_or(|it| Arc::strong_count(it) <= WAITING_OF_ONE_MAX)
@@ -144,8 +144,8 @@ async fn serve_udp(agent: Agent, socket: Arc<Udp>, zone: Arc<Zone>) {
         let zone = zone.clone();
         let query = query.to_vec();
         agent.spawn(async move {
-            if let Some(answer) = zone.answer(&query, asker, Transport::Udp).await {
-                socket.send(&answer, route);
+            if let Some(response) = zone.respond(&query, asker, Transport::Udp).await {
+                socket.send(&response, route);
             }
             drop(places);
         });
@@ -165,11 +165,11 @@ async fn exchange(
     }
     let mut query = vec![0; length];
     socket.read_exact(&mut query).await?;
-    let answer = connection.busy_with(async {
+    let response = connection.busy_with(async {
         turns.take().await;
-        zone.answer(&query, connection.client, Transport::Tcp).await
+        zone.respond(&query, connection.client, Transport::Tcp).await
     });
-    let answer = answer.await.ok_or(io::ErrorKind::InvalidData)?;
-    let length = u16::try_from(answer.len()).map_err(io::Error::other)?;
-    socket.write_all(&[&length.to_be_bytes()[..], &answer].concat()).await
+    let response = response.await.ok_or(io::ErrorKind::InvalidData)?;
+    let length = u16::try_from(response.len()).map_err(io::Error::other)?;
+    socket.write_all(&[&length.to_be_bytes()[..], &response].concat()).await
 }

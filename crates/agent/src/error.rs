@@ -15,7 +15,7 @@ pub enum AgentError {
     InFile { path: PathBuf, line: usize, problem: String },
     #[error("cannot {action} {}: {source}", path.display())]
     Io { action: &'static str, path: PathBuf, source: io::Error },
-    /// The registrations in the data folder cannot be parsed.
+    /// The registrations in the data directory cannot be parsed.
     #[error(
         "{} is damaged, or a version after {} wrote it: {source}. Start that version; or remove the \
          file, and let its services register again", path.display(), env!("CARGO_PKG_VERSION")
@@ -24,7 +24,7 @@ pub enum AgentError {
     #[error("another agent uses {}; stop that one, or give this one another --data-dir", path.display())]
     InUse { path: PathBuf },
     /// Somebody else could choose what the agent runs or where it uses its keys, by changing `open`: the
-    /// file or its folder.
+    /// file or its directory.
     #[error(
         "{}:{line}: a check runs a command or reads a file, so {} must belong to root or the agent's \
          user, and not be writable for all; see chown and chmod",

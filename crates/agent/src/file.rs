@@ -15,11 +15,11 @@ use rustix::process::geteuid;
 use crate::consul::files as consul;
 use crate::{AgentError, Check, Service};
 
-/// Maximum size of a file, and number of files in a folder.
+/// Maximum size of a file, and number of files in a directory.
 const FILE_BYTES_MAX: usize = 4 * 1024 * 1024;
 const FILES_MAX: usize = 10_000;
 
-/// What a file or a folder defines.
+/// What a file or a directory defines.
 #[derive(Debug, Default)]
 pub struct Definitions {
     pub services: Vec<Service>,
@@ -76,7 +76,7 @@ impl std::fmt::Display for Place<'_> {
     }
 }
 
-/// Reads files, and the `*.toml`, `*.json` and `*.hcl` of folders in the order of their names. A
+/// Reads files, and the `*.toml`, `*.json` and `*.hcl` of directories in the order of their names. A
 /// single file with another name is TOML.
 ///
 /// # Errors
@@ -86,19 +86,19 @@ pub fn read(paths: &[impl AsRef<Path>]) -> Result<Definitions, AgentError> {
     for path in paths.iter().map(AsRef::as_ref) {
         let metadata = fs::metadata(path).map_err(|e| AgentError::io("read", path, e))?;
         let found = if metadata.is_dir() { files_in(path)? } else { vec![path.into()] };
-        // Whoever may write to the folder could put a link to any file of root there.
-        let open_folder = (metadata.is_dir() && !is_trusted(&metadata)).then_some(path);
-        files.extend(found.into_iter().map(|file| (file, open_folder)));
+        // Whoever may write to the directory could put a link to any file of root there.
+        let open_dir = (metadata.is_dir() && !is_trusted(&metadata)).then_some(path);
+        files.extend(found.into_iter().map(|file| (file, open_dir)));
     }
     let mut sum = Sum::default();
-    files.iter().try_for_each(|(file, open_folder)| sum.add(file, *open_folder))?;
+    files.iter().try_for_each(|(file, open_dir)| sum.add(file, *open_dir))?;
     sum.end()
 }
 
-fn files_in(folder: &Path) -> Result<Vec<PathBuf>, AgentError> {
-    let failed = |e| AgentError::io("read", folder, e);
+fn files_in(dir: &Path) -> Result<Vec<PathBuf>, AgentError> {
+    let failed = |e| AgentError::io("read", dir, e);
     let mut files = Vec::new();
-    for entry in fs::read_dir(folder).map_err(failed)? {
+    for entry in fs::read_dir(dir).map_err(failed)? {
         let path = entry.map_err(failed)?.path();
         // A link that leads nowhere stays, so that reading it fails.
         if Format::of(&path).is_some() && fs::metadata(&path).map_or(true, |it| it.is_file()) {
@@ -117,7 +117,7 @@ fn text_of(path: &Path) -> io::Result<(Metadata, String)> {
     let mut bytes = Vec::new();
     (&file).take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;
     if bytes.len() > FILE_BYTES_MAX {
-        let why = format!("it has more than {FILE_BYTES_MAX} bytes; split it into a folder");
+        let why = format!("it has more than {FILE_BYTES_MAX} bytes; split it into a directory");
         return Err(io::Error::other(why));
     }
     Ok((file.metadata()?, String::from_utf8(bytes).map_err(io::Error::other)?))
@@ -137,8 +137,8 @@ struct Sum<'a> {
 }
 
 impl<'a> Sum<'a> {
-    /// Reads one more file. `open_folder` is its folder, if others may change that.
-    fn add(&mut self, path: &'a Path, open_folder: Option<&Path>) -> Result<(), AgentError> {
+    /// Reads one more file. `open_dir` is its directory, if others may change that.
+    fn add(&mut self, path: &'a Path, open_dir: Option<&Path>) -> Result<(), AgentError> {
         let (metadata, text) = text_of(path).map_err(|e| AgentError::io("read", path, e))?;
         let ends: Vec<_> = text.match_indices('\n').map(|(at, _)| at).collect();
         let place = |at: usize| Place { path, line: 1 + ends.partition_point(|end| *end < at) };
@@ -149,7 +149,7 @@ impl<'a> Sum<'a> {
             Format::Hcl => consul::parse_hcl(&text),
         };
         let content = content.map_err(|(at, problem)| place(at).error(problem))?;
-        let open = (!is_trusted(&metadata)).then_some(path).or(open_folder);
+        let open = (!is_trusted(&metadata)).then_some(path).or(open_dir);
         if let Some((open, at)) = open.zip(content.first_privileged()) {
             let path = path.into();
             let line = place(at).line;

@@ -61,7 +61,7 @@ pub(crate) struct Limits {
 impl Limits {
     pub const OF_HOST: Self = Self { services: 10_000, checks: usize::MAX, look_ups: 256 };
 
-    pub fn of_guest() -> Self {
+    pub fn of_tenant() -> Self {
         Self { services: 1_024, checks: share_of_files(1_024), look_ups: 16 }
     }
 }
@@ -164,7 +164,7 @@ impl Host {
         self.services.values().find(|entry| entry.monitors.contains_key(check))
     }
 
-    /// Adds the services of the file and of the data folder, as they were before a restart.
+    /// Adds the services of the file and of the data directory, as they were before a restart.
     pub fn restore(
         &mut self,
         stored: Vec<Stored>,

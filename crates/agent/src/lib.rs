@@ -58,7 +58,7 @@ use crate::cache::{Cache, Follower};
 use crate::callers::Callers;
 use crate::checks::LastResult;
 use crate::connections::TurnsBy;
-use crate::consul::Guest;
+use crate::consul::Tenant;
 use crate::datacenters::{Datacenter, Datacenters, HOME};
 use crate::host::{Host, Limits, Origin, Wanted};
 use crate::publish::{Progress, Publisher};
@@ -68,8 +68,8 @@ use crate::store::{CACHE, CALLERS, Kept, STATE, Store};
 /// Longest time for which a caller waits until the cluster has a change.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The end of a drain's time, which is left for the answer that names those who lack the change.
-const ANSWER_TIME: Duration = Duration::from_millis(100);
+/// The end of a drain's time, which is left for the response that names those who lack the change.
+const RESPONSE_TIME: Duration = Duration::from_millis(100);
 
 /// Interval at which the times of the checks' last results are written. A change is written at once.
 const REMEMBER_EVERY: Duration = Duration::from_secs(5);
@@ -88,7 +88,7 @@ pub struct Settings {
     /// The time after which the services of a dead host are evicted, 1 s to 24 h. `None` for the
     /// cluster's default.
     pub ttl: Option<Duration>,
-    /// The folder in which registrations, the results of checks, the session and the cache outlast a
+    /// The directory in which registrations, the results of checks, the session and the cache outlast a
     /// restart.
     pub data_dir: Option<PathBuf>,
     /// The clusters of other datacentres, in the order of failover. Their names must differ.
@@ -119,11 +119,11 @@ struct Shared {
     datacenters: Datacenters,
     callers: Arc<Callers>,
     store: Store,
-    /// By the id of a service, so that undoing a refused registration undoes nothing else.
+    /// By the id of a service, so that undoing a rejected registration undoes nothing else.
     changes: TurnsBy<String>,
     counters: Counters,
     /// The agents that work for the tokens of callers.
-    guests: Mutex<BTreeMap<TokenName, Arc<Guest>>>,
+    tenants: Mutex<BTreeMap<TokenName, Arc<Tenant>>>,
     /// Wakes [`Agent::follow_checks`].
     changed: Arc<Notify>,
     /// Has the [`State`] written.
@@ -145,8 +145,8 @@ struct State {
     results: BTreeMap<String, LastResult>,
     /// The [`boot_id`] at these results.
     boot: String,
-    /// See [`Progress::refused`].
-    refused: BTreeSet<String>,
+    /// See [`Progress::rejected`].
+    rejected: BTreeSet<String>,
 }
 
 /// Returns a text that each reboot changes; an empty one on other systems than Linux.
@@ -157,11 +157,11 @@ fn boot_id() -> &'static str {
 }
 
 impl Agent {
-    /// Starts an agent with the services of its file, and those that its data folder has. Each must
+    /// Starts an agent with the services of its file, and those that its data directory has. Each must
     /// have passed [`Service::validate`]. It needs no running cluster, but a Tokio runtime.
     ///
     /// # Errors
-    /// A setting is not valid, or the data folder cannot be used.
+    /// A setting is not valid, or the data directory cannot be used.
     pub fn start(
         client: Client,
         settings: Settings,
@@ -179,7 +179,7 @@ impl Agent {
         service::validate_host(&settings).map_err(AgentError::Invalid)?;
         let store = Store::open(settings.data_dir.as_deref())?;
         let stored = store.services()?;
-        let State { session, mut results, boot, refused } = store.recall(&STATE);
+        let State { session, mut results, boot, rejected } = store.recall(&STATE);
         results.retain(|_, _| boot == boot_id());
         let changed = Arc::new(Notify::new());
         let remember = Arc::new(Notify::new());
@@ -188,7 +188,7 @@ impl Agent {
         let wanted = Wanted { number: 1, instances: host.instances() };
         let wanted = watch::Sender::new(Arc::new(wanted));
         let (report, progress) =
-            watch::channel(Progress { session, refused, ..Progress::default() });
+            watch::channel(Progress { session, rejected, ..Progress::default() });
         let datacenter = |(remote, client): (Option<&str>, &Client)| {
             let kept = store.recall(&CACHE.of(remote));
             let cache =
@@ -209,7 +209,7 @@ impl Agent {
             store,
             changes: TurnsBy::new(),
             counters: Counters::default(),
-            guests: Mutex::default(),
+            tenants: Mutex::default(),
             changed,
             remember,
             wanted,
@@ -246,15 +246,15 @@ impl Agent {
     }
 
     /// Waits until the cluster has all changes so far, but at most 2 s. Returns the cluster's
-    /// refusal of the service `id`, if there is one. An outage is no refusal.
+    /// rejection of the service `id`, if there is one. An outage is no rejection.
     pub async fn flush(&self, id: &str) -> Option<Error> {
         let number = self.0.wanted.borrow().number;
         let mut progress = self.0.progress.clone();
         let reached = progress.wait_for(|progress| progress.number >= number);
         let reached = timeout(FLUSH_TIMEOUT, reached).await.ok().and_then(Result::ok);
-        let refusal = reached.and_then(|progress| progress.refusals.get(id).cloned());
+        let rejection = reached.and_then(|progress| progress.rejections.get(id).cloned());
         self.0.cache.doubt();
-        refusal
+        rejection
     }
 
     /// Takes the service `id` of `app` out of service, and waits until every subscriber of the app has
@@ -264,7 +264,7 @@ impl Agent {
     /// See [`Client::drain`]. It fails in time, too.
     pub async fn drain(&self, app: &str, id: &str, wait: Duration) -> Result<DrainView, Error> {
         let until = Instant::now() + wait;
-        let left = || until.saturating_duration_since(Instant::now() + ANSWER_TIME);
+        let left = || until.saturating_duration_since(Instant::now() + RESPONSE_TIME);
         self.force_health(id, Health::new(HealthStatus::Draining, "asked to stop"));
         let drain = async {
             // No earlier health may be on its way when the wait begins.
@@ -291,8 +291,8 @@ impl Agent {
         self.stop_for_restart().await;
     }
 
-    /// Like [`Self::stop`], but with a data folder the services stay registered. An agent that starts
-    /// with that folder within the TTL goes on with them, so that no caller notices anything.
+    /// Like [`Self::stop`], but with a data directory the services stay registered. An agent that starts
+    /// with that directory within the TTL goes on with them, so that no caller notices anything.
     pub async fn stop_for_restart(&self) {
         if self.0.settings.data_dir.is_none() {
             self.0.leave.cancel();
@@ -310,7 +310,7 @@ impl Agent {
         self.0.tasks.spawn(self.0.stop.clone().run_until_cancelled_owned(task.boxed()));
     }
 
-    /// Writes what `content` returns to the data folder after each change, and when the agent stops.
+    /// Writes what `content` returns to the data directory after each change, and when the agent stops.
     fn keep<T: Serialize + Send + 'static>(
         &self,
         file: Kept,
@@ -326,12 +326,12 @@ impl Agent {
 
     fn state(&self) -> State {
         let results = self.0.host.lock().results(self.0.leave.is_cancelled());
-        let Progress { session, refused, .. } = &*self.0.progress.borrow();
+        let Progress { session, rejected, .. } = &*self.0.progress.borrow();
         State {
             session: session.clone(),
             results,
             boot: boot_id().into(),
-            refused: refused.clone(),
+            rejected: rejected.clone(),
         }
     }
 
@@ -376,7 +376,7 @@ impl Agent {
         }
     }
 
-    /// Writes the registrations of Consul's clients to the data folder, if there is one.
+    /// Writes the registrations of Consul's clients to the data directory, if there is one.
     async fn save(&self) -> Result<(), AgentError> {
         self.0.store.save(|| self.0.host.lock().to_store()).await
     }

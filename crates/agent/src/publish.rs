@@ -14,7 +14,7 @@ use futures::future::{FutureExt, select_all};
 use futures::stream::{self, BoxStream, StreamExt};
 use roster_client::HeartbeatStatus::{Acknowledged, Unacknowledged};
 use roster_client::{
-    Call, Client, Code, Error, Incarnation, KeptSession, Lease, Revision, SessionSettings, path,
+    Call, Client, Code, Error, Incarnation, Lease, Revision, SessionHandle, SessionSettings, path,
     session_number,
 };
 use roster_registry::limits::TTL_MS_DEFAULT;
@@ -41,11 +41,11 @@ const AUDIT_RETRY_AFTER: Duration = Duration::from_secs(5);
 /// Pause after a failed round, in milliseconds. The client has already retried for seconds.
 const RETRY_AFTER_MS: Range<u64> = 500..2_500;
 
-/// Maximum number of registrations on their way, and of long polls for the instances of a twin.
+/// Maximum number of registrations on their way, and of long polls for the instances of a duplicate.
 const CALLS_AT_ONCE: usize = 16;
 
-/// Time after which the instances of a twin are read again even if those long polls have no news.
-const TWIN_READ_EVERY: Duration = Duration::from_secs(5);
+/// Time after which the instances of a duplicate are read again even if those long polls have no news.
+const DUPLICATE_READ_EVERY: Duration = Duration::from_secs(5);
 
 /// Time for which a newcomer must be healthy before it replaces a process at its own address, whose
 /// answers its checks may have got. A program that cannot have its port has usually ended by then:
@@ -68,9 +68,9 @@ pub(crate) struct Progress {
     pub lease: Option<Lease>,
     /// The reason why the cluster may lack something.
     pub failure: Option<Error>,
-    pub refusals: BTreeMap<String, Error>,
-    /// The same services, and during a failure those that were refused before, also by an earlier process.
-    pub refused: BTreeSet<String>,
+    pub rejections: BTreeMap<String, Error>,
+    /// The same services, and during a failure those that were rejected before, also by an earlier process.
+    pub rejected: BTreeSet<String>,
     pub incarnations: BTreeMap<String, Incarnation>,
     /// The services whose id another process has.
     pub replaced: BTreeSet<String>,
@@ -93,7 +93,7 @@ pub(crate) struct Publisher {
 
 /// A session, and what the cluster has on it whenever that changes.
 struct Open {
-    session: KeptSession,
+    session: SessionHandle,
     listings: BoxStream<'static, Result<(Revision, SessionView), Error>>,
     /// Keeps the log from repeating itself.
     is_unanswered: bool,
@@ -149,13 +149,13 @@ impl Publisher {
                 continue;
             }
             let retry_after = any_ms(if is_unlisted { AUDIT_EVERY_MS } else { RETRY_AFTER_MS });
-            let refused_until = self.slots.values().filter_map(Slot::retry_at).min();
-            let retry_at = was_failing.then(|| Instant::now() + retry_after).or(refused_until);
+            let rejected_until = self.slots.values().filter_map(Slot::retry_at).min();
+            let retry_at = was_failing.then(|| Instant::now() + retry_after).or(rejected_until);
             tokio::select! {
                 Ok(()) = changes.changed() => {}
                 () = sleep_until(retry_at.unwrap_or_else(Instant::now)), if retry_at.is_some() => {}
-                () = twin_changed(&self.agent.0.client, &self.slots), if !was_failing => {
-                    self.slots.values_mut().for_each(Slot::doubt_twin);
+                () = duplicate_changed(&self.agent.0.client, &self.slots), if !was_failing => {
+                    self.slots.values_mut().for_each(Slot::doubt_duplicate);
                 }
                 listed = next_listing(self.open.as_mut()) => match listed {
                     Ok((revision, session)) => self.audit(revision, session),
@@ -165,7 +165,7 @@ impl Publisher {
         }
     }
 
-    /// Has the services checked again whose passes may have been those of a twin that has ended. Returns
+    /// Has the services checked again whose passes may have been those of a duplicate that has ended. Returns
     /// whether there are any.
     fn probe_again(&mut self) -> bool {
         let mut has_any = false;
@@ -236,7 +236,7 @@ impl Publisher {
         Ok(id)
     }
 
-    /// `failure` counts as a refusal of all services if it is about the token.
+    /// `failure` counts as a rejection of all services if it is about the token.
     fn report(&self, wanted: &Wanted, failure: Option<Error>) {
         let of_all =
             failure.as_ref().filter(|why| !why.is_retryable() && !why.is(Code::UnknownSession));
@@ -249,14 +249,16 @@ impl Publisher {
         };
         for ((_, id), slot) in self.slots.iter().filter(|(_, slot)| slot.is_wanted()) {
             let Some(id) = service_id(id, &self.agent.0.settings.name) else { continue };
-            progress.refusals.extend(slot.refusal().or(of_all).map(|why| (id.into(), why.clone())));
+            progress
+                .rejections
+                .extend(slot.rejection().or(of_all).map(|why| (id.into(), why.clone())));
             progress.incarnations.extend(slot.incarnation.map(|it| (id.into(), it)));
-            progress.replaced.extend(slot.twin_read_at().map(|_| id.into()));
+            progress.replaced.extend(slot.duplicate_read_at().map(|_| id.into()));
         }
         if failure.is_some() {
-            progress.refused.clone_from(&self.progress.borrow().refused);
+            progress.rejected.clone_from(&self.progress.borrow().rejected);
         }
-        progress.refused.extend(progress.refusals.keys().cloned());
+        progress.rejected.extend(progress.rejections.keys().cloned());
         self.progress.send_replace(progress);
     }
 
@@ -306,8 +308,8 @@ async fn read_session(
     let wait = index.map(|_| any_ms(AUDIT_EVERY_MS));
     let call = Call::get(path(&["v1", "sessions", id])?);
     let call = call.params(&PollParams { index, wait: wait.map(Into::into) })?;
-    let answer = client.poll_patiently(call, wait.unwrap_or_default()).await?;
-    Ok((answer.revision.unwrap_or_default(), answer.json()?))
+    let response = client.poll_patiently(call, wait.unwrap_or_default()).await?;
+    Ok((response.revision.unwrap_or_default(), response.json()?))
 }
 
 /// Cancel safe.
@@ -328,28 +330,29 @@ async fn next_listing(open: Option<&mut Open>) -> Result<(Revision, SessionView)
 }
 
 /// Waits until an instance that another process has may have changed, or a probation is over.
-async fn twin_changed(client: &Client, slots: &BTreeMap<Key, Slot>) {
-    let held = slots.iter().filter_map(|(key, slot)| Some((key.clone(), slot.twin_read_at()?)));
+async fn duplicate_changed(client: &Client, slots: &BTreeMap<Key, Slot>) {
+    let held =
+        slots.iter().filter_map(|(key, slot)| Some((key.clone(), slot.duplicate_read_at()?)));
     let held = Vec::from_iter(held.take(CALLS_AT_ONCE));
     if held.is_empty() {
         return pending().await;
     }
     let poll = |((app, id), index): (Key, Revision)| {
-        let params = PollParams { index: Some(index), wait: Some(TWIN_READ_EVERY.into()) };
+        let params = PollParams { index: Some(index), wait: Some(DUPLICATE_READ_EVERY.into()) };
         let call = slot::get(&app, &id).and_then(|call| call.params(&params));
         async move {
             let Ok(call) = call else { return };
             if client
-                .poll_patiently(call, TWIN_READ_EVERY)
+                .poll_patiently(call, DUPLICATE_READ_EVERY)
                 .await
                 .is_err_and(|why| !slot::is_absent(&why))
             {
-                sleep(TWIN_READ_EVERY).await;
+                sleep(DUPLICATE_READ_EVERY).await;
             }
         }
         .boxed()
     };
-    let latest = Instant::now() + TWIN_READ_EVERY;
+    let latest = Instant::now() + DUPLICATE_READ_EVERY;
     let due = slots.values().filter_map(Slot::probation_ends).fold(latest, Instant::min);
     let polls = select_all(held.into_iter().map(poll));
     tokio::select! {

@@ -18,7 +18,7 @@ use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
 use roster_client::{Code, HealthStatus};
 
-use crate::cache::{Figures, Unknown};
+use crate::cache::{Stats, Unknown};
 use crate::connections::{accept, serve_http};
 use crate::publish::UNACKNOWLEDGED;
 use crate::{Agent, AgentError};
@@ -31,13 +31,13 @@ type Label = [(&'static str, &'static str); 1];
 
 #[derive(Default)]
 pub(crate) struct Counters {
-    /// By the code of the answer.
-    pub dns_answers: Family<Label, Counter>,
+    /// By the code of the response.
+    pub dns_responses: Family<Label, Counter>,
     pub closed_connections: Counter,
     /// Each open stream has a clone.
     pub xds_streams: Arc<()>,
-    pub xds_streams_refused: Counter,
-    pub xds_refusals: Counter,
+    pub xds_streams_rejected: Counter,
+    pub xds_rejections: Counter,
     pub xds_left_out: Gauge,
 }
 
@@ -66,7 +66,7 @@ pub(crate) fn router(agent: &Agent) -> Router {
 
 /// Fails with the reason why the cluster may lack this host's news, or this host the cluster's.
 fn in_touch(agent: &Agent) -> Result<(), String> {
-    let old_apps = agent.0.cache.figures().old_apps;
+    let old_apps = agent.0.cache.stats().old_apps;
     let has_services = !agent.0.wanted.borrow().instances.is_empty();
     let progress = agent.0.progress.borrow();
     match (&progress.failure, &progress.lease) {
@@ -95,10 +95,11 @@ async fn ready(State(agent): State<Agent>) -> (StatusCode, String) {
 
 async fn metrics(State(agent): State<Agent>) -> impl IntoResponse {
     let mut registry = Registry::with_prefix("roster_agent");
-    let guests = Vec::from_iter(agent.0.guests.lock().values().map(|guest| guest.agent.clone()));
-    let all = || guests.iter().chain([&agent]).map(|agent| &agent.0);
+    let tenants =
+        Vec::from_iter(agent.0.tenants.lock().values().map(|tenant| tenant.agent.clone()));
+    let all = || tenants.iter().chain([&agent]).map(|agent| &agent.0);
     let caches =
-        Vec::from_iter(all().flat_map(|it| it.datacenters.iter()).map(|it| it.cache.figures()));
+        Vec::from_iter(all().flat_map(|it| it.datacenters.iter()).map(|it| it.cache.stats()));
     let gauge = |count: usize| ConstGauge::new(count as i64);
     let host = agent.0.settings.name.replace('\\', "\\\\").replace('"', "\\\"");
     let info = Info::new([("host", host), ("version", env!("CARGO_PKG_VERSION").into())]);
@@ -113,9 +114,9 @@ async fn metrics(State(agent): State<Agent>) -> impl IntoResponse {
         services.get_or_create(&[("health", status.as_str())]).set(count as i64);
     }
     registry.register("services", "Services of this host", services);
-    let refused = gauge(all().map(|it| it.progress.borrow().refusals.len()).sum());
+    let rejected = gauge(all().map(|it| it.progress.borrow().rejections.len()).sum());
     let replaced = gauge(all().map(|it| it.progress.borrow().replaced.len()).sum());
-    registry.register("services_refused", "Services that the cluster refuses", refused);
+    registry.register("services_rejected", "Services that the cluster rejects", rejected);
     registry.register("services_replaced", "Services whose id another process has", replaced);
     let apps = gauge(caches.iter().map(|it| it.apps).sum());
     registry.register("cache_apps", "Apps that the agent follows", apps);
@@ -125,17 +126,17 @@ async fn metrics(State(agent): State<Agent>) -> impl IntoResponse {
     registry.register("cache_look_ups", "Requests to the nodes for the apps of names", look_ups);
     register_remotes(&mut registry, &agent);
     let counters = &agent.0.counters;
-    registry.register("dns_answers", "Answers of DNS", counters.dns_answers.clone());
+    registry.register("dns_answers", "Answers of DNS", counters.dns_responses.clone());
     let help = "Connections that were closed to make room for others";
     registry.register("connections_closed", help, counters.closed_connections.clone());
     let streams = gauge(Arc::strong_count(&counters.xds_streams) - 1);
     registry.register("xds_streams", "Open streams of xDS", streams);
     let help = "Streams of xDS that were ended for a mistake or a limit";
-    registry.register("xds_streams_refused", help, counters.xds_streams_refused.clone());
+    registry.register("xds_streams_rejected", help, counters.xds_streams_rejected.clone());
     registry.register(
         "xds_nacks",
-        "Answers that clients of xDS have refused",
-        counters.xds_refusals.clone(),
+        "Answers that clients of xDS have rejected",
+        counters.xds_rejections.clone(),
     );
     let help = "Instances in service that xDS cannot carry";
     registry.register("xds_instances_left_out", help, counters.xds_left_out.clone());
@@ -146,16 +147,16 @@ async fn metrics(State(agent): State<Agent>) -> impl IntoResponse {
 }
 
 fn register_remotes(registry: &mut Registry, agent: &Agent) {
-    let [up, refused, names] = [(); 3].map(|()| Family::<[(&str, String); 1], Gauge>::default());
+    let [up, rejected, names] = [(); 3].map(|()| Family::<[(&str, String); 1], Gauge>::default());
     for (name, remote) in agent.0.datacenters.remotes() {
-        let Figures { failure, refused_names, old_apps, .. } = remote.cache.figures();
+        let Stats { failure, rejected_names, old_apps, .. } = remote.cache.stats();
         let label = [("datacenter", name.to_owned())];
         up.get_or_create(&label).set((remote.cache.outage().is_none() && old_apps == 0).into());
-        refused.get_or_create(&label).set(matches!(failure, Some(Unknown::Refused(_))).into());
-        names.get_or_create(&label).set(refused_names as i64);
+        rejected.get_or_create(&label).set(matches!(failure, Some(Unknown::Rejected(_))).into());
+        names.get_or_create(&label).set(rejected_names as i64);
     }
     registry.register("remote_up", "1 while the cluster of another datacentre answers", up);
-    registry.register("remote_refused", "1 while it refuses the token", refused);
+    registry.register("remote_rejected", "1 while it rejects the token", rejected);
     let help = "Names that callers have asked for, and that the token may not read there";
-    registry.register("remote_names_refused", help, names);
+    registry.register("remote_names_rejected", help, names);
 }

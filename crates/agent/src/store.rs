@@ -1,4 +1,4 @@
-//! The data folder. Many clients of Consul register only once, so their registrations must outlast a
+//! The data directory. Many clients of Consul register only once, so their registrations must outlast a
 //! power failure. The other files only spare callers a restart of the agent, and may be lost.
 
 use std::borrow::Cow;
@@ -20,7 +20,7 @@ use crate::{AgentError, Service, boot_id};
 
 const SERVICES: &str = "services.json";
 
-/// The texts of the token for which this agent works as a guest, one in each line.
+/// The texts of the token for which this agent works as a tenant, one in each line.
 const SECRETS: &str = "secrets";
 
 /// A file that may be lost, and the shortest pause between two writes of it.
@@ -29,7 +29,7 @@ pub(crate) struct Kept(Cow<'static, str>, Duration);
 pub(crate) const STATE: Kept = Kept::new("state.msgpack", Duration::from_millis(50));
 pub(crate) const CALLERS: Kept = Kept::new("callers.msgpack", Duration::from_millis(50));
 pub(crate) const CACHE: Kept = Kept::new("cache.msgpack", Duration::from_secs(2));
-pub(crate) const ANSWERS: Kept = Kept::new("answers.msgpack", Duration::from_secs(10));
+pub(crate) const RESPONSES: Kept = Kept::new("answers.msgpack", Duration::from_secs(10));
 
 impl Kept {
     const fn new(name: &'static str, pause: Duration) -> Self {
@@ -56,10 +56,10 @@ pub(crate) struct Stored {
     pub is_in_file: bool,
 }
 
-/// The data folder, if there is one.
-pub(crate) struct Store(Option<Folder>);
+/// The data directory, if there is one.
+pub(crate) struct Store(Option<Directory>);
 
-struct Folder {
+struct Directory {
     path: PathBuf,
     /// The numbers of its device and its inode.
     numbers: [u64; 2],
@@ -77,8 +77,8 @@ impl Drop for Lock {
 }
 
 impl Store {
-    pub fn open(folder: Option<&Path>) -> Result<Self, AgentError> {
-        let Some(path) = folder else { return Ok(Self(None)) };
+    pub fn open(dir: Option<&Path>) -> Result<Self, AgentError> {
+        let Some(path) = dir else { return Ok(Self(None)) };
         let created = DirBuilder::new().recursive(true).mode(0o700).create(path);
         created.map_err(|e| AgentError::io("create", path, e))?;
         let lock = File::open(path).map_err(|e| AgentError::io("open", path, e))?;
@@ -89,19 +89,19 @@ impl Store {
         let about = lock.metadata().map_err(|e| AgentError::io("open", path, e))?;
         let numbers = [about.dev(), about.ino()];
         let lock = Arc::new(Some(Lock(lock)).into());
-        Ok(Self(Some(Folder { path: path.into(), numbers, lock })))
+        Ok(Self(Some(Directory { path: path.into(), numbers, lock })))
     }
 
-    /// Returns a text that differs after a reboot, and for a copy of the folder.
+    /// Returns a text that differs after a reboot, and for a copy of the directory.
     pub fn identity(&self) -> String {
-        let [device, inode] = self.0.as_ref().map_or([0; 2], |folder| folder.numbers);
+        let [device, inode] = self.0.as_ref().map_or([0; 2], |dir| dir.numbers);
         format!("{} {device:016x} {inode:016x}", boot_id())
     }
 
-    /// Leaves the folder to the next agent.
+    /// Leaves the directory to the next agent.
     pub async fn close(&self) {
-        if let Some(folder) = &self.0 {
-            folder.lock.lock().await.take();
+        if let Some(dir) = &self.0 {
+            dir.lock.lock().await.take();
         }
     }
 
@@ -111,10 +111,10 @@ impl Store {
         let mut stored: Vec<Stored> = serde_json::from_slice(&json)
             .map_err(|source| AgentError::Damaged { path: path.clone(), source })?;
         stored.retain(|Stored { service, .. }| {
-            let refusal = service
+            let rejection = service
                 .is_privileged()
                 .then(|| "only the agent's file may name commands and files".into());
-            let Some(why) = refusal.or_else(|| service.validate().err()) else { return true };
+            let Some(why) = rejection.or_else(|| service.validate().err()) else { return true };
             tracing::error!(service = service.id(), "left out of {}: {why}", path.display());
             false
         });
@@ -197,10 +197,10 @@ impl Store {
         content: impl FnOnce() -> T,
         encode: fn(&T) -> io::Result<Vec<u8>>,
     ) -> Result<usize, AgentError> {
-        let Some(folder) = &self.0 else { return Ok(0) };
+        let Some(dir) = &self.0 else { return Ok(0) };
         // A write goes on if its caller is cancelled, so it takes the turn with it.
-        let turn = folder.lock.clone().lock_owned().await;
-        let path = folder.path.join(name);
+        let turn = dir.lock.clone().lock_owned().await;
+        let path = dir.path.join(name);
         let to = path.clone();
         let content = content();
         let written = roster_world::blocking(move || {
@@ -212,9 +212,9 @@ impl Store {
     }
 }
 
-/// Reads what [`Store::save_secrets`] has written to a data folder.
-pub(crate) fn secrets_in(folder: &Path) -> Result<Vec<String>, AgentError> {
-    let path = folder.join(SECRETS);
+/// Reads what [`Store::save_secrets`] has written to a data directory.
+pub(crate) fn secrets_in(dir: &Path) -> Result<Vec<String>, AgentError> {
+    let path = dir.join(SECRETS);
     let text = fs::read_to_string(&path).map_err(|e| AgentError::io("read", path, e))?;
     Ok(text.lines().map(Into::into).collect())
 }
@@ -233,5 +233,5 @@ fn replace(path: &Path, bytes: &[u8], is_durable: bool) -> io::Result<()> {
     }
     file.sync_all()?;
     fs::rename(&new, path)?;
-    path.parent().map_or(Ok(()), |folder| File::open(folder)?.sync_all())
+    path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())
 }

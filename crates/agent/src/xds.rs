@@ -44,7 +44,7 @@ const HEAD_BYTES_MAX: u32 = 16 * 1024;
 /// Time in which a connection must greet the server, and a stream must bring its first request.
 const BEGINS_WITHIN: Duration = Duration::from_secs(10);
 
-/// A silent connection is probed at this interval, and closed after this time without an answer.
+/// A silent connection is probed at this interval, and closed after this time without a response.
 const PROBED_EVERY: Duration = Duration::from_secs(10);
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 

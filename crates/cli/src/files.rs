@@ -21,7 +21,7 @@ pub enum FileError {
     #[error("{} exists already", .0.display())]
     Exists(PathBuf),
     #[error(
-        "{} is a link or belongs to another user, and others can write to its folder; use a folder \
+        "{} is a link or belongs to another user, and others can write to its directory; use a directory \
          that only its owner can write to",
         .0.display()
     )]
@@ -40,7 +40,7 @@ pub(crate) struct StagedFile<'a> {
 }
 
 impl<'a> StagedFile<'a> {
-    /// Writes the text to a temporary file in the folder of `path`. Fails if `path` exists, unless
+    /// Writes the text to a temporary file in the directory of `path`. Fails if `path` exists, unless
     /// `replaces` is set.
     pub fn write(path: &'a Path, mode: u32, text: &str, replaces: bool) -> Result<Self, FileError> {
         if !replaces && path.exists() {
@@ -49,7 +49,7 @@ impl<'a> StagedFile<'a> {
         let write = || {
             let mut file = tempfile::Builder::new()
                 .permissions(Permissions::from_mode(mode))
-                .tempfile_in(folder_of(path))?;
+                .tempfile_in(dir_of(path))?;
             file.write_all(text.as_bytes())?;
             file.as_file().sync_all()?;
             Ok(file)
@@ -80,23 +80,23 @@ impl<'a> StagedFile<'a> {
 }
 
 /// Returns the metadata of a file, or `None` if there is no such file. Fails if another user may
-/// have planted the file: others can write to its folder, and the file is a link, or belongs
-/// neither to the caller nor to the folder's owner.
+/// have planted the file: others can write to its directory, and the file is a link, or belongs
+/// neither to the caller nor to the directory's owner.
 fn trusted_metadata(path: &Path) -> Result<Option<Metadata>, FileError> {
-    let Ok(folder) = fs::metadata(folder_of(path)) else { return Ok(None) };
-    if folder.mode() & WRITABLE_BY_OTHERS == 0 {
+    let Ok(dir) = fs::metadata(dir_of(path)) else { return Ok(None) };
+    if dir.mode() & WRITABLE_BY_OTHERS == 0 {
         return Ok(fs::metadata(path).ok());
     }
     let Ok(file) = fs::symlink_metadata(path) else { return Ok(None) };
-    let trusted_owners = [geteuid().as_raw(), folder.uid()];
+    let trusted_owners = [geteuid().as_raw(), dir.uid()];
     if file.is_symlink() || file.nlink() > 1 || !trusted_owners.contains(&file.uid()) {
         return Err(FileError::Untrusted(path.into()));
     }
     Ok(Some(file))
 }
 
-fn folder_of(path: &Path) -> &Path {
-    path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."))
+fn dir_of(path: &Path) -> &Path {
+    path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
 fn copy_access(from: &Metadata, to: &File) -> io::Result<()> {
@@ -128,7 +128,7 @@ pub(crate) fn rename_to_old(path: &Path) -> Option<PathBuf> {
 }
 
 /// Creates a directory and any missing parents.
-pub(crate) fn create_folder(path: &Path) -> Result<(), FileError> {
+pub(crate) fn create_dir(path: &Path) -> Result<(), FileError> {
     fs::create_dir_all(path).map_err(|e| FileError::Create(path.into(), e))
 }
 
@@ -138,8 +138,8 @@ mod tests {
 
     #[test]
     fn a_file_can_get_the_mode_of_the_one_that_it_replaces() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("token");
+        let dir = tempfile::tempdir().expect("a directory");
+        let path = dir.path().join("token");
         write(&path, PRIVATE, "old", false).expect("written");
         fs::set_permissions(&path, Permissions::from_mode(0o640)).expect("a mode");
         let file = StagedFile::write(&path, PRIVATE, "new", true).expect("written");
@@ -149,14 +149,14 @@ mod tests {
     }
 
     #[test]
-    fn a_planted_file_is_refused_in_a_folder_that_others_can_write_to() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let set_mode = |mode| fs::set_permissions(folder.path(), Permissions::from_mode(mode));
+    fn a_planted_file_is_rejected_in_a_directory_that_others_can_write_to() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let set_mode = |mode| fs::set_permissions(dir.path(), Permissions::from_mode(mode));
         let is_taken = |path: &Path| {
             let file = StagedFile::write(path, PRIVATE, "new", true).expect("written");
             file.with_access_of_replaced().is_ok()
         };
-        let [path, link] = ["token", "link"].map(|name| folder.path().join(name));
+        let [path, link] = ["token", "link"].map(|name| dir.path().join(name));
         write(&path, PRIVATE, "old", false).expect("written");
         std::os::unix::fs::symlink(&path, &link).expect("a link");
         set_mode(0o1777).expect("a mode");

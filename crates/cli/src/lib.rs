@@ -2,7 +2,7 @@
 //!
 //! The package `roster` joins them with `roster serve` into one program.
 //!
-//! The folders depend one way: `demo` on `dev`, that on `commands`, those on `connect` and
+//! The directories depend one way: `demo` on `dev`, that on `commands`, those on `connect` and
 //! `supervise`, and all on `show`.
 
 pub mod commands;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::sentinel::machine_refusals::MachineRefusals;
+use crate::sentinel::machine_rejections::MachineRejections;
 use crate::sentinel::settings::SentinelSettings;
 
 /// The settings of all protocols, fixed at start.
@@ -16,7 +16,7 @@ pub struct Settings {
 /// The counters of all protocols since the node's start. Clones share them.
 #[derive(Clone, Default)]
 pub struct Counters {
-    pub(crate) machine_refusals: Arc<MachineRefusals>,
+    pub(crate) machine_rejections: Arc<MachineRejections>,
 }
 
 /// A counter for the node's metrics, with one label.
@@ -31,11 +31,11 @@ pub struct Counter {
 impl Counters {
     pub fn read(&self) -> Vec<Counter> {
         vec![Counter {
-            name: "sentinel_heartbeats_refused",
+            name: "sentinel_heartbeats_rejected",
             help: "Heartbeats of Sentinel's transports with invalid values, by reason. The log names \
                    the machines.",
             label: "reason",
-            counts: self.machine_refusals.counts().map(|(why, n)| (why.as_str(), n)).collect(),
+            counts: self.machine_rejections.counts().map(|(why, n)| (why.as_str(), n)).collect(),
         }]
     }
 }

@@ -1,7 +1,7 @@
 //! Common parts of the protocols of other registries, such as Consul and Eureka.
 //!
 //! Lists in these protocols have no pages, so each answer is complete. The encoded list of each app
-//! is cached, since most apps do not change between two requests. An answer consists of these
+//! is cached, since most apps do not change between two requests. A response consists of these
 //! buffers themselves: it can have tens of megabytes, which serde would copy for each request.
 
 use std::sync::Arc;

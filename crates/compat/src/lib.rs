@@ -1,4 +1,4 @@
-//! The protocols of other systems, one folder for each, on top of `roster-api`.
+//! The protocols of other systems, one directory for each, on top of `roster-api`.
 //!
 //! [`service`] is the entry point: Roster's own API together with these protocols. The rest of the
 //! node knows none of them, except by their [`Settings`].
@@ -33,8 +33,10 @@ pub fn service(
     settings: Settings,
     counters: Counters,
 ) -> ApiService {
-    let refusals = counters.machine_refusals;
-    options.extensions.insert(sentinel::routes::Context { settings: settings.sentinel, refusals });
+    let rejections = counters.machine_rejections;
+    options
+        .extensions
+        .insert(sentinel::routes::Context { settings: settings.sentinel, rejections });
     if settings.eureka {
         options.extensions.insert(eureka::routes::SwitchedOn);
     }

@@ -42,9 +42,12 @@ macro_rules! limit {
 
 /// Returns the level of the binary. In a simulation it may be higher, as that of a later release.
 #[macro_export]
-macro_rules! level {
-    ($level:expr) => {
-        $crate::simulated_or!($level + $crate::simulation::levels_ahead(), $level)
+macro_rules! cluster_version {
+    ($cluster_version:expr) => {
+        $crate::simulated_or!(
+            $cluster_version + $crate::simulation::versions_ahead(),
+            $cluster_version
+        )
     };
 }
 

@@ -45,7 +45,7 @@ pub trait Probe {
     }
 
     /// Returns by how much the level of the running process is higher than that of its code.
-    fn levels_ahead(&self) -> u32 {
+    fn versions_ahead(&self) -> u32 {
         0
     }
 
@@ -81,8 +81,8 @@ pub fn limit<T: From<u8>>(name: &'static str, usual: T) -> T {
 }
 
 #[doc(hidden)]
-pub fn levels_ahead() -> u32 {
-    with(|probe| probe.levels_ahead()).unwrap_or(0)
+pub fn versions_ahead() -> u32 {
+    with(|probe| probe.versions_ahead()).unwrap_or(0)
 }
 
 #[doc(hidden)]

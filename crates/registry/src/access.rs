@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher24;
 use smol_str::SmolStr;
 
-use crate::command::{BatchItem, Command, CoveredApps, Refusal, ReleasedBy};
+use crate::command::{BatchItem, Command, CoveredApps, Rejection, ReleasedBy};
 use crate::limits::TOKEN_SECRETS_MAX;
 use crate::names::{AppName, Revision, SessionId, TokenName};
 use crate::quota::{Quota, Quotas};
@@ -286,9 +286,10 @@ impl Command {
                 None => grants.require_for_all(Operate),
             },
             Self::DrainHost(_) | Self::ResumeHost(_) => grants.require_for_all(Operate),
-            Self::PutToken(_) | Self::DeleteToken(_) | Self::RaiseLevel(_) | Self::SetVoters(_) => {
-                grants.require_for_all(Admin)
-            }
+            Self::PutToken(_)
+            | Self::DeleteToken(_)
+            | Self::RaiseClusterVersion(_)
+            | Self::SetVoters(_) => grants.require_for_all(Admin),
             Self::Rebalance(_)
             | Self::Evict(_)
             | Self::Tick
@@ -325,7 +326,7 @@ pub struct Token {
     /// The revision of the token's last change, used as its `ETag`.
     pub revision: Revision,
     /// The revision of the last change that replaced the grants or immediately invalidated a
-    /// secret. Commands that were authorized against an older version of the token are refused.
+    /// secret. Commands that were authorized against an older version of the token are rejected.
     pub restricted_at: Revision,
     /// The secret that expired last. It permits nothing, but whoever shows it is told why.
     pub expired: Option<Secret>,
@@ -338,7 +339,7 @@ pub struct Author {
     /// token.
     pub name: TokenName,
     /// The token's revision as known to the node that authorized the command. The state machine
-    /// refuses the command if the token was restricted after this revision (see
+    /// rejects the command if the token was restricted after this revision (see
     /// [`Token::restricted_at`]).
     pub known_at: Revision,
 }
@@ -356,7 +357,7 @@ pub struct Secret {
     /// The time at which the secret expires, in milliseconds of cluster time. `None` if it never
     /// expires.
     pub expires_at_ms: Option<u64>,
-    /// The expiry time on the leader's wall clock. A node also refuses the secret once its own wall
+    /// The expiry time on the leader's wall clock. A node also rejects the secret once its own wall
     /// clock has passed this time. `expires_at_ms` alone is not enough, because cluster time does
     /// not advance during an outage, or between a backup and its restore.
     pub expires_wall_ms: Option<u64>,
@@ -412,16 +413,16 @@ impl Token {
 }
 
 impl Access {
-    /// Refuses a command if its author's token was revoked or restricted (see
+    /// Rejects a command if its author's token was revoked or restricted (see
     /// [`Token::restricted_at`]) in a revision that the authorizing node had not seen yet.
-    pub(crate) fn confirm(&self, author: &Author) -> Result<(), Refusal> {
+    pub(crate) fn confirm(&self, author: &Author) -> Result<(), Rejection> {
         let is_unchanged = |token: &Arc<Token>| token.restricted_at <= author.known_at;
         let token = self.tokens.get(&author.name);
         if author.name.as_str() == LOCAL || token.is_some_and(is_unchanged) {
             Ok(())
         } else {
             sometimes!("a token was revoked while its write was on its way");
-            Err(Refusal::TokenRestricted(author.name.clone()))
+            Err(Rejection::TokenRestricted(author.name.clone()))
         }
     }
 }
@@ -489,7 +490,7 @@ mod tests {
     }
 
     #[test]
-    fn an_invalid_grant_is_refused_and_quoted() {
+    fn an_invalid_grant_is_rejected_and_quoted() {
         for wrong in
             ["", "pay", "write pay", "read ", "read a*b", "admin pay", "admin pay*", "Read *"]
         {

@@ -3,31 +3,34 @@
 
 use std::fmt;
 
-use roster_probes::level;
+use roster_probes::cluster_version;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
-use crate::command::LEVEL;
+use crate::command::CLUSTER_VERSION;
 
 /// A build of Roster. Files name the one that wrote them, in this form for ever.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Binary {
     pub version: SmolStr,
-    /// See [`LEVEL`].
-    pub level: u32,
+    /// See [`CLUSTER_VERSION`].
+    pub cluster_version: u32,
 }
 
 impl Binary {
-    /// Returns the running one. A simulation may give a node a higher level than [`LEVEL`].
+    /// Returns the running one. A simulation may give a node a higher level than [`CLUSTER_VERSION`].
     pub fn this() -> Self {
-        Self { version: SmolStr::new_static(env!("CARGO_PKG_VERSION")), level: level!(LEVEL) }
+        Self {
+            version: SmolStr::new_static(env!("CARGO_PKG_VERSION")),
+            cluster_version: cluster_version!(CLUSTER_VERSION),
+        }
     }
 
     /// Compares the levels, and then the numbers of the versions.
     pub fn is_newer_than(&self, other: &Self) -> bool {
         let numbers = |of: &Self| -> Vec<u32> {
             let version = of.version.split(['.', '-']).map_while(|part| part.parse().ok());
-            [of.level].into_iter().chain(version).collect()
+            [of.cluster_version].into_iter().chain(version).collect()
         };
         numbers(self) > numbers(other)
     }
@@ -35,14 +38,14 @@ impl Binary {
 
 impl fmt::Display for Binary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Roster {} (level {})", self.version, self.level)
+        write!(f, "Roster {} (level {})", self.version, self.cluster_version)
     }
 }
 
-/// Checks that this binary can be a member of a cluster of this `level`.
-pub fn ensure_level(level: u32) -> Result<(), String> {
-    if level > Binary::this().level {
-        return Err(format!("the cluster has level {level}"));
+/// Checks that this binary can be a member of a cluster of this `cluster_version`.
+pub fn ensure_cluster_version(cluster_version: u32) -> Result<(), String> {
+    if cluster_version > Binary::this().cluster_version {
+        return Err(format!("the cluster has level {cluster_version}"));
     }
     Ok(())
 }
@@ -90,7 +93,8 @@ mod tests {
     #[test]
     fn binaries_are_ordered_by_level_and_then_by_the_numbers_of_their_versions() {
         let all = [("0.9.0", 1), ("0.10.0", 1), ("0.10.1-rc.1", 1), ("0.2.0", 2)];
-        let all = all.map(|(version, level)| Binary { version: version.into(), level });
+        let all = all
+            .map(|(version, cluster_version)| Binary { version: version.into(), cluster_version });
         for (at, one) in all.iter().enumerate() {
             for (other_at, other) in all.iter().enumerate() {
                 assert_eq!(one.is_newer_than(other), at > other_at, "{one} and {other}");

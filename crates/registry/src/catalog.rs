@@ -38,11 +38,12 @@ pub use store::Inconsistent;
 use roster_probes::limit;
 
 use crate::access::{Access, Author, LOCAL, SessionKey};
-use crate::command::{Command, Outcome, Refusal, ReleasedBy, Reply};
+use crate::command::{Command, Outcome, Rejection, ReleasedBy, Reply};
 use crate::events::{Address, Event};
 use crate::eviction::{EvictionMode, Scope, SelfPreservation};
 use crate::limits::{
-    SPELLED_BYTES_MAX, SPELLINGS_MAX, STATE_HASH_EVERY, STATE_HASHES_KEPT, TIMERS_PER_ENTRY_MAX,
+    CASE_VARIANTS_MAX, SPELLED_BYTES_MAX, STATE_HASH_EVERY, STATE_HASHES_RETAINED,
+    TIMERS_PER_ENTRY_MAX,
 };
 use crate::lock::{LockOwner, LockQueue};
 use crate::names::{
@@ -146,16 +147,21 @@ impl Timer {
     }
 }
 
-/// The result of one command. A refused command changes nothing and emits no events. Timers that
+/// The result of one command. A rejected command changes nothing and emits no events. Timers that
 /// fire in the same log entry still take effect.
-type ApplyResult<R = Reply> = Result<R, Refusal>;
+type ApplyResult<R = Reply> = Result<R, Rejection>;
 
 impl Catalog {
     /// Returns the state of a new cluster, whose revisions begin after `began_after`.
     ///
-    /// Pass the highest [level](crate::command::LEVEL) that all members support.
-    pub fn of_new_cluster(began_after: Revision, level: u32, session_key: SessionKey) -> Self {
-        let clock = Clock { last_session: began_after.0, began_after, level, ..Clock::default() };
+    /// Pass the highest [level](crate::command::CLUSTER_VERSION) that all members support.
+    pub fn of_new_cluster(
+        began_after: Revision,
+        cluster_version: u32,
+        session_key: SessionKey,
+    ) -> Self {
+        let clock =
+            Clock { last_session: began_after.0, began_after, cluster_version, ..Clock::default() };
         let mut catalog = Self { clock, ..Self::default() };
         catalog.set_session_key(session_key);
         catalog
@@ -186,13 +192,13 @@ impl Catalog {
         let request = command.request().cloned();
         let audited = author.and_then(|_| self.audit_event(&command));
         self.touched.author = author.map(|by| by.name.clone()).filter(|by| by.as_str() != LOCAL);
-        // Check the token before the idempotency key. Otherwise a refusal of the token would be
+        // Check the token before the idempotency key. Otherwise a rejection of the token would be
         // stored for the key, and a retry with a valid token would get it again.
         let outcome = match author.map_or(Ok(()), |author| self.access.confirm(author)) {
             Ok(()) => self.at_most_once(at, request.as_ref(), |catalog| {
                 catalog.decide(at, command, &mut events)
             }),
-            Err(refusal) => Outcome { revision: at.revision, result: Err(refusal) },
+            Err(rejection) => Outcome { revision: at.revision, result: Err(rejection) },
         };
         self.touched.author = None;
         events.extend(audited.filter(|_| outcome.result.is_ok()));
@@ -248,7 +254,9 @@ impl Catalog {
             }
             Command::PutToken(c) => self.put_token(at, c, events).map(Reply::PutToken),
             Command::DeleteToken(c) => self.delete_token(at, &c, events).map(Reply::DeleteToken),
-            Command::RaiseLevel(c) => Ok(Reply::RaiseLevel(self.raise_level(&c))),
+            Command::RaiseClusterVersion(c) => {
+                Ok(Reply::RaiseClusterVersion(self.raise_cluster_version(&c)))
+            }
             Command::DrainHost(c) => self.drain_host(at, &c, events).map(Reply::DrainHost),
             Command::ResumeHost(c) => self.resume_host(at, &c, events).map(Reply::ResumeHost),
             Command::SetVoters(c) => {
@@ -264,7 +272,7 @@ impl Catalog {
     pub fn mark_applied(&mut self, index: u64) {
         if index.is_multiple_of(STATE_HASH_EVERY) {
             self.hash_marks.push_back((index, self.state_hash()));
-            while self.hash_marks.len() > STATE_HASHES_KEPT {
+            while self.hash_marks.len() > STATE_HASHES_RETAINED {
                 self.hash_marks.pop_front();
             }
         }
@@ -344,9 +352,9 @@ impl Catalog {
     }
 
     /// Returns the names of the apps that equal `name` but for the case of their letters, at most
-    /// [`SPELLINGS_MAX`]. It follows only the spellings with which the name of some app begins. The
+    /// [`CASE_VARIANTS_MAX`]. It follows only the spellings with which the name of some app begins. The
     /// usual spellings are included even if no such app exists yet.
-    pub fn spellings(&self, name: &AppName) -> BTreeSet<AppName> {
+    pub fn case_variants(&self, name: &AppName) -> BTreeSet<AppName> {
         let begins_a_name = |begin: &String| {
             let Ok(name) = AppName::new(begin.clone()) else { return true };
             let next = self.apps.range::<_, AppName>(&name..).next();
@@ -358,7 +366,7 @@ impl Catalog {
             let cases = BTreeSet::from([letter.to_ascii_lowercase(), letter.to_ascii_uppercase()]);
             let longer =
                 found.iter().flat_map(|begin| cases.iter().map(move |c| format!("{begin}{c}")));
-            found = longer.filter(begins_a_name).take(SPELLINGS_MAX).collect();
+            found = longer.filter(begins_a_name).take(CASE_VARIANTS_MAX).collect();
         }
         found.extend([name.to_uppercase(), name.to_lowercase(), name.into()]);
         found.into_iter().filter_map(|name| AppName::new(name).ok()).collect()

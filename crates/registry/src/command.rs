@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
 use crate::access::{Author, Digest, Grants};
-use crate::binary::ensure_level;
+use crate::binary::ensure_cluster_version;
 use crate::eviction::{EvictionMode, Scope};
 use crate::health::Health;
 use crate::instance_profile::PackedProfile;
@@ -38,10 +38,10 @@ use crate::shards::scaling::ScalingPolicy;
 ///
 /// The cluster has its own level and uses no newer format. An operator raises the cluster's level
 /// once all nodes are upgraded, so no node receives anything that it cannot read.
-pub const LEVEL: u32 = 1;
+pub const CLUSTER_VERSION: u32 = 1;
 
 /// The lowest level that a cluster can have.
-pub const FIRST_LEVEL: u32 = 1;
+pub const FIRST_CLUSTER_VERSION: u32 = 1;
 
 /// A command together with the type of its reply.
 pub trait Operation: Into<Command> {
@@ -55,7 +55,7 @@ pub trait Operation: Into<Command> {
 macro_rules! commands {
     ($($(#[$comment:meta])* $name:ident -> $reply:ty,)*) => {
         /// A replicated command. Encoded with field names, so that later versions can read it. All its
-        /// parts refuse unknown fields, so that no node applies half of it (invariant S24).
+        /// parts reject unknown fields, so that no node applies half of it (invariant S24).
         #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
         pub enum Command {
             $($(#[$comment])* $name($name),)*
@@ -154,9 +154,9 @@ commands! {
     PutToken -> Put,
     /// Revokes a token, and ends the sessions that were opened with it.
     DeleteToken -> (),
-    /// Raises the cluster's [level](LEVEL). Proposed only if the binaries of all nodes support the
+    /// Raises the cluster's [level](CLUSTER_VERSION). Proposed only if the binaries of all nodes support the
     /// new level.
-    RaiseLevel -> ClusterLevel,
+    RaiseClusterVersion -> ClusterVersion,
     /// Sets the number of nodes that vote. The leader then changes the membership.
     SetVoters -> (),
     /// An operator drains all instances on a host, also those that register later, until it is resumed.
@@ -174,9 +174,9 @@ impl Operation for Command {
 }
 
 impl Command {
-    /// Returns the lowest [level](LEVEL) at which the command may be proposed. All nodes of a
+    /// Returns the lowest [level](CLUSTER_VERSION) at which the command may be proposed. All nodes of a
     /// cluster at that level can read the command.
-    pub fn level(&self) -> u32 {
+    pub fn cluster_version(&self) -> u32 {
         match self {
             Self::PutApp(_)
             | Self::DeleteApp(_)
@@ -212,10 +212,10 @@ impl Command {
             | Self::SetVoters(_)
             | Self::DrainHost(_)
             | Self::ResumeHost(_)
-            // `RaiseLevel` is allowed at any level: it is only proposed once the binaries of all
+            // `RaiseClusterVersion` is allowed at any level: it is only proposed once the binaries of all
             // nodes support the new level. A node that is later started with an older binary stops
             // with an error that asks for a newer version.
-            | Self::RaiseLevel(_) => FIRST_LEVEL,
+            | Self::RaiseClusterVersion(_) => FIRST_CLUSTER_VERSION,
         }
     }
 
@@ -232,7 +232,7 @@ impl Command {
     }
 }
 
-/// A precondition on the object to be written. If it does not hold, the command is refused.
+/// A precondition on the object to be written. If it does not hold, the command is rejected.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Condition {
     #[default]
@@ -335,7 +335,7 @@ fn is_false(flag: &bool) -> bool {
 #[serde(deny_unknown_fields)]
 pub struct Patch {
     pub key: InstanceKey,
-    /// The incarnation to change. If set, the command is refused if the id has been registered anew
+    /// The incarnation to change. If set, the command is rejected if the id has been registered anew
     /// since.
     pub incarnation: Option<Incarnation>,
     pub metadata: MetadataPatch,
@@ -362,7 +362,7 @@ pub struct MetadataPatch {
 #[serde(deny_unknown_fields)]
 pub struct Deregister {
     pub key: InstanceKey,
-    /// The incarnation to remove. If another one is live, the command is refused, so that a late
+    /// The incarnation to remove. If another one is live, the command is rejected, so that a late
     /// retry cannot remove a newer registration of the same id.
     pub incarnation: Option<Incarnation>,
     /// True if an operator removes the instance, false if the instance deregisters itself.
@@ -580,7 +580,7 @@ pub struct Rebalance {
 pub struct Request {
     pub key: IdempotencyKey,
     /// A 128-bit digest of the request's path and body: XXH64 with two different seeds. A request
-    /// that reuses the key with another digest is refused.
+    /// that reuses the key with another digest is rejected.
     pub digest: (u64, u64),
     /// The index of this command among the log entries that a large batch was split into; 0 if the
     /// request was not split.
@@ -629,7 +629,7 @@ pub struct AcquireLock {
     /// The value that a candidate publishes; empty for locks.
     pub value: Arc<str>,
     /// True if the request joins the queue when the lock is not free. If false, the request is
-    /// refused instead.
+    /// rejected instead.
     pub waits: bool,
     /// A random, non-zero id of this request. The proposing node chooses it, so that the node can
     /// withdraw the request with [`LeaveQueue`] even if it never learns the outcome.
@@ -691,7 +691,7 @@ pub enum BatchItem {
 #[serde(deny_unknown_fields)]
 pub struct Displace {
     pub key: InstanceKey,
-    /// The incarnation to remove. The item is refused if the id has been registered anew since.
+    /// The incarnation to remove. The item is rejected if the id has been registered anew since.
     pub incarnation: Incarnation,
     /// The instance of another app that has taken over the IP address and port of `key`.
     pub by: InstanceKey,
@@ -837,8 +837,8 @@ pub struct DeleteToken {
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct RaiseLevel {
-    pub level: u32,
+pub struct RaiseClusterVersion {
+    pub cluster_version: u32,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -853,7 +853,7 @@ pub struct Outcome<R = Reply> {
     /// The revision at which the command was applied. A retry with the same idempotency key gets
     /// the revision of the original request.
     pub revision: Revision,
-    pub result: Result<R, Refusal>,
+    pub result: Result<R, Rejection>,
 }
 
 impl Outcome {
@@ -861,7 +861,7 @@ impl Outcome {
     pub fn of<C: Operation>(self) -> Result<Outcome<C::Reply>, Reply> {
         let result = match self.result {
             Ok(reply) => Ok(C::reply(reply)?),
-            Err(refusal) => Err(refusal),
+            Err(rejection) => Err(rejection),
         };
         Ok(Outcome { revision: self.revision, result })
     }
@@ -892,10 +892,10 @@ pub type Epoch = Revision;
 pub type Rebalanced = u64;
 
 /// The cluster's level after the command, whether or not the command changed it.
-pub type ClusterLevel = u32;
+pub type ClusterVersion = u32;
 
 /// One result for each item or shard, in the order of the command.
-pub type Each<T> = Vec<Result<T, Refusal>>;
+pub type Each<T> = Vec<Result<T, Rejection>>;
 
 /// The holders of a lock that was broken, in queue order.
 pub type FormerHolders = Vec<Arc<LockRequest>>;
@@ -922,7 +922,7 @@ pub struct SessionsChanged {
     pub dropped: u64,
 }
 
-/// Whether a command that is never refused has changed anything.
+/// Whether a command that is never rejected has changed anything.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Effect {
     Changed,
@@ -972,9 +972,9 @@ pub struct Registered {
     pub ttl_ms: u64,
 }
 
-/// The reason why a command was refused and changed nothing. The same on every node.
+/// The reason why a command was rejected and changed nothing. The same on every node.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, thiserror::Error)]
-pub enum Refusal {
+pub enum Rejection {
     #[error("there is no app \"{0}\"")]
     UnknownApp(AppName),
     #[error("app \"{app}\" has no live instance \"{id}\"; register it again")]
@@ -1041,7 +1041,7 @@ pub enum Refusal {
          set first"
     )]
     AppInUse { app: AppName, set: ShardSetName },
-    /// The release of a shard is refused: the fencing token is outdated, or the worker is not the
+    /// The release of a shard is rejected: the fencing token is outdated, or the worker is not the
     /// holder. The fields give the current token and holder (`None` for a free or unknown shard).
     #[error("{}", stale_token(*current, holder.as_ref()))]
     StaleToken { current: Revision, holder: Option<InstanceId> },
@@ -1194,8 +1194,8 @@ impl EncodedCommand {
         if !matches!(IgnoredAny::deserialize(&mut input), Err(InvalidMarkerRead(_))) {
             return Err(UnreadableCommand("something follows its end".into()));
         }
-        if let Command::RaiseLevel(c) = &command {
-            ensure_level(c.level).map_err(UnreadableCommand)?;
+        if let Command::RaiseClusterVersion(c) = &command {
+            ensure_cluster_version(c.cluster_version).map_err(UnreadableCommand)?;
         }
         Ok(command)
     }
@@ -1308,7 +1308,7 @@ impl fmt::Display for Outcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.result {
             Ok(reply) => write!(f, "r{} {reply:?}", self.revision),
-            Err(refusal) => write!(f, "r{} refused: {refusal}", self.revision),
+            Err(rejection) => write!(f, "r{} rejected: {rejection}", self.revision),
         }
     }
 }

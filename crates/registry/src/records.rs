@@ -12,7 +12,9 @@ use smol_str::SmolStr;
 use twox_hash::XxHash64;
 
 use crate::access::{SessionKey, Token};
-use crate::command::{AppPolicy, FIRST_LEVEL, Outcome, OverrideState, ShardSetConfig, Stamp};
+use crate::command::{
+    AppPolicy, FIRST_CLUSTER_VERSION, Outcome, OverrideState, ShardSetConfig, Stamp,
+};
 use crate::eviction::{EvictionMode, Scope, SelfPreservation};
 pub use crate::health::State;
 use crate::instance_profile::{PackedProfile, Shapes};
@@ -402,7 +404,7 @@ pub struct ShardSetRecord {
 /// The first response to a request, cached for its idempotency key.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct CachedResponse {
-    /// Digest of the request. A different request with the same key is refused.
+    /// Digest of the request. A different request with the same key is rejected.
     pub digest: (u64, u64),
     pub outcome: Outcome,
     /// The time at which the response is removed, in cluster time ([`Clock::cluster_ms`]).
@@ -552,8 +554,8 @@ pub struct Clock {
     /// S15). Records restored from a backup get this revision.
     pub began_after: Revision,
     /// The version of the commands and records that the cluster uses. A node whose binary has a
-    /// lower [`crate::command::LEVEL`] cannot be a member.
-    pub level: u32,
+    /// lower [`crate::command::CLUSTER_VERSION`] cannot be a member.
+    pub cluster_version: u32,
     /// The number of nodes that should be Raft voters; 0 means all. The other nodes are standbys:
     /// they have all data, and take the place of lost voters.
     pub voters: u32,
@@ -569,7 +571,7 @@ impl Default for Clock {
             wall_ms: 0,
             last_session: 0,
             began_after: Revision(0),
-            level: FIRST_LEVEL,
+            cluster_version: FIRST_CLUSTER_VERSION,
             voters: 0,
             grace_until_ms: None,
         }

@@ -8,7 +8,7 @@
 //! shards that do not move are not touched.
 //!
 //! The fencing token of an assignment is the log index at which the worker got the shard. A shard's
-//! token rises with each new holder, so a system that workers write to can refuse former holders.
+//! token rises with each new holder, so a system that workers write to can reject former holders.
 //!
 //! [`scaling`] computes the desired number of workers.
 

@@ -2,7 +2,7 @@
 //!
 //! Each module uses only those that follow it:
 //!
-//! - [`node`]: one node from its start to its stop, and its answers to the API and to its peers.
+//! - [`node`]: one node from its start to its stop, and its responses to the API and to its peers.
 //! - `metrics`: what `/metrics` shows.
 //! - `replica`: the node as a running member: its status, the membership, periodic maintenance.
 //! - `leader`: how a request reaches the leader, and what the leader does: it answers requests,
@@ -12,7 +12,7 @@
 //! - `raft`: the connections between nodes, elections, and how a cluster forms.
 //! - `listen`: the ports and the admin socket.
 //! - `tls`: the certificates of a node, and encrypted connections.
-//! - [`disk`]: the data folder: its identity and its free space.
+//! - [`disk`]: the data directory: its identity and its free space.
 //! - [`config`], [`logging`], and [`runtime`]: the threads and the process.
 //!
 //! The replicated state is in `roster-registry`, the HTTP API in `roster-api` and

@@ -18,7 +18,7 @@ pub enum Observed {
     UsesDisk(String),
     /// It stands for election, or would once the leader is silent.
     Stands,
-    /// It gets an answer from this member.
+    /// It gets a response from this member.
     Hears(NodeId),
     /// It leads, and begins to count the TTLs of all sessions.
     OpensLeases { term: u64 },

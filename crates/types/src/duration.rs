@@ -1,5 +1,5 @@
 //! Durations and times as text. All such text from outside, whether from a request, a setting, the
-//! command line or an answer, is parsed here, after a check against Roster's own limits.
+//! command line or a response, is parsed here, after a check against Roster's own limits.
 
 use std::str::FromStr;
 use std::time::{Duration, SystemTime};
@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_duration_beyond_our_limits_is_refused() {
+    fn a_duration_beyond_our_limits_is_rejected() {
         for (text, ms) in
             [("1h 30m", 5_400_000), ("1.5s", 1_500), ("31536000000ms", 31_536_000_000)]
         {

@@ -86,7 +86,7 @@ pub const EVICTION_INSTANCES_MAX: usize = 10_000;
 pub const SUSPECT_CHANGES_MAX: usize = 1_000;
 
 /// Maximum size of an encoded command. Larger batches are split; any other larger command is
-/// refused as `too-large`.
+/// rejected as `too-large`.
 pub const COMMAND_BYTES_MAX: usize = 256 * 1024;
 
 /// Maximum number of items in one `POST /v1/instances:batch`.
@@ -122,7 +122,7 @@ pub const LARGE_WORK: usize = 4_096;
 pub const STATE_HASH_EVERY: u64 = 1_024;
 
 /// Number of recent state hashes that a node keeps for comparison with other nodes.
-pub const STATE_HASHES_KEPT: usize = 64;
+pub const STATE_HASHES_RETAINED: usize = 64;
 
 // Limits of rings.
 
@@ -226,7 +226,7 @@ pub const QUOTA_BYTES_DEFAULT: u64 = 64 * 1024 * 1024;
 pub const QUOTA_SHARD_SETS_DEFAULT: u64 = SHARD_SETS_MAX as u64 / 4;
 
 /// Maximum number of apps that are found by one name in different cases.
-pub const SPELLINGS_MAX: usize = 8;
+pub const CASE_VARIANTS_MAX: usize = 8;
 
 /// Maximum length in bytes of a name that is found in any case. The search takes its square.
 pub const SPELLED_BYTES_MAX: usize = 128;

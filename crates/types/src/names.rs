@@ -446,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn serde_refuses_an_invalid_id() {
+    fn serde_rejects_an_invalid_id() {
         let bytes = rmp_serde::to_vec("a\nb").expect("encodes");
         assert!(rmp_serde::from_slice::<InstanceId>(&bytes).is_err());
     }

@@ -22,7 +22,7 @@ pub enum Quota {
     Connections,
     /// Watches, long polls and waits for locks on one node.
     Watches,
-    /// Bytes of the requests that one node is serving, and of the answers that it is sending.
+    /// Bytes of the requests that one node is serving, and of the responses that it is sending.
     BytesInFlight,
     /// The share of one node's costly work, such as searches and large writes, in percent.
     WorkPercent,

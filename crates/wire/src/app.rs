@@ -148,7 +148,7 @@ pub fn dns_label(app: &str) -> Option<String> {
 /// The apps that some names stand for, if the case of letters does not count.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct SpellingList {
+pub struct AppLookup {
     /// For each name, the apps that the caller may read, with the revisions at which their instances last
     /// changed. A name is left out if the caller may not know whether it has any.
     #[cfg_attr(feature = "openapi", schema(value_type = BTreeMap<String, BTreeMap<String, u64>>))]
@@ -171,7 +171,7 @@ pub struct AppLine {
     pub revision: Revision,
 }
 
-/// The answer to the deletion of an app.
+/// The response to the deletion of an app.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct AppDeleted {

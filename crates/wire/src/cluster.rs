@@ -87,8 +87,8 @@ pub struct ClusterView {
     pub term: u64,
     /// The cluster's level: the newest version of commands that it may write to its log. Operators
     /// raise the level after upgrading all nodes.
-    pub level: u32,
-    /// True if all nodes have answered and their software versions allow raising `level`.
+    pub cluster_version: u32,
+    /// True if all nodes have answered and their software versions allow raising `cluster_version`.
     pub can_upgrade: bool,
     /// Number of nodes that should vote. The others are standbys, which have all data but no vote.
     pub voters: usize,
@@ -127,12 +127,12 @@ pub struct SampleView {
     pub heartbeats_per_second: Option<u64>,
 }
 
-/// The answer to an upgrade. `level` is the newest command version that the cluster may write to
+/// The response to an upgrade. `cluster_version` is the newest command version that the cluster may write to
 /// its Raft log from now on.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct UpgradedView {
-    pub level: u32,
+    pub cluster_version: u32,
     #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub revision: Revision,
 }
@@ -148,7 +148,7 @@ pub struct VotersBody {
     pub count: Integer<u32>,
 }
 
-/// The answer to setting the number of voters.
+/// The response to setting the number of voters.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct VotersChanged {
@@ -157,7 +157,7 @@ pub struct VotersChanged {
     pub revision: Revision,
 }
 
-/// The answer to draining, resuming or removing a node, or to making it the leader.
+/// The response to draining, resuming or removing a node, or to making it the leader.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct NodeChanged {

@@ -66,7 +66,7 @@ pub fn check_datacenter(asked: Option<&str>, own: &str) -> Result<(), Invalid> {
 /// the last of several values counts.
 #[derive(Debug)]
 pub struct Query {
-    /// The index of the answer that the client has, or 0 if the query does not block.
+    /// The index of the response that the client has, or 0 if the query does not block.
     pub index: u64,
     pub wait: Duration,
     pub selection: Selection,

@@ -1,4 +1,4 @@
-//! What the answers in the protocols of other registries have in common, at the nodes and at an agent.
+//! What the responses in the protocols of other registries have in common, at the nodes and at an agent.
 
 use std::fmt;
 use std::net::Ipv6Addr;

@@ -21,7 +21,7 @@ pub struct DocumentView {
     pub revision: Revision,
 }
 
-/// The answer to writing or deleting a document.
+/// The response to writing or deleting a document.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DocumentChanged {

@@ -176,9 +176,9 @@ codes! {
     NotReady NOT_READY = "not-ready", SERVICE_UNAVAILABLE;
     /// Too many requests are waiting, or too many connections are open.
     Overloaded OVERLOADED = "overloaded", SERVICE_UNAVAILABLE;
-    /// The disk of this node or of too many nodes is nearly full, so writes are refused.
+    /// The disk of this node or of too many nodes is nearly full, so writes are rejected.
     ReadOnly READ_ONLY = "read-only", SERVICE_UNAVAILABLE;
-    /// No answer in time; for a write, `outcome` says whether it may still take effect.
+    /// No response in time; for a write, `outcome` says whether it may still take effect.
     Timeout TIMEOUT = "timeout", GATEWAY_TIMEOUT;
 }
 
@@ -274,7 +274,7 @@ pub struct ProblemDocument {
     /// The leader's node id, null if none is known.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub leader: Option<String>,
-    /// The revision at which the request was refused or the state was read; otherwise the last
+    /// The revision at which the request was rejected or the state was read; otherwise the last
     /// revision that this node applied.
     #[serde(default)]
     #[cfg_attr(feature = "openapi", schema(value_type = u64, required))]
@@ -299,7 +299,7 @@ pub struct ProblemDocument {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>))]
     pub restart_from: Option<Revision>,
-    /// The checks that have failed. Only in the answer of `/readyz`.
+    /// The checks that have failed. Only in the response of `/readyz`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub failed_checks: Vec<CheckName>,
     /// The fields, parameters or headers that are invalid.

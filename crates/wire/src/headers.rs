@@ -2,19 +2,19 @@
 
 use http::HeaderName;
 
-/// In every answer: its revision, which never decreases between consecutive requests of a client.
+/// In every response: its revision, which never decreases between consecutive requests of a client.
 pub const REVISION: HeaderName = HeaderName::from_static("roster-revision");
 
-/// In the answer to a read: `linearizable` or `stale`.
+/// In the response to a read: `linearizable` or `stale`.
 pub const CONSISTENCY: HeaderName = HeaderName::from_static("roster-consistency");
 
-/// In every answer: the node that answered.
+/// In every response: the node that answered.
 pub const NODE: HeaderName = HeaderName::from_static("roster-node");
 
-/// In every answer: the Raft term in which the node answered.
+/// In every response: the Raft term in which the node answered.
 pub const TERM: HeaderName = HeaderName::from_static("roster-term");
 
-/// In every answer: the id of the request, which the client may choose by sending this header.
+/// In every response: the id of the request, which the client may choose by sending this header.
 pub const REQUEST_ID: HeaderName = HeaderName::from_static("request-id");
 
 /// In a `POST`: a key with which the request takes effect only once, however often it is repeated.

@@ -1,11 +1,11 @@
-//! The answer to a heartbeat.
+//! The response to a heartbeat.
 
 use roster_types::names::Revision;
 use serde::{Deserialize, Serialize};
 
 use crate::scalar::Millis;
 
-/// The answer to one heartbeat.
+/// The response to one heartbeat.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[cfg_attr(feature = "openapi", schema(examples(json!({

@@ -96,7 +96,7 @@ pub struct HostDrainBody {
     pub reason: Option<SmolStr>,
 }
 
-/// The answer to draining or resuming a host.
+/// The response to draining or resuming a host.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct HostChanged {

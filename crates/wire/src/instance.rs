@@ -140,7 +140,7 @@ pub struct PatchBody {
     pub payload: Option<Option<String>>,
 }
 
-/// The answer to a registration.
+/// The response to a registration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[cfg_attr(feature = "openapi", schema(examples(json!({
@@ -167,7 +167,7 @@ pub fn heartbeat_interval(ttl_ms: u64) -> Millis {
     Millis(ttl_ms / HEARTBEATS_PER_TTL)
 }
 
-/// The answer to a change or a deregistration.
+/// The response to a change or a deregistration.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ChangedView {
@@ -304,7 +304,7 @@ pub struct OverrideView {
     pub revision: Revision,
 }
 
-/// The answer to setting or removing an instance's override (`draining` or `maintenance`).
+/// The response to setting or removing an instance's override (`draining` or `maintenance`).
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct OverrideChanged {

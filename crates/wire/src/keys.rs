@@ -123,7 +123,7 @@ impl Visitor<'_> for Next<'_> {
     }
 }
 
-/// A key in an answer: `key` if it is UTF-8, else `key_base64`.
+/// A key in a response: `key` if it is UTF-8, else `key_base64`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct KeyView {

@@ -2,7 +2,7 @@
 //! line and the tests all use these types. They are separate from the types of the registry, so
 //! that the state machine can change without changing the API.
 //!
-//! A type named `…Body` is the body of a request, and refuses unknown fields. The node checks its
+//! A type named `…Body` is the body of a request, and rejects unknown fields. The node checks its
 //! values. Answers ignore unknown fields, and keep the words that a newer node may add to (kinds
 //! of events, states and reasons) as strings. An unknown error code is [`error::Code::Other`].
 //!

@@ -9,10 +9,10 @@ use crate::scalar::{Integer, Millis, Text};
 #[cfg(feature = "openapi")]
 use crate::schemas::{CandidateValue, Name, OwnerText, SessionText};
 
-/// Maximum number of a lock's holders that an answer lists. The rest are only counted.
+/// Maximum number of a lock's holders that a response lists. The rest are only counted.
 pub const HOLDERS_SHOWN: usize = 100;
 
-/// Maximum number of an election's candidates that an answer lists. The rest are only counted.
+/// Maximum number of an election's candidates that a response lists. The rest are only counted.
 pub const CANDIDATES_SHOWN: usize = 100;
 
 /// A request for a lock on behalf of a session.
@@ -127,7 +127,7 @@ pub struct CampaignView {
     pub revision: Revision,
 }
 
-/// The answer to a release or a resignation.
+/// The response to a release or a resignation.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct LockChanged {
@@ -147,7 +147,7 @@ pub struct CheckView {
     pub revision: Revision,
 }
 
-/// The answer to forcibly releasing a lock or deposing an election's leader. `broken` lists the
+/// The response to forcibly releasing a lock or deposing an election's leader. `broken` lists the
 /// former holders or the former leader.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]

@@ -1,7 +1,7 @@
 //! The query parameters of requests.
 //!
 //! A query consists of one or more of these groups: a list of apps, for example, takes
-//! [`ReadParams`], [`PageParams`] and [`ListAppsParams`]. The node refuses a parameter that is in
+//! [`ReadParams`], [`PageParams`] and [`ListAppsParams`]. The node rejects a parameter that is in
 //! none of the groups of its operation. A `Vec` stands for a parameter that may be repeated.
 
 use roster_types::names::{
@@ -22,7 +22,7 @@ use crate::schemas::{
 /// Default page size.
 pub const LIMIT_DEFAULT: usize = 500;
 
-/// Maximum page size. A larger `?limit=` is refused with `invalid-limit`.
+/// Maximum page size. A larger `?limit=` is rejected with `invalid-limit`.
 pub const LIMIT_MAX: usize = 10_000;
 
 /// Maximum number of times that a request may repeat a parameter, such as `?app=`. A client that
@@ -85,7 +85,7 @@ pub struct ReadParams {
 #[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
 pub struct PollParams {
     /// Long poll: answers when the result has changed after this revision, or unchanged when `wait`
-    /// is over. Use the `Roster-Revision` of your last answer.
+    /// is over. Use the `Roster-Revision` of your last response.
     #[cfg_attr(feature = "openapi", param(value_type = Number))]
     pub index: Option<Revision>,
     /// Maximum wait of a long poll, at most 10m [default: 30s]. Requires `index`.
@@ -110,7 +110,7 @@ pub struct SubscriberParams {
 #[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
 pub struct DrainWaitParams {
     /// Answers when every subscriber of the app has the change, or after this time, at most 10m.
-    /// `drain` in the answer says which it was.
+    /// `drain` in the response says which it was.
     pub wait: Option<Millis>,
 }
 
@@ -165,7 +165,7 @@ pub struct ListAppsParams {
 #[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(default)]
 #[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
-pub struct SpellingParams {
+pub struct AppLookupParams {
     /// The names of apps, in any case; at most 1,000.
     #[cfg_attr(feature = "openapi", param(value_type = Vec<Name>, max_items = 1000))]
     pub app: Vec<AppName>,

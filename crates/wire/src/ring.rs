@@ -24,7 +24,7 @@ pub struct RingBody {
     pub replicas: Option<Integer<u64>>,
 }
 
-/// The answer to a change of a ring.
+/// The response to a change of a ring.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RingChanged {
@@ -181,7 +181,7 @@ pub struct SimulatedView {
     pub moves: Vec<KeyMoved>,
     /// Number of moved keys that are not in `moves`. `moves` lists at most 1,000 keys, and none if
     /// the request named no keys.
-    pub moves_left_off: usize,
+    pub moves_omitted: usize,
     pub workers: Vec<WorkerShare>,
 }
 

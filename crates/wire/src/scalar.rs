@@ -11,7 +11,7 @@ use serde::de::{Error, Unexpected, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use smol_str::{SmolStr, SmolStrBuilder};
 
-/// A duration as a string: `"10s"`, `"500ms"`, `"1m30s"`. Numbers are refused, since their unit
+/// A duration as a string: `"10s"`, `"500ms"`, `"1m30s"`. Numbers are rejected, since their unit
 /// would be ambiguous.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Millis(pub u64);
@@ -26,7 +26,7 @@ impl Millis {
         Duration::from_millis(self.0)
     }
 
-    /// Returns the duration as text. Does not use `fmt`, which is slower: every answer to a
+    /// Returns the duration as text. Does not use `fmt`, which is slower: every response to a
     /// heartbeat contains two durations.
     fn text(self) -> SmolStr {
         let seconds = self.0 / 1000;

@@ -168,7 +168,7 @@ impl OverrideMode {
     }
 }
 
-/// The answer to setting or removing an override, with which an operator allows or suspends
+/// The response to setting or removing an override, with which an operator allows or suspends
 /// evictions.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]

@@ -34,7 +34,7 @@ pub struct SessionBody {
     pub resumes: Option<SmolStr>,
 }
 
-/// The answer to opening a session.
+/// The response to opening a session.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SessionOpened {
@@ -47,7 +47,7 @@ pub struct SessionOpened {
 }
 
 impl SessionOpened {
-    /// Creates the answer. `session` is the full id, including the secret code that proves
+    /// Creates the response. `session` is the full id, including the secret code that proves
     /// ownership.
     pub fn new(session: String, ttl_ms: u64, revision: Revision) -> Self {
         Self {
@@ -76,7 +76,7 @@ pub struct SessionView {
     /// Number of instances, locks and candidacies that are left out. Only present in a list of
     /// sessions, which shows just the first few for each session.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub left_off: Option<usize>,
+    pub omitted: Option<usize>,
 }
 
 /// An instance that belongs to a session.
@@ -96,7 +96,7 @@ pub struct Held {
 /// same number of the session's requests for locks and elections.
 pub const SHOWN_IN_LIST: usize = 10;
 
-/// The answer to closing a session.
+/// The response to closing a session.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SessionClosed {

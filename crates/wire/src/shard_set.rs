@@ -79,7 +79,7 @@ pub struct ScalingBody {
     pub cooldown: Option<Millis>,
 }
 
-/// The answer to a change of a shard set.
+/// The response to a change of a shard set.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ShardSetChanged {
@@ -214,7 +214,7 @@ pub struct PlanView {
     pub epoch: Revision,
     pub moves: Vec<MoveView>,
     /// Number of moves that `moves` omits, because it lists at most 10,000.
-    pub moves_left_off: usize,
+    pub moves_omitted: usize,
     /// Number of shards that would be taken from workers that stay in the set.
     pub voluntary: usize,
     /// Lower bound for `voluntary`: no equally balanced plan takes fewer shards from the workers

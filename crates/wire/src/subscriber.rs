@@ -59,7 +59,7 @@ pub struct SubscriberView {
     /// nothing yet.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub behind: Option<u64>,
-    /// What is wrong with its list, such as why it has refused it. Absent if nothing is.
+    /// What is wrong with its list, such as why it has rejected it. Absent if nothing is.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub detail: Option<String>,
 }
@@ -71,9 +71,9 @@ pub struct SubscriberList {
     /// The first 10,000, by the apps that they belong to.
     pub subscribers: Vec<SubscriberView>,
     /// Number of further subscribers.
-    pub left_off: usize,
+    pub omitted: usize,
     /// Nodes whose subscribers are unknown: they did not answer, or have just started.
-    pub unanswered_nodes: Vec<String>,
+    pub unresponsive_nodes: Vec<String>,
     /// The end of the wait for the subscribers, if the request had `wait`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub drain: Option<DrainView>,
@@ -86,12 +86,12 @@ pub struct DrainView {
     /// True if nobody is left to wait for; false if the wait was over first.
     pub complete: bool,
     /// Up to 100 subscribers that lack the change. After a complete drain, all of them are `stalled`.
-    pub lacking: Vec<SubscriberView>,
+    pub lagging: Vec<SubscriberView>,
     /// Number of further subscribers that lack it.
-    pub left_off: usize,
+    pub omitted: usize,
     /// Nodes whose subscribers are unknown: they did not answer, are cut off, or have just started. After
     /// a complete drain, their subscribers have had 5 s to move to other nodes.
-    pub unanswered_nodes: Vec<String>,
+    pub unresponsive_nodes: Vec<String>,
     /// The rest of the time that subscribers which cannot acknowledge get to act on the change. Absent
     /// if there is none.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -101,7 +101,7 @@ pub struct DrainView {
 impl DrainView {
     /// Says who lacks the change, for people. The names are those that the subscribers gave.
     pub fn describe(&self) -> String {
-        let subscribers = self.lacking.iter().map(|it| {
+        let subscribers = self.lagging.iter().map(|it| {
             let of_app = it.app.as_ref().map(|app| format!(" of app {app}")).unwrap_or_default();
             let name = it.id.as_ref().unwrap_or(&it.protocol);
             let address = it.address.as_deref().unwrap_or("the admin socket");
@@ -109,9 +109,9 @@ impl DrainView {
             let remark = remark.map(|text| format!(" ({text})")).unwrap_or_default();
             format!("{name}{of_app} at {address}{remark}")
         });
-        let more = (self.left_off > 0).then(|| format!("{} more", self.left_off));
-        let nodes = self.unanswered_nodes.iter();
-        let nodes = nodes.map(|node| format!("the subscribers of node {node} (no answer)"));
+        let more = (self.omitted > 0).then(|| format!("{} more", self.omitted));
+        let nodes = self.unresponsive_nodes.iter();
+        let nodes = nodes.map(|node| format!("the subscribers of node {node} (no response)"));
         let settling = self.settling.map(|left| format!("those that settle for another {left}"));
         Vec::from_iter(subscribers.chain(more).chain(nodes).chain(settling)).join(", ")
     }
@@ -124,7 +124,7 @@ pub struct DependencyList {
     /// At most 10,000.
     pub dependencies: Vec<Dependency>,
     /// Nodes whose subscribers are unknown: they did not answer, or have just started.
-    pub unanswered_nodes: Vec<String>,
+    pub unresponsive_nodes: Vec<String>,
 }
 
 /// The subscribers of one app that follow another one.
@@ -191,7 +191,7 @@ impl CallerBody {
     }
 }
 
-/// The answer to a subscriber that acknowledges a revision, or leaves.
+/// The response to a subscriber that acknowledges a revision, or leaves.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SubscriberChanged {

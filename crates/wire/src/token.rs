@@ -114,7 +114,7 @@ pub struct TokenList {
     pub revision: Revision,
 }
 
-/// The answer to a change of a token.
+/// The response to a change of a token.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct TokenChanged {

@@ -130,7 +130,7 @@ pub async fn connect(addresses: &[SocketAddr], limit: Duration) -> io::Result<Bo
             Ok(Ok(socket)) => return Ok(socket),
             Ok(Err(e)) => e,
             Err(_) => {
-                io::Error::new(io::ErrorKind::TimedOut, format!("no answer within {share:?}"))
+                io::Error::new(io::ErrorKind::TimedOut, format!("no response within {share:?}"))
             }
         };
     }
@@ -165,7 +165,7 @@ pub fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) ->
 /// awaits. `nice` lowers the priority of the thread, and of those that it starts.
 ///
 /// # Errors
-/// The system has refused the thread.
+/// The system has rejected the thread.
 pub fn thread<T: Send + 'static>(
     name: &str,
     nice: i32,

@@ -71,7 +71,7 @@ impl World for System {
             // On Linux this affects only the calling thread. If it fails, the work is done at the
             // normal priority.
             let _ = rustix::process::nice(nice);
-            // A runtime without sockets needs nothing that the system could refuse.
+            // A runtime without sockets needs nothing that the system could reject.
             if let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_time().build()
             {
                 runtime.block_on(work);

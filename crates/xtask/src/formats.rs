@@ -10,7 +10,7 @@ use std::{env, fs};
 
 use crate::run::root;
 
-/// All that can be encoded in these files and folders is stored or sent.
+/// All that can be encoded in these files and directories is stored or sent.
 const STORED_OR_SENT: [&str; 13] = [
     "crates/types/src/health.rs",
     "crates/types/src/names.rs",
@@ -87,7 +87,7 @@ fn what_nodes_store_and_send_changes_only_with_a_level() {
 }
 
 #[test]
-fn every_part_of_a_command_refuses_unknown_fields() {
+fn every_part_of_a_command_rejects_unknown_fields() {
     let all = read(&["crates/registry/src", "crates/types/src"]);
     let list = all.iter().find(|item| item.text.starts_with("commands!")).expect("the commands");
     let commands = list.text.split(" -> ").filter_map(|before| before.rsplit(' ').next());
@@ -141,7 +141,7 @@ fn words(text: &str) -> impl Iterator<Item = &str> {
     text.split(|c: char| !c.is_alphanumeric() && c != '_').filter(|word| !word.is_empty())
 }
 
-/// Returns the limits that the state machine uses. With other ones, a node would refuse other commands.
+/// Returns the limits that the state machine uses. With other ones, a node would reject other commands.
 fn limits_of_the_state() -> Vec<String> {
     let code = sources(&root().join("crates/registry/src")).concat();
     let used = BTreeSet::from_iter(words(&code));
@@ -156,11 +156,11 @@ fn read(paths: &[&str]) -> Vec<Item> {
     sources.flat_map(|source| items(&source)).collect()
 }
 
-/// Reads a file, or all in a folder.
+/// Reads a file, or all in a directory.
 fn sources(path: &Path) -> Vec<String> {
     match fs::read_dir(path) {
         Ok(entries) => entries.flatten().flat_map(|entry| sources(&entry.path())).collect(),
-        Err(_) => vec![fs::read_to_string(path).expect("a file or a folder")],
+        Err(_) => vec![fs::read_to_string(path).expect("a file or a directory")],
     }
 }
 

@@ -3,7 +3,7 @@
 #[cfg(test)]
 mod formats;
 #[cfg(test)]
-mod rooms;
+mod layers;
 mod run;
 mod tasks;
 #[cfg(test)]

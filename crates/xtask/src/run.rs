@@ -10,7 +10,7 @@ use std::{env, fmt, thread};
 use crate::tasks::{BUILD, LINT, PROGRAM, Plan, Task};
 
 /// The exit code of a script that lacks a tool, as in automake.
-const LACKS_TOOL: i32 = 77;
+const MISSING_TOOL: i32 = 77;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Ended {
@@ -56,7 +56,7 @@ pub fn step(task: &Task, arguments: &[&str], log: Option<&Path>) -> Step {
     let status = execute(task, arguments, log).inspect_err(|e| eprintln!("{}: {e}", task.name));
     let ended = match status.map(|status| status.code()) {
         Ok(Some(0)) => Ended::Passed,
-        Ok(Some(LACKS_TOOL)) => Ended::Skipped,
+        Ok(Some(MISSING_TOOL)) => Ended::Skipped,
         _ => Ended::Failed,
     };
     let step = Step { name: task.name, ended, took: begun.elapsed() };
@@ -80,7 +80,7 @@ fn execute(task: &Task, arguments: &[&str], log: Option<&Path>) -> io::Result<Ex
         shell.env("RUSTC_WORKSPACE_WRAPPER", root().join("crates/xtask/clippy-rustc"));
     }
     if let Some(log) = log {
-        fs::create_dir_all(log.parent().expect("it is in a folder"))?;
+        fs::create_dir_all(log.parent().expect("it is in a directory"))?;
         let file = File::create(log)?;
         shell.stdout(file.try_clone()?).stderr(file);
     }

@@ -6,7 +6,7 @@ pub struct Task {
     pub name: &'static str,
     pub about: &'static str,
     /// A command for `sh`, which runs in the repository's root. Further arguments are appended.
-    /// `$target` is Cargo's target folder, and `$roster` the program that [`PROGRAM`] builds.
+    /// `$target` is Cargo's target directory, and `$roster` the program that [`PROGRAM`] builds.
     pub command: &'static str,
     /// True if Clippy checks the crates of the workspace whenever the command compiles one.
     pub has_clippy: bool,
@@ -38,11 +38,11 @@ pub const CHECK: Plan = &[&[&[FORMAT, LINT]], &[&[QUICK_TESTS]]];
 pub const CI: Plan = &[
     &[&[PROGRAM], &[FORMAT, LICENCES, VERSION, WORKFLOWS]],
     // These suites often wait, for example for an expiry, and leave the CPU to the compiler.
-    &[&[BUILD], &[PYTHON, EUREKA, MANUALS], &[SENTINEL, CONSUL, SCHEMATHESIS, DEPLOY, KUBERNETES]],
+    &[&[BUILD], &[PYTHON, EUREKA, DOCS], &[SENTINEL, CONSUL, SCHEMATHESIS, DEPLOY, KUBERNETES]],
     &[&[TESTS]],
     // OpenStack's long lists and the dashboard's pages need the nodes' low-priority threads, which
     // another suite would starve. Only steps of a still lower priority run beside them.
-    &[&[OPENSTACK, DASHBOARD, AGENT, SYSTEMD], &[FUZZER, DOCS, CRATES]],
+    &[&[OPENSTACK, DASHBOARD, AGENT, SYSTEMD], &[FUZZER, RUSTDOC, CRATES]],
     &[&[CLIENTS, XDS]],
 ];
 
@@ -69,8 +69,8 @@ pub const LINT: Task = task(
     "Like build, without optimizing the server",
     "cargo build --locked --workspace --tests",
 );
-const DOCS: Task = task(
-    "docs",
+const RUSTDOC: Task = task(
+    "rustdoc",
     "Check the comments with rustdoc, and the code without the features that tests switch on",
     "nice -n 19 cargo check --locked && RUSTDOCFLAGS=-Dwarnings nice -n 19 cargo doc --locked --workspace --no-deps --document-private-items",
 );
@@ -124,10 +124,10 @@ const SCHEMATHESIS: Task = task(
     "Test the nodes against the OpenAPI document",
     r#"cluster-tests/openapi/run-tests "$roster""#,
 );
-const MANUALS: Task = task(
-    "manuals",
+const DOCS: Task = task(
+    "docs",
     "Run the commands of the README and the tutorial, and check all links",
-    r#"cluster-tests/manuals/run-tests "$roster""#,
+    r#"cluster-tests/docs/run-tests "$roster""#,
 );
 const DEPLOY: Task = task("deploy", "Check the files in deploy/", r#"deploy/check "$roster""#);
 const KUBERNETES: Task = task(
@@ -169,7 +169,7 @@ pub const CHORES: &[Task] = &[
     ),
     task(
         "keep-data",
-        "Keep a data folder, an agent's folder and a backup of this version for the tests",
+        "Keep a data directory, an agent's directory and a backup of this version for the tests",
         r#"cluster-tests/releases/keep "$roster""#,
     ),
     task(

@@ -8,8 +8,8 @@ use crate::run::root;
 #[test]
 fn the_workflows_name_only_tasks_that_exist() {
     let mut named = 0;
-    for file in fs::read_dir(root().join(".github/workflows")).expect("the folder exists") {
-        let path = file.expect("the folder can be read").path();
+    for file in fs::read_dir(root().join(".github/workflows")).expect("the directory exists") {
+        let path = file.expect("the directory can be read").path();
         let text = fs::read_to_string(&path).expect("it is text");
         let rests = ["cargo xtask ", "--may-skip "].iter().flat_map(|it| text.split(it).skip(1));
         let words = rests.filter_map(|rest| rest.split_whitespace().next());

@@ -25,7 +25,7 @@ resources:
   limits: { memory: 8Gi }
 
 # Keys of deploy/roster.toml. With these, the sum in docs/operating/security.md fits the memory limit, with eight cores and lists of up
-# to 32 MiB. The chart sets the ids, addresses and folders itself.
+# to 32 MiB. The chart sets the ids, addresses and directories itself.
 settings:
   log_format: json
   max_state_mib: 256

@@ -94,7 +94,7 @@ impl Applier {
         let mut total = 0;
         let mut state = AppliedState::clone(&self.published.state());
         let mut changes = Vec::new();
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         while let Some(work) = work_of_next(rest, &state.version)
             && (count == 0 || total + work <= work_max)
             && let Some(next) = rest.next()
@@ -108,14 +108,14 @@ impl Applier {
                 }
                 changes.push(Arc::new(change));
             }
-            answers.extend(responder.map(|responder| (responder, outcome)));
+            responses.extend(responder.map(|responder| (responder, outcome)));
             (count, total) = (count + 1, total + work);
         }
         sometimes!(count > 1, "several entries were applied at once");
         let version = state.version.clone();
         self.published.store(state);
         self.observer.applied(&version, &changes);
-        for (responder, outcome) in answers {
+        for (responder, outcome) in responses {
             responder.send(outcome);
         }
         self.measures.applied(count, since);

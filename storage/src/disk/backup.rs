@@ -124,8 +124,8 @@ impl Backup {
 /// Reads the state from the disk of a stopped node: the newest snapshot with the whole log applied.
 /// The result may include the effects of log entries that were never committed. With `before`, leaves
 /// out the entry of that revision and all later ones.
-pub fn read_stopped_node(folder: &Path, before: Option<Revision>) -> Result<Version, DiskError> {
-    let disk = Disk::open(&FileSystem, folder, LogOptions::default(), Arc::new(()), None)?;
+pub fn read_stopped_node(dir: &Path, before: Option<Revision>) -> Result<Version, DiskError> {
+    let disk = Disk::open(&FileSystem, dir, LogOptions::default(), Arc::new(()), None)?;
     let applied = disk.state_machine.published().load().revision();
     let entries = match before.unwrap_or(Revision(u64::MAX)) {
         end if end > applied => disk.log.read(applied.0 + 1, end.0, usize::MAX),
@@ -133,7 +133,7 @@ pub fn read_stopped_node(folder: &Path, before: Option<Revision>) -> Result<Vers
             "its snapshot has revision {applied} already; name a later one with --before"
         ))),
     };
-    let entries = entries.map_err(DiskError::io("apply the log in", folder))?;
+    let entries = entries.map_err(DiskError::io("apply the log in", dir))?;
     let state = disk.state_machine.replay(entries)?;
     Ok(Arc::unwrap_or_clone(state.version))
 }

@@ -219,7 +219,7 @@ fn invalid(e: impl ToString) -> io::Error {
 /// callback.
 pub(super) enum WriterCallback {
     /// Records the position up to which the log is durable now, and notifies openraft.
-    Answer(Arc<Synced>, u64, Ack),
+    ApiResponse(Arc<Synced>, u64, Ack),
     /// Frees the disk space of the log files that the writer has deleted. The handles in
     /// [`OpenFiles`] keep that space allocated until then.
     Free(OpenFiles),
@@ -228,8 +228,8 @@ pub(super) enum WriterCallback {
 impl raft_log::Callback for WriterCallback {
     fn send(self, result: io::Result<()>) {
         match self {
-            Self::Answer(synced, position, ack) => {
-                ack.answer(result.inspect(|()| synced.advance(position)));
+            Self::ApiResponse(synced, position, ack) => {
+                ack.respond(result.inspect(|()| synced.advance(position)));
             }
             Self::Free(held) => drop(held.free_removed()),
         }
@@ -252,7 +252,7 @@ impl Ack {
         Self { flushed: Some(flushed), since: Stopwatch::start(), times: times.clone() }
     }
 
-    pub fn answer(mut self, result: io::Result<()>) {
+    pub fn respond(mut self, result: io::Result<()>) {
         if let Some(flushed) = self.flushed.take() {
             self.times.add_time(self.since.elapsed());
             flushed.io_completed(result);
@@ -335,11 +335,11 @@ mod tests {
     #[tokio::test]
     async fn dropping_a_write_reports_a_failure() {
         let times = Arc::new(Histogram::new(&[]));
-        let (sender, answer) = TypeConfig::oneshot();
+        let (sender, response) = TypeConfig::oneshot();
         drop(Ack::new(IOFlushed::signal(sender), &times));
-        answer.await.expect("an answer").expect_err("nobody wrote it");
-        let (sender, answer) = TypeConfig::oneshot();
-        Ack::new(IOFlushed::signal(sender), &times).answer(Ok(()));
-        answer.await.expect("an answer").expect("it was written");
+        response.await.expect("a response").expect_err("nobody wrote it");
+        let (sender, response) = TypeConfig::oneshot();
+        Ack::new(IOFlushed::signal(sender), &times).respond(Ok(()));
+        response.await.expect("a response").expect("it was written");
     }
 }

@@ -59,14 +59,13 @@ mod tests {
 
     #[test]
     fn only_removed_files_are_freed() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let [kept, removed] = ["kept", "removed"].map(|name| folder.path().join(name));
+        let dir = tempfile::tempdir().expect("a directory");
+        let [kept, removed] = ["kept", "removed"].map(|name| dir.path().join(name));
         let length = 2 * STEP_BYTES + 1;
         for path in [&kept, &removed] {
             File::create(path).and_then(|file| file.set_len(length)).expect("room");
         }
-        let held =
-            OpenFiles::open([kept.clone(), removed.clone(), folder.path().join("never there")]);
+        let held = OpenFiles::open([kept.clone(), removed.clone(), dir.path().join("never there")]);
         let seen = File::open(&removed).expect("it is there");
         std::fs::remove_file(&removed).expect("it is removed");
         let freeing = held.free_removed().expect("there is work");

@@ -42,7 +42,7 @@ const BATCH_WAIT: Duration = Duration::from_micros(2);
 #[derive(Clone, Copy, Debug)]
 pub struct LogOptions {
     /// The size at which a chunk (a file of the log) is closed and the next one begins. A purge
-    /// removes whole chunks only; each new chunk costs a sync of the folder.
+    /// removes whole chunks only; each new chunk costs a sync of the directory.
     pub chunk_bytes: usize,
     /// The total size of the commands in the in-memory cache of log entries. Older entries are read
     /// from their files.
@@ -61,7 +61,7 @@ impl Default for LogOptions {
 }
 
 pub(crate) struct LogFiles {
-    folder: PathBuf,
+    dir: PathBuf,
     log: RwLock<RaftLog<LogTypes>>,
     /// The position after the last entry, vote or truncation.
     end: AtomicU64,
@@ -71,22 +71,19 @@ pub(crate) struct LogFiles {
 impl LogFiles {
     /// Opens the log, creating it if it does not exist. Also returns the repairs made: writes that
     /// a crash left incomplete are moved from the end of the log to separate files.
-    pub fn open(folder: &Path, options: LogOptions) -> Result<(Self, Vec<Repair>), DiskError> {
-        ensure_dir(folder)?;
-        let config = config(folder, options)?;
+    pub fn open(dir: &Path, options: LogOptions) -> Result<(Self, Vec<Repair>), DiskError> {
+        ensure_dir(dir)?;
+        let config = config(dir, options)?;
         let repairs = {
             let _lock = ChunkedWal::<RaftWalTypes<LogTypes>>::acquire_lock(&config.wal)
-                .map_err(DiskError::io("lock", folder))?;
-            repair::prepare(folder)?
+                .map_err(DiskError::io("lock", dir))?;
+            repair::prepare(dir)?
         };
-        let log = RaftLog::open(Arc::new(config)).map_err(|e| explain_open_error(folder, e))?;
-        ensure_no_hole(folder, &log)?;
-        let end = repair::sync_newest(folder)?;
-        let synced = Arc::new(Synced::open(folder, end)?);
-        Ok((
-            Self { folder: folder.into(), log: RwLock::new(log), end: end.into(), synced },
-            repairs,
-        ))
+        let log = RaftLog::open(Arc::new(config)).map_err(|e| explain_open_error(dir, e))?;
+        ensure_no_hole(dir, &log)?;
+        let end = repair::sync_newest(dir)?;
+        let synced = Arc::new(Synced::open(dir, end)?);
+        Ok((Self { dir: dir.into(), log: RwLock::new(log), end: end.into(), synced }, repairs))
     }
 
     fn added(&self, record: Segment) {
@@ -139,7 +136,7 @@ impl Log for LogFiles {
     fn purge(&self, upto: LogId) -> io::Result<()> {
         // Holds the log's files open during the purge, so that removing them does not free their
         // disk space yet, which would delay writes. If listing them fails, accepts that delay.
-        let held = OpenFiles::open(repair::chunks(&self.folder).unwrap_or_default());
+        let held = OpenFiles::open(repair::chunks(&self.dir).unwrap_or_default());
         let mut log = self.log.write();
         log.purge(StoredLogId(upto))?;
         log.flush(true, None)?;
@@ -148,7 +145,9 @@ impl Log for LogFiles {
 
     fn sync(&self, ack: Ack) -> io::Result<()> {
         let end = self.end.load(Ordering::Relaxed);
-        self.log.write().flush(true, Some(WriterCallback::Answer(self.synced.clone(), end, ack)))
+        self.log
+            .write()
+            .flush(true, Some(WriterCallback::ApiResponse(self.synced.clone(), end, ack)))
     }
 
     fn write(&self) -> io::Result<()> {
@@ -163,18 +162,18 @@ impl Log for LogFiles {
         self.log.read().on_disk_size()
     }
 
-    fn is_in_doubt(&self) -> bool {
-        self.folder.join(repair::IN_DOUBT).exists()
+    fn is_unverified(&self) -> bool {
+        self.dir.join(repair::UNVERIFIED).exists()
     }
 
-    fn end_doubt(&self) -> io::Result<()> {
-        std::fs::remove_file(self.folder.join(repair::IN_DOUBT))
+    fn mark_verified(&self) -> io::Result<()> {
+        std::fs::remove_file(self.dir.join(repair::UNVERIFIED))
     }
 }
 
-fn config(folder: &Path, options: LogOptions) -> Result<raft_log::Config, DiskError> {
-    let text = folder.to_str().ok_or_else(|| {
-        DiskError::io("use", folder)(io::Error::other("the path of the data folder must be UTF-8"))
+fn config(dir: &Path, options: LogOptions) -> Result<raft_log::Config, DiskError> {
+    let text = dir.to_str().ok_or_else(|| {
+        DiskError::io("use", dir)(io::Error::other("the path of the data directory must be UTF-8"))
     })?;
     let mut config = raft_log::Config::new(text);
     config.log_cache_max_items = Some(CACHE_ENTRIES_MAX);
@@ -190,23 +189,23 @@ fn config(folder: &Path, options: LogOptions) -> Result<raft_log::Config, DiskEr
 
 /// Explains why the log cannot be opened. Scans for the damaged file and offset, which the crate's
 /// errors do not include.
-fn explain_open_error(folder: &Path, error: io::Error) -> DiskError {
-    match repair::find_damage(folder) {
+fn explain_open_error(dir: &Path, error: io::Error) -> DiskError {
+    match repair::find_damage(dir) {
         Err(damage) => damage,
         Ok(()) if error.kind() == io::ErrorKind::InvalidData => {
-            DiskError::missing(folder, format!("a file of the log ({error})"))
+            DiskError::missing(dir, format!("a file of the log ({error})"))
         }
-        // All records match their checksums, and raft-log refuses their order.
+        // All records match their checksums, and raft-log rejects their order.
         Ok(()) if error.kind() == io::ErrorKind::Other => {
-            OtherVersion::new(folder.display(), error).into()
+            OtherVersion::new(dir.display(), error).into()
         }
-        Ok(()) => DiskError::io("open the log in", folder)(error),
+        Ok(()) => DiskError::io("open the log in", dir)(error),
     }
 }
 
 /// Checks that the entries begin right after the purged ones. They do not if the oldest file is
 /// missing.
-fn ensure_no_hole(folder: &Path, log: &RaftLog<LogTypes>) -> Result<(), DiskError> {
+fn ensure_no_hole(dir: &Path, log: &RaftLog<LogTypes>) -> Result<(), DiskError> {
     let state = log.log_state();
     let first = LogTypes::next_log_index(state.purged());
     let expected = LogTypes::next_log_index(state.last()).saturating_sub(first);
@@ -215,5 +214,5 @@ fn ensure_no_hole(folder: &Path, log: &RaftLog<LogTypes>) -> Result<(), DiskErro
         return Ok(());
     }
     let what = format!("{} of the {expected} entries from {first} on", expected - found);
-    Err(DiskError::missing(folder, what))
+    Err(DiskError::missing(dir, what))
 }

@@ -58,10 +58,10 @@ pub trait Log: Send + Sync {
     /// The size of the log on disk, in bytes.
     fn bytes(&self) -> u64;
 
-    /// See [`LogStore::is_in_doubt`].
-    fn is_in_doubt(&self) -> bool;
+    /// See [`LogStore::is_unverified`].
+    fn is_unverified(&self) -> bool;
 
-    fn end_doubt(&self) -> io::Result<()>;
+    fn mark_verified(&self) -> io::Result<()>;
 }
 
 /// The vote in a [`Log`], and its last purged, committed and appended entries.
@@ -86,25 +86,25 @@ impl LogStore {
     /// See [`Volume::open_log`].
     pub fn open(
         volume: &dyn Volume,
-        folder: &Path,
+        dir: &Path,
         options: LogOptions,
     ) -> Result<(Self, Vec<Repair>), DiskError> {
-        let (log, repairs) = volume.open_log(folder, options)?;
+        let (log, repairs) = volume.open_log(dir, options)?;
         let times = Arc::new(log_times());
         Ok((Self { log: log.into(), has_unwritten_commit: Arc::default(), times }, repairs))
     }
 
     /// Returns whether the log may have lost acknowledged data: this start or an earlier one removed
     /// a part of it that cannot be proved to be an incomplete write.
-    pub fn is_in_doubt(&self) -> bool {
-        self.log.is_in_doubt()
+    pub fn is_unverified(&self) -> bool {
+        self.log.is_unverified()
     }
 
     /// Records that the log lacks nothing that the node may have acknowledged before its start.
     /// Waits for queued writes first, since they may be what it lacked.
-    pub fn end_doubt(&self) -> io::Result<()> {
+    pub fn mark_verified(&self) -> io::Result<()> {
         self.wait_until_written()?;
-        self.log.end_doubt()
+        self.log.mark_verified()
     }
 
     /// Waits until all changes are durable.

@@ -1,4 +1,4 @@
-//! Prepares the log's folder for opening. A torn tail (the incomplete last write before a crash) is
+//! Prepares the log's directory for opening. A torn tail (the incomplete last write before a crash) is
 //! moved to a separate file; any other unreadable record is reported as damage.
 //!
 //! By default, the `raft-log` crate truncates any incomplete record, acknowledged or not, and
@@ -9,7 +9,7 @@
 //! happened, so the chunk before it can be torn, too.
 //!
 //! Nothing is removed that [`Synced`] knows to be durable. An unreadable record beyond that position
-//! may still be damage, unless it is cut short. Its removal leaves the file `IN_DOUBT`, which stays
+//! may still be damage, unless it is cut short. Its removal leaves the file `UNVERIFIED`, which stays
 //! until the node has made sure that it lacks nothing.
 
 use std::fs::{File, OpenOptions};
@@ -24,7 +24,7 @@ use super::synced::Synced;
 use super::{DiskError, fsync_dir};
 
 /// The name of an empty file that exists while the log may have lost acknowledged data.
-pub(super) const IN_DOUBT: &str = "IN_DOUBT";
+pub(super) const UNVERIFIED: &str = "UNVERIFIED";
 
 /// A torn tail (the incomplete last write before a crash) that was moved from the log to a separate
 /// file.
@@ -41,9 +41,9 @@ pub struct Repair {
 }
 
 /// Moves an incomplete last write from the log to a separate file. Fails without changing anything
-/// if it finds other damage. The folder must be locked.
-pub(super) fn prepare(folder: &Path) -> Result<Vec<Repair>, DiskError> {
-    let mut chunks = chunks(folder)?;
+/// if it finds other damage. The directory must be locked.
+pub(super) fn prepare(dir: &Path) -> Result<Vec<Repair>, DiskError> {
+    let mut chunks = chunks(dir)?;
     let mut torn = Vec::new();
     let mut end = 0;
     while let Some(chunk) = chunks.pop() {
@@ -58,7 +58,7 @@ pub(super) fn prepare(folder: &Path) -> Result<Vec<Repair>, DiskError> {
             break;
         }
     }
-    let synced = Synced::read(folder)?;
+    let synced = Synced::read(dir)?;
     if end < synced {
         let lost = format!("{} bytes that were synced", synced - end);
         return Err(match torn.last() {
@@ -66,13 +66,13 @@ pub(super) fn prepare(folder: &Path) -> Result<Vec<Repair>, DiskError> {
                 let what = format!("{lost} cannot be read ({error})");
                 DiskError::damaged(chunk, *offset as u64, what)
             }
-            None => DiskError::missing(folder, format!("the last {lost}")),
+            None => DiskError::missing(dir, format!("the last {lost}")),
         });
     }
     if torn.iter().any(|(.., tail)| !tail.is_cut_short) {
-        write_synced(&folder.join(IN_DOUBT), &[], OpenOptions::new().create(true).truncate(true))?;
+        write_synced(&dir.join(UNVERIFIED), &[], OpenOptions::new().create(true).truncate(true))?;
     }
-    torn.iter().map(|(chunk, bytes, tail)| set_aside(folder, chunk, bytes, tail.offset)).collect()
+    torn.iter().map(|(chunk, bytes, tail)| set_aside(dir, chunk, bytes, tail.offset)).collect()
 }
 
 /// Reads a file from the disk instead of the page cache. After a failed fsync, Linux keeps the data
@@ -100,8 +100,8 @@ fn ensure_own_version(chunk: &Path, failure: &Failure) -> Result<(), OtherVersio
 }
 
 /// Finds the first unreadable record in any log file, to explain why the log cannot be opened.
-pub(super) fn find_damage(folder: &Path) -> Result<(), DiskError> {
-    for chunk in chunks(folder)? {
+pub(super) fn find_damage(dir: &Path) -> Result<(), DiskError> {
+    for chunk in chunks(dir)? {
         let bytes = std::fs::read(&chunk).map_err(DiskError::io("read", &chunk))?;
         if let Some(failure) = log_scan::scan(&bytes) {
             ensure_own_version(&chunk, &failure)?;
@@ -112,8 +112,8 @@ pub(super) fn find_damage(folder: &Path) -> Result<(), DiskError> {
 }
 
 /// Syncs the newest log file, and returns the position of its end. Called after the log is opened.
-pub(super) fn sync_newest(folder: &Path) -> Result<u64, DiskError> {
-    let Some(newest) = chunks(folder)?.pop() else { return Ok(0) };
+pub(super) fn sync_newest(dir: &Path) -> Result<u64, DiskError> {
+    let Some(newest) = chunks(dir)?.pop() else { return Ok(0) };
     let synced =
         File::open(&newest).and_then(|file| file.sync_all().and_then(|()| file.metadata()));
     let length = synced.map_err(DiskError::io("sync", &newest))?.len();
@@ -122,11 +122,11 @@ pub(super) fn sync_newest(folder: &Path) -> Result<u64, DiskError> {
 
 /// Lists the chunks (files) of the log, oldest first. Their names sort by their position in the
 /// log.
-pub(super) fn chunks(folder: &Path) -> Result<Vec<PathBuf>, DiskError> {
+pub(super) fn chunks(dir: &Path) -> Result<Vec<PathBuf>, DiskError> {
     let list = || -> io::Result<Vec<PathBuf>> {
-        std::fs::read_dir(folder)?.map(|entry| Ok(entry?.path())).collect()
+        std::fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect()
     };
-    let mut files = list().map_err(DiskError::io("list", folder))?;
+    let mut files = list().map_err(DiskError::io("list", dir))?;
     files.retain(|path| position_of(path).is_some());
     files.sort();
     Ok(files)
@@ -143,18 +143,13 @@ fn position_of(chunk: &Path) -> Option<u64> {
 
 /// Truncates the log file `chunk` at `offset`, after saving the bytes from there on durably in a
 /// separate file. Removes `chunk` if `offset` is 0.
-fn set_aside(
-    folder: &Path,
-    chunk: &Path,
-    bytes: &[u8],
-    offset: usize,
-) -> Result<Repair, DiskError> {
+fn set_aside(dir: &Path, chunk: &Path, bytes: &[u8], offset: usize) -> Result<Repair, DiskError> {
     let saved_as = free_name(chunk, offset);
     write_synced(&saved_as, &bytes[offset..], OpenOptions::new().create_new(true))?;
-    fsync_dir(folder)?;
+    fsync_dir(dir)?;
     if offset == 0 {
         std::fs::remove_file(chunk).map_err(DiskError::io("remove", chunk))?;
-        fsync_dir(folder)?;
+        fsync_dir(dir)?;
     } else {
         cut(chunk, offset as u64).map_err(DiskError::io("truncate", chunk))?;
     }

@@ -65,34 +65,34 @@ impl SnapshotFile {
     /// Writes the first snapshot of a restored cluster. Does not use direct I/O: the file is sent
     /// to the waiting nodes right away, so it should stay in the page cache.
     pub(super) fn write_restored(
-        folder: &Path,
+        dir: &Path,
         state: &AppliedState,
         (backup, restore): (&Backup, Restore),
     ) -> Result<Self, DiskError> {
-        let temp_file = TempFile::create(folder)?;
+        let temp_file = TempFile::create(dir)?;
         let written = backup.write_snapshot(BufWriter::new(&*temp_file.file), state, restore);
-        Self::finish(folder, state, temp_file, written)
+        Self::finish(dir, state, temp_file, written)
     }
 
     /// Writes a snapshot of `state`. If `spare` (the file of an old snapshot) is given,
     /// overwrites that file instead of allocating a new one. The snapshot being replaced becomes
     /// the next spare.
     pub(super) fn write_into(
-        folder: &Path,
+        dir: &Path,
         state: &AppliedState,
         spare: Option<Spare>,
     ) -> Result<Self, DiskError> {
         let temp_file = match spare {
             Some(Spare(reused)) => reused,
-            None => TempFile::create(folder)?,
+            None => TempFile::create(dir)?,
         };
         let written = format::write(SyncedPieces::direct_io(temp_file.file.clone()), state, false);
-        Self::finish(folder, state, temp_file, written)
+        Self::finish(dir, state, temp_file, written)
     }
 
     /// Makes a written snapshot durable under its final name.
     fn finish(
-        folder: &Path,
+        dir: &Path,
         state: &AppliedState,
         temp_file: TempFile,
         written: io::Result<FileChecksum>,
@@ -100,28 +100,28 @@ impl SnapshotFile {
         let sum = written.map_err(temp_file.failed("write"))?;
         temp_file.file.set_len(sum.bytes).map_err(temp_file.failed("truncate"))?;
         temp_file.file.sync_all().map_err(temp_file.failed("sync"))?;
-        Self::of(state.snapshot_meta(), temp_file, sum).install(folder)
+        Self::of(state.snapshot_meta(), temp_file, sum).install(dir)
     }
 
-    /// Loads and verifies the newest snapshot of the folder, and reports the progress to
+    /// Loads and verifies the newest snapshot of the directory, and reports the progress to
     /// `on_progress`. Removes unfinished files that a crash left behind.
     pub fn open_newest(
-        folder: &Path,
+        dir: &Path,
         on_progress: impl Fn(LoadProgress),
     ) -> Result<Option<(Self, AppliedState)>, DiskError> {
-        let names = list(folder)?;
+        let names = list(dir)?;
         for name in names.iter().filter(|name| name.ends_with(UNFINISHED)) {
-            remove(&folder.join(name))?;
+            remove(&dir.join(name))?;
         }
         let newest = names.iter().filter(|name| index_of(name).is_some()).max();
         let Some(name) = newest else { return Ok(None) };
-        let path = folder.join(name);
+        let path = dir.join(name);
         let file = File::open(&path).map_err(DiskError::io("open", &path))?;
         let (state, sum) = format::read(&path, &file, &on_progress)?;
         if index_of(name) != Some(state.version.revision().0) {
             return Err(DiskError::damaged(&path, 0, "its index does not match its file name"));
         }
-        retire_older(folder, name)?;
+        retire_older(dir, name)?;
         let snapshot = Self {
             meta: state.snapshot_meta(),
             path,
@@ -177,24 +177,24 @@ impl SnapshotFile {
         self.meta.last_log_id.map_or(0, |id| id.index)
     }
 
-    /// Gives a written or received file its final name in the folder, and keeps the previous
-    /// snapshot's file as the [`Spare`]. A file from another folder is copied.
-    pub(super) fn install(self, folder: &Path) -> Result<Self, DiskError> {
+    /// Gives a written or received file its final name in the directory, and keeps the previous
+    /// snapshot's file as the [`Spare`]. A file from another directory is copied.
+    pub(super) fn install(self, dir: &Path) -> Result<Self, DiskError> {
         let name = file_name(self.index());
-        let path = folder.join(&name);
+        let path = dir.join(&name);
         if self.path == path {
             return Ok(self);
         }
-        let here = self.unfinished.is_some() && self.path.parent() == Some(folder);
-        let source = if here { self } else { self.copy_to(folder)? };
+        let here = self.unfinished.is_some() && self.path.parent() == Some(dir);
+        let source = if here { self } else { self.copy_to(dir)? };
         std::fs::rename(&source.path, &path).map_err(DiskError::io("rename", &source.path))?;
-        fsync_dir(folder)?;
-        retire_older(folder, &name)?;
+        fsync_dir(dir)?;
+        retire_older(dir, &name)?;
         Ok(Self { path, unfinished: None, ..source })
     }
 
-    fn copy_to(&self, folder: &Path) -> Result<Self, DiskError> {
-        let mut copy = Incoming::create(folder)?;
+    fn copy_to(&self, dir: &Path) -> Result<Self, DiskError> {
+        let mut copy = Incoming::create(dir)?;
         let mut offset = 0;
         while offset < self.bytes {
             let piece = self.read_at(offset, COPY_BYTES)?;
@@ -253,8 +253,8 @@ pub struct Incoming {
 }
 
 impl Incoming {
-    pub fn create(folder: &Path) -> Result<Self, DiskError> {
-        let temp_file = TempFile::create(folder)?;
+    pub fn create(dir: &Path) -> Result<Self, DiskError> {
+        let temp_file = TempFile::create(dir)?;
         Ok(Self {
             out: Checksummed::new(SyncedPieces::buffered(temp_file.file.clone())),
             temp_file,
@@ -377,16 +377,16 @@ struct TempFile {
 }
 
 impl TempFile {
-    fn create(folder: &Path) -> Result<Self, DiskError> {
-        let path = Self::name_in(folder);
+    fn create(dir: &Path) -> Result<Self, DiskError> {
+        let path = Self::name_in(dir);
         let file = OpenOptions::new().read(true).write(true).create_new(true).open(&path);
         Ok(Self { file: Arc::new(file.map_err(DiskError::io("create", &path))?), path })
     }
 
-    fn name_in(folder: &Path) -> PathBuf {
+    fn name_in(dir: &Path) -> PathBuf {
         static COUNTER: AtomicU64 = AtomicU64::new(0);
         let number = COUNTER.fetch_add(1, Ordering::Relaxed);
-        folder.join(format!("{PREFIX}{number}{UNFINISHED}"))
+        dir.join(format!("{PREFIX}{number}{UNFINISHED}"))
     }
 
     fn failed(&self, doing: &'static str) -> impl FnOnce(io::Error) -> DiskError + use<> {
@@ -403,13 +403,13 @@ impl Drop for TempFile {
     }
 }
 
-fn list(folder: &Path) -> Result<Vec<String>, DiskError> {
+fn list(dir: &Path) -> Result<Vec<String>, DiskError> {
     let list = || -> io::Result<Vec<String>> {
-        std::fs::read_dir(folder)?
+        std::fs::read_dir(dir)?
             .map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()))
             .collect()
     };
-    list().map_err(DiskError::io("list", folder))
+    list().map_err(DiskError::io("list", dir))
 }
 
 fn index_of(name: &str) -> Option<u64> {
@@ -421,7 +421,7 @@ fn index_of(name: &str) -> Option<u64> {
 pub(super) struct Spare(TempFile);
 
 impl Spare {
-    /// Returns the folder's spare file for the next snapshot to overwrite.
+    /// Returns the directory's spare file for the next snapshot to overwrite.
     ///
     /// `retired` is the open file of the previous snapshot. The spare must be that same file, and
     /// `retired` its last reference. Otherwise a transfer to another node may still be reading the
@@ -429,12 +429,12 @@ impl Spare {
     ///
     /// Renames the file first, since other threads may replace the spare when they install a
     /// snapshot, or delete it when the disk is full.
-    pub fn take(folder: &Path, retired: Option<Arc<File>>) -> Result<Option<Self>, DiskError> {
-        let path = TempFile::name_in(folder);
-        match std::fs::rename(folder.join(SPARE), &path) {
+    pub fn take(dir: &Path, retired: Option<Arc<File>>) -> Result<Option<Self>, DiskError> {
+        let path = TempFile::name_in(dir);
+        match std::fs::rename(dir.join(SPARE), &path) {
             Ok(()) => {}
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(e) => return Err(DiskError::io("rename", &folder.join(SPARE))(e)),
+            Err(e) => return Err(DiskError::io("rename", &dir.join(SPARE))(e)),
         }
         let opened = OpenOptions::new().read(true).write(true).open(&path);
         let file = Arc::new(opened.map_err(DiskError::io("open", &path))?);
@@ -454,28 +454,28 @@ impl Spare {
 
     /// Opens the spare file (an old snapshot) that an earlier run of the node left, if any. This
     /// run has not sent it to any node, so it is safe to overwrite.
-    pub fn left_behind(folder: &Path) -> Option<Arc<File>> {
-        File::open(folder.join(SPARE)).ok().map(Arc::new)
+    pub fn left_behind(dir: &Path) -> Option<Arc<File>> {
+        File::open(dir.join(SPARE)).ok().map(Arc::new)
     }
 
-    pub fn remove(folder: &Path) -> Result<(), DiskError> {
-        remove(&folder.join(SPARE))
+    pub fn remove(dir: &Path) -> Result<(), DiskError> {
+        remove(&dir.join(SPARE))
     }
 
     /// Returns the size in bytes of the old snapshot that is kept for reuse, or 0 if there is none.
-    pub fn bytes(folder: &Path) -> u64 {
-        std::fs::metadata(folder.join(SPARE)).map_or(0, |known| known.len())
+    pub fn bytes(dir: &Path) -> u64 {
+        std::fs::metadata(dir.join(SPARE)).map_or(0, |known| known.len())
     }
 }
 
 /// Renames each snapshot older than `newest` to [`SPARE`], which replaces any earlier spare. If a
 /// crash interrupts this, the next start does it again.
-fn retire_older(folder: &Path, newest: &str) -> Result<(), DiskError> {
-    let names = list(folder)?;
+fn retire_older(dir: &Path, newest: &str) -> Result<(), DiskError> {
+    let names = list(dir)?;
     let older = names.iter().filter(|name| index_of(name).is_some() && name.as_str() < newest);
     for name in older {
-        let path = folder.join(name);
-        match std::fs::rename(&path, folder.join(SPARE)) {
+        let path = dir.join(name);
+        match std::fs::rename(&path, dir.join(SPARE)) {
             // Another thread may have renamed the file already: the node can write its own snapshot
             // while it installs one from the leader.
             Err(e) if e.kind() != io::ErrorKind::NotFound => {
@@ -500,11 +500,11 @@ mod tests {
 
     #[test]
     fn pieces_are_written_completely_with_direct_and_buffered_io() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         for direct_io in [true, false] {
             for length in [0, 1, BLOCK_BYTES, PIECE_BYTES, PIECE_BYTES + 1, 2 * PIECE_BYTES + 777] {
                 let bytes: Vec<u8> = (0..length).map(|at| ((at * 31) >> 3) as u8).collect();
-                let temp_file = TempFile::create(folder.path()).expect("a file");
+                let temp_file = TempFile::create(dir.path()).expect("a file");
                 let file = temp_file.file.clone();
                 let mut out = if direct_io {
                     SyncedPieces::direct_io(file)

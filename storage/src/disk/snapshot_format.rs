@@ -38,7 +38,7 @@ use twox_hash::XxHash64;
 use super::DiskError;
 use crate::raft_types::{LogId, SnapshotMeta, StoredMembership};
 use crate::version::{AppliedState, LoadProgress};
-use roster_registry::binary::{Binary, OtherVersion, ensure_level};
+use roster_registry::binary::{Binary, OtherVersion, ensure_cluster_version};
 use roster_registry::catalog::{
     Catalog, CatalogBuilder, HashedRecords, Inconsistent, Record, Restore, Restorer,
 };
@@ -77,7 +77,7 @@ struct Header {
     /// backup's, so the reader must convert them again, with these restore parameters.
     restored: Option<Restored>,
     /// The cluster's level. A binary with a lower one cannot read the records and rejects the file.
-    level: u32,
+    cluster_version: u32,
     #[serde(default)]
     written_by: Option<Binary>,
 }
@@ -106,7 +106,7 @@ impl Header {
             is_compressed: false,
             summary: Summary::of(&state.version),
             restored: None,
-            level: state.version.catalog.clock().level,
+            cluster_version: state.version.catalog.clock().cluster_version,
             written_by: Some(Binary::this()),
         }
     }
@@ -136,7 +136,7 @@ pub struct Summary {
     pub began_after: Revision,
     /// The leader's wall clock at the last change, in milliseconds since 1970.
     pub changed_at_ms: u64,
-    pub level: u32,
+    pub cluster_version: u32,
     pub apps: u64,
     pub instances: u64,
     pub shard_sets: u64,
@@ -150,7 +150,7 @@ impl Summary {
             revision: version.revision(),
             began_after: catalog.clock().began_after,
             changed_at_ms: catalog.clock().wall_ms,
-            level: catalog.clock().level,
+            cluster_version: catalog.clock().cluster_version,
             apps: catalog.app_count() as u64,
             instances: catalog.instance_count(),
             shard_sets: catalog.shard_sets().count() as u64,
@@ -608,7 +608,7 @@ impl<'a> Checked<'a> {
             return Err(self.damaged(format!("it has format {format}, not {FORMAT}")));
         }
         let header: Header = rmp_serde::from_slice(&bytes).map_err(|e| self.damaged(e))?;
-        ensure_level(header.level).map_err(|why| self.damaged(why))?;
+        ensure_cluster_version(header.cluster_version).map_err(|why| self.damaged(why))?;
         Ok(header)
     }
 

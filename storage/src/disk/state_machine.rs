@@ -35,7 +35,7 @@ type RaftSnapshot = alias::SnapshotOf<TypeConfig, SnapshotFile>;
 /// A shared handle to this node's newest snapshot.
 #[derive(Clone)]
 pub struct SnapshotStore {
-    folder: Arc<Path>,
+    dir: Arc<Path>,
     newest: Arc<Mutex<Option<SnapshotFile>>>,
     /// The open file of the previous snapshot, which the next snapshot may overwrite (see
     /// [`Spare`]). Its reference count shows whether it is still being sent to another node.
@@ -61,8 +61,8 @@ impl SnapshotStore {
             Some(newest) if newest.meta.last_log_id >= state.applied => Ok(newest),
             Some(_) | None => {
                 let since = Stopwatch::start();
-                let spare = Spare::take(&self.folder, self.retired.lock().take())?;
-                let written = SnapshotFile::write_into(&self.folder, state, spare)?;
+                let spare = Spare::take(&self.dir, self.retired.lock().take())?;
+                let written = SnapshotFile::write_into(&self.dir, state, spare)?;
                 self.measures.wrote(written.bytes, since);
                 Ok(self.keep_newer(written))
             }
@@ -72,17 +72,17 @@ impl SnapshotStore {
     /// Returns the size in bytes of the spare file: an old snapshot that is kept for the next one
     /// to overwrite.
     pub fn spare_bytes(&self) -> u64 {
-        Spare::bytes(&self.folder)
+        Spare::bytes(&self.dir)
     }
 
     /// Frees disk space by deleting the old snapshot that was kept for the next one to overwrite.
     pub fn delete_spare(&self) -> Result<(), DiskError> {
         self.retired.lock().take();
-        Spare::remove(&self.folder)
+        Spare::remove(&self.dir)
     }
 
     fn install(&self, received: SnapshotFile) -> Result<SnapshotFile, DiskError> {
-        let installed = received.install(&self.folder)?;
+        let installed = received.install(&self.dir)?;
         self.measures.installed_one();
         Ok(self.keep_newer(installed))
     }
@@ -108,17 +108,17 @@ pub struct StateMachine {
 }
 
 impl StateMachine {
-    /// Loads the newest snapshot in `folder`. Creates the folder if it does not exist. openraft
+    /// Loads the newest snapshot in `dir`. Creates the directory if it does not exist. openraft
     /// later replays the log entries that follow the snapshot.
-    pub fn open(folder: &Path, observer: Arc<dyn Observer>) -> Result<Self, DiskError> {
-        ensure_dir(folder)?;
-        let newest = SnapshotFile::open_newest(folder, |loaded| observer.loading(loaded))?;
-        Ok(Self::begin(folder, observer, newest))
+    pub fn open(dir: &Path, observer: Arc<dyn Observer>) -> Result<Self, DiskError> {
+        ensure_dir(dir)?;
+        let newest = SnapshotFile::open_newest(dir, |loaded| observer.loading(loaded))?;
+        Ok(Self::begin(dir, observer, newest))
     }
 
-    /// Creates the state machine from `newest`, the folder's newest snapshot and its loaded state.
+    /// Creates the state machine from `newest`, the directory's newest snapshot and its loaded state.
     pub(super) fn begin(
-        folder: &Path,
+        dir: &Path,
         observer: Arc<dyn Observer>,
         newest: Option<(SnapshotFile, AppliedState)>,
     ) -> Self {
@@ -128,9 +128,9 @@ impl StateMachine {
             snapshot
         });
         let snapshots = SnapshotStore {
-            folder: folder.into(),
+            dir: dir.into(),
             newest: Arc::new(Mutex::new(newest)),
-            retired: Arc::new(Mutex::new(Spare::left_behind(folder))),
+            retired: Arc::new(Mutex::new(Spare::left_behind(dir))),
             measures: Arc::default(),
         };
         let applier = Applier { published, observer, measures: Arc::default() };

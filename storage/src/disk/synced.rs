@@ -19,9 +19,9 @@ const FILE: &str = "SYNCED";
 pub(super) struct Synced(File);
 
 impl Synced {
-    /// Returns the position that the file in `folder` has; 0 if it is missing or damaged.
-    pub fn read(folder: &Path) -> Result<u64, DiskError> {
-        let path = folder.join(FILE);
+    /// Returns the position that the file in `dir` has; 0 if it is missing or damaged.
+    pub fn read(dir: &Path) -> Result<u64, DiskError> {
+        let path = dir.join(FILE);
         match std::fs::read(&path) {
             Ok(bytes) => Ok(decode(&bytes).unwrap_or(0)),
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(0),
@@ -30,15 +30,15 @@ impl Synced {
     }
 
     /// Opens or creates the file, and stores `position` durably.
-    pub fn open(folder: &Path, position: u64) -> Result<Self, DiskError> {
-        let path = folder.join(FILE);
+    pub fn open(dir: &Path, position: u64) -> Result<Self, DiskError> {
+        let path = dir.join(FILE);
         let open = || {
             let file = File::options().write(true).create(true).truncate(false).open(&path)?;
             file.write_all_at(encode(position).as_flattened(), 0)?;
             file.sync_all().map(|()| file)
         };
         let file = open().map_err(DiskError::io("write", &path))?;
-        fsync_dir(folder)?;
+        fsync_dir(dir)?;
         Ok(Self(file))
     }
 

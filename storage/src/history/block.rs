@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn a_length_that_the_body_cannot_hold_is_refused_before_memory_is_allocated() {
+    fn a_length_that_the_body_cannot_hold_is_rejected_before_memory_is_allocated() {
         let block = block(&[change(5)]);
         let bytes = joined(&block);
         let checked = check(&block.row, &bytes).expect("it is whole");

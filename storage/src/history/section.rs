@@ -24,7 +24,7 @@ impl Drop for Database {
         if self.failed.get().is_none()
             && let Some(store) = self.store.take()
         {
-            // An error cannot be returned from here; the next start checks the folder.
+            // An error cannot be returned from here; the next start checks the directory.
             let _ = store.close();
         }
     }

@@ -39,17 +39,17 @@ pub(crate) struct Sled {
 }
 
 impl Sled {
-    /// Opens the folder, creating it if it does not exist.
-    pub fn open(folder: &Path, segment_bytes: usize) -> Result<Self, StoreError> {
-        ensure_dir(folder).map_err(|e| StoreError::Io(e.to_string()))?;
+    /// Opens the directory, creating it if it does not exist.
+    pub fn open(dir: &Path, segment_bytes: usize) -> Result<Self, StoreError> {
+        ensure_dir(dir).map_err(|e| StoreError::Io(e.to_string()))?;
         let config = sled::Config::new()
-            .path(folder)
+            .path(dir)
             .cache_capacity(CACHE_BYTES)
             .flush_every_ms(None)
             .segment_size(segment_bytes);
         let sled = call_sled(|| config.open())?;
         let sled = ManuallyDrop::new(sled);
-        let data = sync_files(folder).map_err(|e| StoreError::Io(e.to_string()))?;
+        let data = sync_files(dir).map_err(|e| StoreError::Io(e.to_string()))?;
         Ok(Self { sled, data })
     }
 }
@@ -97,12 +97,12 @@ impl Store for Sled {
 }
 
 /// Syncs sled's files and their directory entries.
-fn sync_files(folder: &Path) -> io::Result<File> {
-    File::open(folder.join("conf"))?.sync_all()?;
-    let data = File::options().read(true).write(true).open(folder.join("db"))?;
+fn sync_files(dir: &Path) -> io::Result<File> {
+    File::open(dir.join("conf"))?.sync_all()?;
+    let data = File::options().read(true).write(true).open(dir.join("db"))?;
     data.sync_all()?;
-    fsync_dir(folder)?;
-    folder.parent().map_or(Ok(()), fsync_dir)?;
+    fsync_dir(dir)?;
+    dir.parent().map_or(Ok(()), fsync_dir)?;
     Ok(data)
 }
 

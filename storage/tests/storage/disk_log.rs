@@ -35,8 +35,8 @@ fn entry(index: u64, text_bytes: usize) -> Entry {
     Entry { log_id: id(index), payload: EntryPayload::Normal(Proposal { stamp, command }) }
 }
 
-fn open(folder: &Path, options: LogOptions) -> Result<(LogStore, Vec<Repair>), DiskError> {
-    LogStore::open(&FileSystem, folder, options)
+fn open(dir: &Path, options: LogOptions) -> Result<(LogStore, Vec<Repair>), DiskError> {
+    LogStore::open(&FileSystem, dir, options)
 }
 
 async fn append(
@@ -45,34 +45,34 @@ async fn append(
 ) {
     let (sender, written) = TypeConfig::oneshot();
     log.append(entries, IOFlushed::signal(sender)).await.expect("it is appended");
-    written.await.expect("an answer").expect("it is durable");
+    written.await.expect("a response").expect("it is durable");
 }
 
 /// Writes a new log with entries 0 to `last`, each acknowledged, and closes it.
 async fn written(last: u64, options: LogOptions) -> TempDir {
-    let folder = tempfile::tempdir().expect("a folder");
-    let (mut log, _) = open(folder.path(), options).expect("it opens");
+    let dir = tempfile::tempdir().expect("a directory");
+    let (mut log, _) = open(dir.path(), options).expect("it opens");
     log.save_vote(&Vote::new(1, 7)).await.expect("it is saved");
     for index in 0..=last {
         append(&mut log, [entry(index, 100)]).await;
     }
-    folder
+    dir
 }
 
 async fn last_index(log: &mut LogStore) -> Option<u64> {
     log.get_log_state().await.expect("a state").last_log_id.map(|id| id.index)
 }
 
-fn chunks(folder: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(folder).expect("a folder");
+fn chunks(dir: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(dir).expect("a directory");
     let mut paths: Vec<_> = entries.map(|e| e.expect("an entry").path()).collect();
     paths.retain(|path| path.extension().is_some_and(|e| e == "wal"));
     paths.sort();
     paths
 }
 
-fn newest(folder: &Path) -> PathBuf {
-    chunks(folder).pop().expect("a chunk")
+fn newest(dir: &Path) -> PathBuf {
+    chunks(dir).pop().expect("a chunk")
 }
 
 fn flip(path: &Path, at: usize) {
@@ -92,9 +92,9 @@ fn leave(path: &Path, tail: &[u8]) -> u64 {
 
 #[tokio::test]
 async fn entries_dropped_from_the_cache_are_read_from_disk() {
-    let folder = TempDir::new().expect("a folder");
+    let dir = TempDir::new().expect("a directory");
     let options = LogOptions { cache_bytes: 1, ..SMALL };
-    let (mut log, _) = open(folder.path(), options).expect("it opens");
+    let (mut log, _) = open(dir.path(), options).expect("it opens");
     append(&mut log, (0..=200).map(|index| entry(index, 100)).collect::<Vec<_>>()).await;
     log.wait_until_written().expect("it is written");
     // The next entry drops all entries of the synced files from the cache.
@@ -108,9 +108,9 @@ async fn entries_dropped_from_the_cache_are_read_from_disk() {
 #[tokio::test]
 async fn entries_that_replace_those_of_a_later_term_stay_readable() {
     const BYTES: usize = 100_000;
-    let folder = TempDir::new().expect("a folder");
+    let dir = TempDir::new().expect("a directory");
     let options = LogOptions::default();
-    let (mut log, _) = open(folder.path(), options).expect("it opens");
+    let (mut log, _) = open(dir.path(), options).expect("it opens");
     let per_chunk = (options.chunk_bytes / BYTES) as u64;
     let of_term =
         |term, index| Entry { log_id: LogId::new_term_index(term, index), ..entry(index, BYTES) };
@@ -126,18 +126,18 @@ async fn entries_that_replace_those_of_a_later_term_stay_readable() {
 
 /// Returns the bytes that these entries occupy in a log file.
 async fn encoded(indexes: std::ops::RangeInclusive<u64>, text_bytes: usize) -> Vec<u8> {
-    let folder = written(indexes.start() - 1, LogOptions::default()).await;
-    let before = fs::read(newest(folder.path())).expect("a file").len();
-    let (mut log, _) = open(folder.path(), LogOptions::default()).expect("it opens");
+    let dir = written(indexes.start() - 1, LogOptions::default()).await;
+    let before = fs::read(newest(dir.path())).expect("a file").len();
+    let (mut log, _) = open(dir.path(), LogOptions::default()).expect("it opens");
     append(&mut log, indexes.map(|index| entry(index, text_bytes)).collect::<Vec<_>>()).await;
     drop(log);
-    fs::read(newest(folder.path())).expect("a file").split_off(before)
+    fs::read(newest(dir.path())).expect("a file").split_off(before)
 }
 
 /// Opens a log with a torn tail after entry 10. Checks that the repair keeps all acknowledged
 /// entries and saves the tail in a separate file, and that the log accepts new entries.
-async fn assert_repaired(folder: &TempDir, cut_at: u64, tail: &[u8]) {
-    let (mut log, repairs) = open(folder.path(), LogOptions::default()).expect("it opens");
+async fn assert_repaired(dir: &TempDir, cut_at: u64, tail: &[u8]) {
+    let (mut log, repairs) = open(dir.path(), LogOptions::default()).expect("it opens");
     let [repair] = &repairs[..] else { panic!("{repairs:?}") };
     assert_eq!(repair.offset, cut_at);
     assert_eq!(repair.bytes, tail.len() as u64);
@@ -145,33 +145,33 @@ async fn assert_repaired(folder: &TempDir, cut_at: u64, tail: &[u8]) {
     assert_eq!(last_index(&mut log).await, Some(10));
     append(&mut log, [entry(11, 50)]).await;
     drop(log);
-    let (mut log, repairs) = open(folder.path(), LogOptions::default()).expect("it opens again");
+    let (mut log, repairs) = open(dir.path(), LogOptions::default()).expect("it opens again");
     assert!(repairs.is_empty(), "{repairs:?}");
     let all = log.try_get_log_entries(0..=11).await.expect("they can be read");
     let expected: Vec<_> = (0..=10).map(|i| entry(i, 100)).chain([entry(11, 50)]).collect();
     assert_eq!(all, expected);
 }
 
-fn is_in_doubt(folder: &Path) -> bool {
-    open(folder, LogOptions::default()).expect("it opens").0.is_in_doubt()
+fn is_unverified(dir: &Path) -> bool {
+    open(dir, LogOptions::default()).expect("it opens").0.is_unverified()
 }
 
-fn assert_refused(folder: &Path) -> DiskError {
-    let before = chunks(folder);
-    let error = open(folder, LogOptions::default()).err().expect("it must not open");
+fn assert_rejected(dir: &Path) -> DiskError {
+    let before = chunks(dir);
+    let error = open(dir, LogOptions::default()).err().expect("it must not open");
     assert!(matches!(error, DiskError::Damaged { .. } | DiskError::Missing { .. }), "{error}");
-    assert_eq!(chunks(folder), before, "nothing was changed");
+    assert_eq!(chunks(dir), before, "nothing was changed");
     error
 }
 
 #[tokio::test]
 async fn entries_vote_and_committed_index_survive_a_restart() {
-    let folder = written(10, LogOptions::default()).await;
+    let dir = written(10, LogOptions::default()).await;
     {
-        let (mut log, _) = open(folder.path(), LogOptions::default()).expect("it opens");
+        let (mut log, _) = open(dir.path(), LogOptions::default()).expect("it opens");
         log.save_committed(Some(id(9))).await.expect("it is saved");
     }
-    let (mut log, _) = open(folder.path(), LogOptions::default()).expect("it opens");
+    let (mut log, _) = open(dir.path(), LogOptions::default()).expect("it opens");
     assert_eq!(log.read_vote().await.expect("a vote"), Some(Vote::new(1, 7)));
     assert_eq!(log.read_committed().await.expect("a pointer"), Some(id(9)));
     let all = log.try_get_log_entries(..).await.expect("they can be read");
@@ -180,14 +180,14 @@ async fn entries_vote_and_committed_index_survive_a_restart() {
 
 #[tokio::test]
 async fn a_written_committed_index_survives_a_killed_process() {
-    let folder = written(10, LogOptions::default()).await;
-    let (mut log, _) = open(folder.path(), LogOptions::default()).expect("it opens");
+    let dir = written(10, LogOptions::default()).await;
+    let (mut log, _) = open(dir.path(), LogOptions::default()).expect("it opens");
     log.save_committed(Some(id(9))).await.expect("it is saved");
     log.write_committed().expect("it is handed to the writer");
     log.wait_until_written().expect("it is written");
     // A killed process leaves the files as they are while the log is still open.
-    let left = TempDir::new().expect("a folder");
-    for file in fs::read_dir(folder.path()).expect("it is listed") {
+    let left = TempDir::new().expect("a directory");
+    for file in fs::read_dir(dir.path()).expect("it is listed") {
         let file = file.expect("a file");
         fs::copy(file.path(), left.path().join(file.file_name())).expect("it is copied");
     }
@@ -197,16 +197,16 @@ async fn a_written_committed_index_survives_a_killed_process() {
 
 #[tokio::test]
 async fn a_committed_index_beyond_the_log_is_ignored() {
-    let folder = written(3, LogOptions::default()).await;
-    let (mut log, _) = open(folder.path(), LogOptions::default()).expect("it opens");
+    let dir = written(3, LogOptions::default()).await;
+    let (mut log, _) = open(dir.path(), LogOptions::default()).expect("it opens");
     log.save_committed(Some(id(8))).await.expect("it is ignored");
     assert_eq!(log.read_committed().await.expect("none"), None);
 }
 
 #[tokio::test]
 async fn a_read_for_replication_is_bounded_by_bytes_but_never_empty() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let (mut log, _) = open(folder.path(), LogOptions::default()).expect("it opens");
+    let dir = tempfile::tempdir().expect("a directory");
+    let (mut log, _) = open(dir.path(), LogOptions::default()).expect("it opens");
     append(&mut log, (0..8).map(|i| entry(i, 250_000)).collect::<Vec<_>>()).await;
     let some = log.limited_get_log_entries(0, 8).await.expect("they can be read");
     assert_eq!(some.len(), 4);
@@ -215,14 +215,14 @@ async fn a_read_for_replication_is_bounded_by_bytes_but_never_empty() {
 
 #[tokio::test]
 async fn a_purge_unlinks_the_chunks_it_frees() {
-    let folder = written(100, SMALL).await;
-    let before = chunks(folder.path());
+    let dir = written(100, SMALL).await;
+    let before = chunks(dir.path());
     assert!(before.len() > 4, "{before:?}");
     let oldest = File::open(&before[0]).expect("it is there");
-    let (mut log, _) = open(folder.path(), SMALL).expect("it opens");
+    let (mut log, _) = open(dir.path(), SMALL).expect("it opens");
     log.purge(id(90)).await.expect("it is purged");
     log.wait_until_written().expect("it is written");
-    assert!(chunks(folder.path()).len() < before.len() / 2);
+    assert!(chunks(dir.path()).len() < before.len() / 2);
     // The oldest chunk is unlinked, but this test holds it open, so it still uses disk space. Wait
     // until the log's background thread frees that space by truncating the file.
     let is_freed = |_| {
@@ -231,7 +231,7 @@ async fn a_purge_unlinks_the_chunks_it_frees() {
     };
     assert!((0..CHECKS_MAX).any(is_freed), "its room is not freed");
     drop(log);
-    let (mut log, _) = open(folder.path(), SMALL).expect("it opens");
+    let (mut log, _) = open(dir.path(), SMALL).expect("it opens");
     let state = log.get_log_state().await.expect("a state");
     assert_eq!((state.last_purged_log_id, state.last_log_id), (Some(id(90)), Some(id(100))));
     assert_eq!(log.try_get_log_entries(..).await.expect("they can be read").len(), 10);
@@ -239,23 +239,23 @@ async fn a_purge_unlinks_the_chunks_it_frees() {
 
 #[tokio::test]
 async fn a_log_can_be_purged_beyond_its_end_and_continues_there() {
-    let folder = written(5, LogOptions::default()).await;
-    let (mut log, _) = open(folder.path(), LogOptions::default()).expect("it opens");
+    let dir = written(5, LogOptions::default()).await;
+    let (mut log, _) = open(dir.path(), LogOptions::default()).expect("it opens");
     log.purge(id(50)).await.expect("it is purged");
     append(&mut log, [entry(51, 10)]).await;
     drop(log);
-    let (mut log, _) = open(folder.path(), LogOptions::default()).expect("it opens");
+    let (mut log, _) = open(dir.path(), LogOptions::default()).expect("it opens");
     assert_eq!(log.try_get_log_entries(..).await.expect("one"), [entry(51, 10)]);
 }
 
 #[tokio::test]
 async fn truncated_entries_stay_gone_after_they_are_replaced() {
-    let folder = written(10, LogOptions::default()).await;
-    let (mut log, _) = open(folder.path(), LogOptions::default()).expect("it opens");
+    let dir = written(10, LogOptions::default()).await;
+    let (mut log, _) = open(dir.path(), LogOptions::default()).expect("it opens");
     log.truncate_after(Some(id(4))).await.expect("it is truncated");
     append(&mut log, [entry(5, 33)]).await;
     drop(log);
-    let (mut log, _) = open(folder.path(), LogOptions::default()).expect("it opens");
+    let (mut log, _) = open(dir.path(), LogOptions::default()).expect("it opens");
     assert_eq!(last_index(&mut log).await, Some(5));
     assert_eq!(log.try_get_log_entries(5..).await.expect("one"), [entry(5, 33)]);
 }
@@ -264,33 +264,33 @@ async fn truncated_entries_stay_gone_after_they_are_replaced() {
 async fn a_truncated_record_is_set_aside() {
     let record = encoded(11..=11, 700).await;
     for cut in [1, 4, 24, 300, record.len() - 1] {
-        let folder = written(10, LogOptions::default()).await;
-        let at = leave(&newest(folder.path()), &record[..cut]);
-        assert_repaired(&folder, at, &record[..cut]).await;
-        assert!(!is_in_doubt(folder.path()), "it is cut short, so it was never synced");
+        let dir = written(10, LogOptions::default()).await;
+        let at = leave(&newest(dir.path()), &record[..cut]);
+        assert_repaired(&dir, at, &record[..cut]).await;
+        assert!(!is_unverified(dir.path()), "it is cut short, so it was never synced");
     }
 }
 
 #[tokio::test]
 async fn zeros_from_a_record_boundary_on_are_set_aside() {
     for zeros in [1, 12, 29, 100, 512, 5000] {
-        let folder = written(10, LogOptions::default()).await;
+        let dir = written(10, LogOptions::default()).await;
         let tail = vec![0; zeros];
-        let at = leave(&newest(folder.path()), &tail);
-        assert_repaired(&folder, at, &tail).await;
+        let at = leave(&newest(dir.path()), &tail);
+        assert_repaired(&dir, at, &tail).await;
     }
 }
 
 #[tokio::test]
 async fn a_page_of_zeros_in_the_last_batch_is_set_aside_with_the_rest() {
-    let folder = written(10, LogOptions::default()).await;
-    let path = newest(folder.path());
+    let dir = written(10, LogOptions::default()).await;
+    let path = newest(dir.path());
     let mut tail = encoded(11..=40, 400).await;
     let before = fs::metadata(&path).expect("a file").len() as usize;
     let page = 8192 - before;
     tail[page..page + 4096].fill(0);
     leave(&path, &tail);
-    let (mut log, repairs) = open(folder.path(), LogOptions::default()).expect("it opens");
+    let (mut log, repairs) = open(dir.path(), LogOptions::default()).expect("it opens");
     let [repair] = &repairs[..] else { panic!("{repairs:?}") };
     assert!(repair.offset <= 8192 && repair.offset > 8192 - 600, "{repair:?}");
     let last = last_index(&mut log).await.expect("entries");
@@ -307,14 +307,14 @@ fn with_zeroed_sector(whole: &[u8], at: usize) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn zeros_or_a_cut_anywhere_in_what_was_synced_are_refused() {
-    let folder = written(20, LogOptions::default()).await;
-    let path = newest(folder.path());
+async fn zeros_or_a_cut_anywhere_in_what_was_synced_are_rejected() {
+    let dir = written(20, LogOptions::default()).await;
+    let path = newest(dir.path());
     let whole = fs::read(&path).expect("a file");
     let zeroed = (0..whole.len()).step_by(512).map(|at| with_zeroed_sector(&whole, at));
     for bytes in zeroed.chain((0..whole.len()).map(|length| whole[..length].to_vec())) {
         fs::write(&path, &bytes).expect("it is written");
-        assert_refused(folder.path());
+        assert_rejected(dir.path());
         assert_eq!(fs::read(&path).expect("a file"), bytes, "nothing was changed");
     }
 }
@@ -322,31 +322,31 @@ async fn zeros_or_a_cut_anywhere_in_what_was_synced_are_refused() {
 /// After a power failure, the log may not know how far it was synced.
 #[tokio::test]
 async fn a_log_that_loses_zeroed_records_stays_in_doubt_until_that_is_ended() {
-    let folder = written(20, LogOptions::default()).await;
-    let path = newest(folder.path());
+    let dir = written(20, LogOptions::default()).await;
+    let path = newest(dir.path());
     let zeroed = with_zeroed_sector(&fs::read(&path).expect("a file"), 1024);
     fs::write(&path, zeroed).expect("it is written");
-    fs::remove_file(folder.path().join("SYNCED")).expect("it is removed");
-    assert!(is_in_doubt(folder.path()));
-    let (log, repairs) = open(folder.path(), LogOptions::default()).expect("it opens");
-    assert!(repairs.is_empty() && log.is_in_doubt(), "a restart proves nothing");
-    log.end_doubt().expect("it is recorded");
+    fs::remove_file(dir.path().join("SYNCED")).expect("it is removed");
+    assert!(is_unverified(dir.path()));
+    let (log, repairs) = open(dir.path(), LogOptions::default()).expect("it opens");
+    assert!(repairs.is_empty() && log.is_unverified(), "a restart proves nothing");
+    log.mark_verified().expect("it is recorded");
     drop(log);
-    assert!(!is_in_doubt(folder.path()));
+    assert!(!is_unverified(dir.path()));
 }
 
 #[tokio::test]
 async fn an_empty_last_chunk_is_set_aside_and_the_one_before_may_be_torn() {
-    let folder = written(10, LogOptions::default()).await;
-    let path = newest(folder.path());
+    let dir = written(10, LogOptions::default()).await;
+    let path = newest(dir.path());
     let record = encoded(11..=11, 700).await;
     let end = leave(&path, &record[..200]) + record.len() as u64;
     let digits = format!("{end:026}");
     let name = path.file_name().expect("a name").to_string_lossy().into_owned();
     let grouped = regroup(&digits, &name);
-    fs::write(folder.path().join(grouped), []).expect("it is written");
-    assert_eq!(chunks(folder.path()).len(), 2);
-    let (mut log, repairs) = open(folder.path(), LogOptions::default()).expect("it opens");
+    fs::write(dir.path().join(grouped), []).expect("it is written");
+    assert_eq!(chunks(dir.path()).len(), 2);
+    let (mut log, repairs) = open(dir.path(), LogOptions::default()).expect("it opens");
     assert_eq!(repairs.len(), 2);
     assert_eq!(last_index(&mut log).await, Some(10));
 }
@@ -362,16 +362,16 @@ fn regroup(digits: &str, example: &str) -> String {
 }
 
 #[tokio::test]
-async fn a_flipped_bit_anywhere_in_the_newest_chunk_is_refused() {
-    let folder = written(3, LogOptions::default()).await;
-    let path = newest(folder.path());
+async fn a_flipped_bit_anywhere_in_the_newest_chunk_is_rejected() {
+    let dir = written(3, LogOptions::default()).await;
+    let path = newest(dir.path());
     let whole = fs::read(&path).expect("a file");
     for at in 0..whole.len() {
         for bit in [0x01, 0x04, 0x80] {
             let mut bytes = whole.clone();
             bytes[at] ^= bit;
             fs::write(&path, &bytes).expect("it is written");
-            let error = assert_refused(folder.path());
+            let error = assert_rejected(dir.path());
             let DiskError::Damaged { path: named, .. } = &error else { panic!("{error}") };
             assert_eq!(*named, path);
             assert_eq!(fs::read(&path).expect("a file"), bytes, "byte {at}: nothing was changed");
@@ -380,60 +380,60 @@ async fn a_flipped_bit_anywhere_in_the_newest_chunk_is_refused() {
 }
 
 #[tokio::test]
-async fn a_flipped_bit_in_an_earlier_chunk_is_refused_with_its_name_and_offset() {
-    let folder = written(100, SMALL).await;
-    let path = chunks(folder.path()).remove(1);
+async fn a_flipped_bit_in_an_earlier_chunk_is_rejected_with_its_name_and_offset() {
+    let dir = written(100, SMALL).await;
+    let path = chunks(dir.path()).remove(1);
     flip(&path, 2000);
-    let error = assert_refused(folder.path());
+    let error = assert_rejected(dir.path());
     let DiskError::Damaged { path: named, offset, .. } = &error else { panic!("{error}") };
     assert_eq!(*named, path);
     assert!((1500..=2000).contains(offset), "{offset}");
 }
 
 #[tokio::test]
-async fn a_truncated_earlier_chunk_is_refused() {
-    let folder = written(100, SMALL).await;
-    let path = chunks(folder.path()).remove(1);
+async fn a_truncated_earlier_chunk_is_rejected() {
+    let dir = written(100, SMALL).await;
+    let path = chunks(dir.path()).remove(1);
     let bytes = fs::read(&path).expect("a file");
     fs::write(&path, &bytes[..bytes.len() - 10]).expect("it is written");
-    assert_refused(folder.path());
+    assert_rejected(dir.path());
 }
 
 #[tokio::test]
-async fn a_missing_chunk_is_refused_wherever_it_was() {
+async fn a_missing_chunk_is_rejected_wherever_it_was() {
     let count = chunks(written(100, SMALL).await.path()).len();
     for missing in [0, 1, count - 1] {
-        let folder = written(100, SMALL).await;
-        drop(open(folder.path(), SMALL).expect("it opens"));
-        let path = chunks(folder.path()).remove(missing);
+        let dir = written(100, SMALL).await;
+        drop(open(dir.path(), SMALL).expect("it opens"));
+        let path = chunks(dir.path()).remove(missing);
         fs::remove_file(&path).expect("it is removed");
-        let error = assert_refused(folder.path());
+        let error = assert_rejected(dir.path());
         assert!(matches!(error, DiskError::Missing { .. }), "{error}");
     }
 }
 
 #[tokio::test]
-async fn a_log_without_any_chunk_left_is_refused() {
-    let folder = written(10, LogOptions::default()).await;
-    fs::remove_file(newest(folder.path())).expect("it is removed");
-    assert_refused(folder.path());
+async fn a_log_without_any_chunk_left_is_rejected() {
+    let dir = written(10, LogOptions::default()).await;
+    fs::remove_file(newest(dir.path())).expect("it is removed");
+    assert_rejected(dir.path());
 }
 
 #[tokio::test]
-async fn a_newest_chunk_that_lost_its_first_record_is_refused() {
-    let folder = written(10, LogOptions::default()).await;
-    fs::write(newest(folder.path()), []).expect("it is written");
-    assert_refused(folder.path());
+async fn a_newest_chunk_that_lost_its_first_record_is_rejected() {
+    let dir = written(10, LogOptions::default()).await;
+    fs::write(newest(dir.path()), []).expect("it is written");
+    assert_rejected(dir.path());
 }
 
 #[tokio::test]
 async fn a_second_process_does_not_touch_the_log() {
-    let folder = written(10, LogOptions::default()).await;
-    let (_log, _) = open(folder.path(), LogOptions::default()).expect("it opens");
-    leave(&newest(folder.path()), &[0; 100]);
-    let error = open(folder.path(), LogOptions::default()).err().expect("it is locked");
+    let dir = written(10, LogOptions::default()).await;
+    let (_log, _) = open(dir.path(), LogOptions::default()).expect("it opens");
+    leave(&newest(dir.path()), &[0; 100]);
+    let error = open(dir.path(), LogOptions::default()).err().expect("it is locked");
     assert!(matches!(error, DiskError::Io { doing: "lock", .. }), "{error}");
-    assert_eq!(fs::read_dir(folder.path()).expect("a folder").count(), 3, "LOCK, SYNCED, a chunk");
+    assert_eq!(fs::read_dir(dir.path()).expect("a directory").count(), 3, "LOCK, SYNCED, a chunk");
 }
 
 proptest! {
@@ -461,12 +461,12 @@ async fn an_unknown_record_with_a_right_checksum_is_neither_damage_nor_a_torn_wr
     let longer = file(3).await;
     let repeated_entry = longer[shorter.len()..longer.len() - 8].to_vec();
     for record in [entry_of_new_kind, record_of_new_type, repeated_entry] {
-        let folder = written(3, LogOptions::default()).await;
-        let chunk = newest(folder.path());
+        let dir = written(3, LogOptions::default()).await;
+        let chunk = newest(dir.path());
         let checksum = Crc32fast::hash(&record).to_be_bytes();
         let bytes = [fs::read(&chunk).expect("a file"), record, checksum.into()].concat();
         fs::write(&chunk, &bytes).expect("it is written");
-        let error = open(folder.path(), LogOptions::default()).err();
+        let error = open(dir.path(), LogOptions::default()).err();
         assert!(matches!(error, Some(DiskError::OtherVersion(_))), "{error:?}");
         assert_eq!(fs::read(&chunk).expect("it stays"), bytes);
     }

@@ -134,8 +134,8 @@ async fn apply(machine: &mut StateMachine, entries: Vec<Entry>) {
 }
 
 /// A state machine with a membership and instances, up to log index `last`.
-async fn filled(folder: &Path, last: u64) -> StateMachine {
-    let mut machine = StateMachine::open(folder, Arc::new(())).expect("it opens");
+async fn filled(dir: &Path, last: u64) -> StateMachine {
+    let mut machine = StateMachine::open(dir, Arc::new(())).expect("it opens");
     let mut entries = vec![membership(0), entry(1, EntryPayload::Blank)];
     entries.extend((2..=last).map(register));
     apply(&mut machine, entries).await;
@@ -147,8 +147,8 @@ async fn snapshot(machine: &mut StateMachine) -> SnapshotFile {
     builder.build_snapshot().await.expect("it is written").snapshot
 }
 
-fn files(folder: &Path) -> Vec<String> {
-    let entries = fs::read_dir(folder).expect("a folder");
+fn files(dir: &Path) -> Vec<String> {
+    let entries = fs::read_dir(dir).expect("a directory");
     let mut names: Vec<_> =
         entries.map(|e| e.expect("an entry").file_name().to_string_lossy().into_owned()).collect();
     names.sort();
@@ -169,8 +169,8 @@ fn assert_same(a: &AppliedState, b: &AppliedState) {
 
 #[tokio::test]
 async fn a_snapshot_restores_the_same_state_hash_and_log_position() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let mut machine = filled(folder.path(), 3000).await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut machine = filled(dir.path(), 3000).await;
     let written = snapshot(&mut machine).await;
     assert_eq!(written.index(), 3000);
     assert_eq!(written.bytes, fs::metadata(&written.path).expect("a file").len());
@@ -178,7 +178,7 @@ async fn a_snapshot_restores_the_same_state_hash_and_log_position() {
     let before = machine.published().state();
     let marks: Vec<_> = before.version.catalog.hash_marks().map(|(index, _)| index).collect();
     assert_eq!(marks, [0, 1024, 2048], "every kind of entry passes");
-    let again = StateMachine::open(folder.path(), Arc::new(())).expect("it opens");
+    let again = StateMachine::open(dir.path(), Arc::new(())).expect("it opens");
     assert_same(&before, &again.published().state());
     let newest = again.snapshots().newest().expect("one");
     assert_eq!(
@@ -190,16 +190,16 @@ async fn a_snapshot_restores_the_same_state_hash_and_log_position() {
 /// The state does not depend on how entries are batched and when a node restarts.
 #[tokio::test]
 async fn rings_and_shard_sets_are_the_same_on_every_node_and_after_a_restart() {
-    let folders = [(); 3].map(|()| tempfile::tempdir().expect("a folder"));
-    let [mut at_once, mut one_by_one, mut restarted] = [0, 1, 2]
-        .map(|n: usize| StateMachine::open(folders[n].path(), Arc::new(())).expect("opens"));
+    let dirs = [(); 3].map(|()| tempfile::tempdir().expect("a directory"));
+    let [mut at_once, mut one_by_one, mut restarted] =
+        [0, 1, 2].map(|n: usize| StateMachine::open(dirs[n].path(), Arc::new(())).expect("opens"));
     apply(&mut at_once, (2..400).map(work).collect()).await;
     for index in 2..400 {
         apply(&mut one_by_one, vec![work(index)]).await;
     }
     apply(&mut restarted, (2..218).map(work).collect()).await;
     snapshot(&mut restarted).await;
-    let mut restarted = StateMachine::open(folders[2].path(), Arc::new(())).expect("it opens");
+    let mut restarted = StateMachine::open(dirs[2].path(), Arc::new(())).expect("it opens");
     apply(&mut restarted, (218..400).map(work).collect()).await;
 
     let state = at_once.published().state();
@@ -213,48 +213,48 @@ async fn rings_and_shard_sets_are_the_same_on_every_node_and_after_a_restart() {
 
 #[tokio::test]
 async fn a_newer_snapshot_replaces_the_older_one_which_remains_readable_while_open() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let mut machine = filled(folder.path(), 10).await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut machine = filled(dir.path(), 10).await;
     let older = snapshot(&mut machine).await;
     apply(&mut machine, vec![register(11)]).await;
     let newer = snapshot(&mut machine).await;
-    assert_eq!(files(folder.path()), ["snapshot-00000000000000000011.roster", SPARE]);
+    assert_eq!(files(dir.path()), ["snapshot-00000000000000000011.roster", SPARE]);
     assert_eq!(older.read().expect("it is whole").version.revision().0, 10);
     assert_eq!(newer.read().expect("it is whole").version.revision().0, 11);
 }
 
 #[tokio::test]
-async fn damage_anywhere_in_a_snapshot_is_refused() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let path = snapshot(&mut filled(folder.path(), 5).await).await.path;
+async fn damage_anywhere_in_a_snapshot_is_rejected() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let path = snapshot(&mut filled(dir.path(), 5).await).await.path;
     let whole = fs::read(&path).expect("a file");
     for at in 0..whole.len() {
         let mut bytes = whole.clone();
         bytes[at] ^= 0x10;
-        assert_refused(folder.path(), &path, &bytes, &format!("byte {at} flipped"));
+        assert_rejected(dir.path(), &path, &bytes, &format!("byte {at} flipped"));
     }
     for length in [0, 7, 11, 30, whole.len() / 2, whole.len() - 8, whole.len() - 1] {
-        assert_refused(folder.path(), &path, &whole[..length], &format!("cut to {length}"));
+        assert_rejected(dir.path(), &path, &whole[..length], &format!("cut to {length}"));
     }
     let mut longer = whole.clone();
     longer.push(0);
-    assert_refused(folder.path(), &path, &longer, "one byte more");
+    assert_rejected(dir.path(), &path, &longer, "one byte more");
     fs::write(&path, &whole).expect("it is written");
-    StateMachine::open(folder.path(), Arc::new(())).expect("the whole one opens");
+    StateMachine::open(dir.path(), Arc::new(())).expect("the whole one opens");
 }
 
 /// A snapshot's blocks are decoded in parallel. The reader must still detect every block that is
 /// damaged or out of place.
 #[tokio::test]
-async fn damage_in_any_block_of_a_large_snapshot_is_refused() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let path = snapshot(&mut filled(folder.path(), 4000).await).await.path;
+async fn damage_in_any_block_of_a_large_snapshot_is_rejected() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let path = snapshot(&mut filled(dir.path(), 4000).await).await.path;
     let whole = fs::read(&path).expect("a file");
     for at in (0..whole.len()).step_by(100_003) {
         let mut bytes = whole.clone();
         bytes[at] ^= 1;
-        assert_refused(folder.path(), &path, &bytes, &format!("byte {at} flipped"));
-        assert_refused(folder.path(), &path, &whole[..at], &format!("cut to {at}"));
+        assert_rejected(dir.path(), &path, &bytes, &format!("byte {at} flipped"));
+        assert_rejected(dir.path(), &path, &whole[..at], &format!("cut to {at}"));
     }
     let (head, blocks) = parted(&whole);
     assert!(blocks.len() > 5, "several blocks");
@@ -277,18 +277,18 @@ async fn damage_in_any_block_of_a_large_snapshot_is_refused() {
         (&swapped, "two blocks are swapped"),
         (&shortened, "a record ends too early"),
     ] {
-        assert_not_damaged(folder.path(), &path, &joined(&head, blocks, records), what);
+        assert_not_damaged(dir.path(), &path, &joined(&head, blocks, records), what);
     }
     // Drop a block and lower the record count to match. The state hash still reveals the loss.
     let bytes = joined(&head, &less, records - records_missing(&blocks, &less));
-    assert_not_damaged(folder.path(), &path, &bytes, "a block is missing and not counted");
+    assert_not_damaged(dir.path(), &path, &bytes, "a block is missing and not counted");
     fs::write(&path, joined(&head, &blocks, records)).expect("it is written");
-    StateMachine::open(folder.path(), Arc::new(())).expect("the whole one opens");
+    StateMachine::open(dir.path(), Arc::new(())).expect("the whole one opens");
 }
 
-/// Restores a backup into a data folder, which writes the new cluster's first snapshot. Checks that
+/// Restores a backup into a data directory, which writes the new cluster's first snapshot. Checks that
 /// this snapshot contains the restored state, and returns it.
-fn restored(backup: &Path, folder: &Path, began_after: Revision) -> SnapshotFile {
+fn restored(backup: &Path, dir: &Path, began_after: Revision) -> SnapshotFile {
     let backup = Backup::open(backup).expect("it opens");
     let restore = Restore {
         began_after,
@@ -298,8 +298,8 @@ fn restored(backup: &Path, folder: &Path, began_after: Revision) -> SnapshotFile
     };
     let members = [1, 2, 3].map(|id| (id, PeerNode::default())).into();
     let state = AppliedState::of_new_cluster(backup.restore(restore).expect("a state"), members);
-    Disk::create(folder, state.clone(), Some((&backup, restore))).expect("it is written");
-    let opened = SnapshotFile::open_newest(&folder.join(SNAPSHOTS_DIR), |_| {});
+    Disk::create(dir, state.clone(), Some((&backup, restore))).expect("it is written");
+    let opened = SnapshotFile::open_newest(&dir.join(SNAPSHOTS_DIR), |_| {});
     let (snapshot, loaded) = opened.expect("it is read").expect("a snapshot");
     assert_same(&state, &loaded);
     assert_eq!(loaded.version.revision(), began_after);
@@ -308,7 +308,7 @@ fn restored(backup: &Path, folder: &Path, began_after: Revision) -> SnapshotFile
 
 #[tokio::test]
 async fn the_first_snapshot_of_a_restored_cluster_has_its_state_and_can_be_restored_too() {
-    let [earlier, first, second] = [(); 3].map(|()| tempfile::tempdir().expect("a folder"));
+    let [earlier, first, second] = [(); 3].map(|()| tempfile::tempdir().expect("a directory"));
     let mut machine = filled(earlier.path(), 1).await;
     apply(&mut machine, (2..400).map(work).chain((400..3000).map(register)).collect()).await;
     let version = machine.published().load();
@@ -322,15 +322,15 @@ async fn the_first_snapshot_of_a_restored_cluster_has_its_state_and_can_be_resto
 }
 
 #[tokio::test]
-async fn a_backup_of_a_later_version_is_verified_but_refused_with_both_versions() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let path = snapshot(&mut filled(folder.path(), 5).await).await.path;
+async fn a_backup_of_a_later_version_is_verified_but_rejected_with_both_versions() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let path = snapshot(&mut filled(dir.path(), 5).await).await.path;
     let (head, blocks) = parted(&fs::read(&path).expect("a file"));
     // The header ends with the cluster's level and the writer.
-    let level =
+    let cluster_version =
         head.windows(17).rposition(|it| it[..6] == *b"\xa5level" && it.ends_with(b"written_b"));
-    let fields = &head[24..level.expect("it is there")];
-    let writer = rmp_serde::to_vec_named(&Binary { version: "7.1.0".into(), level: 99 });
+    let fields = &head[24..cluster_version.expect("it is there")];
+    let writer = rmp_serde::to_vec_named(&Binary { version: "7.1.0".into(), cluster_version: 99 });
     let end = [b"\xa5level\x63\xaawritten_by", &writer.expect("it is encoded")[..]].concat();
     let summary = Backup::summary_of(&path).expect("it has one");
     let least = rmp_serde::to_vec_named(&summary).expect("it is encoded");
@@ -346,9 +346,9 @@ async fn a_backup_of_a_later_version_is_verified_but_refused_with_both_versions(
         let head = [&head[..8], &numbers.concat(), &header].concat();
         fs::write(&path, joined(&head, &blocks, 0)).expect("it is written");
         assert_eq!(Backup::verify(&path).expect("it is intact"), summary);
-        let refused = Backup::open(&path).expect_err("it is refused").to_string();
+        let rejected = Backup::open(&path).expect_err("it is rejected").to_string();
         for part in [why, "Roster 7.1.0 (level 99) wrote it", &Binary::this().to_string()] {
-            assert!(refused.contains(part) && !refused.contains("damaged"), "{refused}");
+            assert!(rejected.contains(part) && !rejected.contains("damaged"), "{rejected}");
         }
     }
 }
@@ -397,17 +397,17 @@ fn joined(head: &[u8], blocks: &[Vec<u8>], records: u64) -> Vec<u8> {
     file
 }
 
-/// Checks that a file with right checksums is refused as that of another version.
-fn assert_not_damaged(folder: &Path, path: &Path, bytes: &[u8], what: &str) {
+/// Checks that a file with right checksums is rejected as that of another version.
+fn assert_not_damaged(dir: &Path, path: &Path, bytes: &[u8], what: &str) {
     fs::write(path, bytes).expect("it is written");
-    let error = StateMachine::open(folder, Arc::new(())).err();
+    let error = StateMachine::open(dir, Arc::new(())).err();
     assert!(matches!(error, Some(DiskError::OtherVersion(_))), "{what}: {error:?}");
     assert_eq!(fs::read(path).expect("it stays"), bytes, "{what}");
 }
 
-fn assert_refused(folder: &Path, path: &PathBuf, bytes: &[u8], what: &str) {
+fn assert_rejected(dir: &Path, path: &PathBuf, bytes: &[u8], what: &str) {
     fs::write(path, bytes).expect("it is written");
-    match StateMachine::open(folder, Arc::new(())).err() {
+    match StateMachine::open(dir, Arc::new(())).err() {
         Some(DiskError::Damaged { path: named, .. }) => assert_eq!(named, *path, "{what}"),
         other => panic!("{what}: {other:?}"),
     }
@@ -416,27 +416,27 @@ fn assert_refused(folder: &Path, path: &PathBuf, bytes: &[u8], what: &str) {
 
 #[tokio::test]
 async fn a_crash_before_the_rename_leaves_only_the_old_snapshot() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let old = snapshot(&mut filled(folder.path(), 5).await).await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let old = snapshot(&mut filled(dir.path(), 5).await).await;
     let bytes = fs::read(&old.path).expect("a file");
-    fs::write(folder.path().join("snapshot-77.tmp"), &bytes[..bytes.len() / 2]).expect("rubbish");
-    let machine = StateMachine::open(folder.path(), Arc::new(())).expect("it opens");
+    fs::write(dir.path().join("snapshot-77.tmp"), &bytes[..bytes.len() / 2]).expect("rubbish");
+    let machine = StateMachine::open(dir.path(), Arc::new(())).expect("it opens");
     assert_eq!(machine.published().load().revision().0, 5);
-    assert_eq!(files(folder.path()), ["snapshot-00000000000000000005.roster"]);
+    assert_eq!(files(dir.path()), ["snapshot-00000000000000000005.roster"]);
 }
 
 #[tokio::test]
 async fn a_crash_before_the_old_snapshot_is_renamed_leaves_the_new_one() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let mut machine = filled(folder.path(), 5).await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut machine = filled(dir.path(), 5).await;
     let old = snapshot(&mut machine).await;
     let old_bytes = fs::read(&old.path).expect("a file");
     apply(&mut machine, vec![register(6)]).await;
     snapshot(&mut machine).await;
     fs::write(&old.path, old_bytes).expect("it is back");
-    let machine = StateMachine::open(folder.path(), Arc::new(())).expect("it opens");
+    let machine = StateMachine::open(dir.path(), Arc::new(())).expect("it opens");
     assert_eq!(machine.published().load().revision().0, 6);
-    assert_eq!(files(folder.path()), ["snapshot-00000000000000000006.roster", SPARE]);
+    assert_eq!(files(dir.path()), ["snapshot-00000000000000000006.roster", SPARE]);
 }
 
 /// The file of the previous snapshot, which is kept so that the next snapshot can overwrite it.
@@ -448,8 +448,8 @@ fn inode(path: &Path) -> u64 {
 
 #[tokio::test]
 async fn a_snapshot_overwrites_the_spare_file() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let mut machine = filled(folder.path(), 40).await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut machine = filled(dir.path(), 40).await;
     let first = snapshot(&mut machine).await;
     let room = inode(&first.path);
     let bytes = first.bytes;
@@ -457,7 +457,7 @@ async fn a_snapshot_overwrites_the_spare_file() {
     apply(&mut machine, vec![register(41)]).await;
     let second = snapshot(&mut machine).await;
     let second_room = inode(&second.path);
-    assert_eq!(inode(&folder.path().join(SPARE)), room);
+    assert_eq!(inode(&dir.path().join(SPARE)), room);
     drop(second);
     // The third snapshot is smaller than the spare file that it overwrites.
     let leaving = (4..40).map(|id| leave(40 + id, id)).collect();
@@ -469,17 +469,17 @@ async fn a_snapshot_overwrites_the_spare_file() {
     drop(third);
     // A restarted node also reuses the spare file.
     drop(machine);
-    let mut machine = StateMachine::open(folder.path(), Arc::new(())).expect("it opens");
+    let mut machine = StateMachine::open(dir.path(), Arc::new(())).expect("it opens");
     apply(&mut machine, vec![register(90)]).await;
     assert_eq!(inode(&snapshot(&mut machine).await.path), second_room);
-    let machine = StateMachine::open(folder.path(), Arc::new(())).expect("it opens");
+    let machine = StateMachine::open(dir.path(), Arc::new(())).expect("it opens");
     assert_eq!(machine.published().load().revision().0, 90);
 }
 
 #[tokio::test]
 async fn a_snapshot_that_is_still_being_sent_is_not_overwritten() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let mut machine = filled(folder.path(), 20).await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut machine = filled(dir.path(), 20).await;
     let sent = snapshot(&mut machine).await;
     for index in 21..25 {
         apply(&mut machine, vec![register(index)]).await;
@@ -504,12 +504,12 @@ fn leave(index: u64, id: u64) -> Entry {
 }
 
 #[tokio::test]
-async fn a_snapshot_with_a_wrong_file_name_is_refused() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let path = snapshot(&mut filled(folder.path(), 5).await).await.path;
-    let wrong = folder.path().join("snapshot-00000000000000000009.roster");
+async fn a_snapshot_with_a_wrong_file_name_is_rejected() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let path = snapshot(&mut filled(dir.path(), 5).await).await.path;
+    let wrong = dir.path().join("snapshot-00000000000000000009.roster");
     fs::rename(path, wrong).expect("it is renamed");
-    assert!(StateMachine::open(folder.path(), Arc::new(())).is_err());
+    assert!(StateMachine::open(dir.path(), Arc::new(())).is_err());
 }
 
 /// Sends a snapshot in pieces.
@@ -610,9 +610,9 @@ impl Observer for Threads {
 
 #[tokio::test]
 async fn only_a_little_work_is_applied_on_the_callers_thread() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let threads = Arc::new(Threads(thread::current().id(), Mutex::default()));
-    let mut machine = StateMachine::open(folder.path(), threads.clone()).expect("it opens");
+    let mut machine = StateMachine::open(dir.path(), threads.clone()).expect("it opens");
     let app = AppName::new("pay").expect("a name");
     let ring = PutRing { app, seed: 0, replicas: 1, condition: Condition::Any };
     apply(&mut machine, vec![membership(0), register(1), register(2)]).await;
@@ -624,9 +624,9 @@ async fn only_a_little_work_is_applied_on_the_callers_thread() {
 
 #[tokio::test]
 async fn a_batch_is_published_once_and_before_the_observer_is_called() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let witness = Arc::new(Witness::default());
-    let mut machine = StateMachine::open(folder.path(), witness.clone()).expect("it opens");
+    let mut machine = StateMachine::open(dir.path(), witness.clone()).expect("it opens");
     *witness.published.lock() = Some(machine.published());
     apply(&mut machine, (1..=513).map(register).collect()).await;
     let seen = witness.seen.lock();
@@ -636,9 +636,9 @@ async fn a_batch_is_published_once_and_before_the_observer_is_called() {
 
 #[tokio::test]
 async fn a_batch_is_published_in_parts_if_each_entry_copies_a_large_ring() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let witness = Arc::new(Witness::default());
-    let mut machine = StateMachine::open(folder.path(), witness.clone()).expect("it opens");
+    let mut machine = StateMachine::open(dir.path(), witness.clone()).expect("it opens");
     *witness.published.lock() = Some(machine.published());
     let app = AppName::new("work").expect("a name");
     let join = |index: u64| {
@@ -662,38 +662,38 @@ async fn a_batch_is_published_in_parts_if_each_entry_copies_a_large_ring() {
 }
 
 #[tokio::test]
-async fn a_purged_log_without_its_snapshot_is_refused() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let mut disk = open(folder.path()).expect("it opens");
+async fn a_purged_log_without_its_snapshot_is_rejected() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut disk = open(dir.path()).expect("it opens");
     apply(&mut disk.state_machine, vec![membership(0), register(1)]).await;
     let path = snapshot(&mut disk.state_machine).await.path;
     disk.log.purge(LogId::new_term_index(3, 1)).await.expect("it is purged");
     disk.log.wait_until_written().expect("it is written");
     drop(disk);
-    drop(open(folder.path()).expect("it opens again"));
+    drop(open(dir.path()).expect("it opens again"));
     fs::remove_file(&path).expect("it is removed");
-    let error = open(folder.path()).err().expect("it must not open");
+    let error = open(dir.path()).err().expect("it must not open");
     assert!(matches!(error, DiskError::Missing { .. }), "{error}");
 }
 
 #[tokio::test]
 async fn the_state_before_an_unreadable_entry_is_saved_only_on_request() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let mut disk = open(folder.path()).expect("it opens");
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut disk = open(dir.path()).expect("it opens");
     let command = EncodedCommand::from_bytes(b"of an unknown format".to_vec().into());
     let unreadable = entry(3, EntryPayload::Normal(Proposal { stamp: Stamp::default(), command }));
     let entries = [membership(0), register(1), register(2), unreadable, register(4)];
     let (sender, written) = TypeConfig::oneshot();
     disk.log.append(entries, IOFlushed::signal(sender)).await.expect("it is appended");
-    written.await.expect("an answer").expect("it is durable");
+    written.await.expect("a response").expect("it is durable");
     drop(disk);
 
-    let advice = read_stopped_node(folder.path(), None).expect_err("it stops").to_string();
+    let advice = read_stopped_node(dir.path(), None).expect_err("it stops").to_string();
     assert!(advice.contains("revision 3 is intact") && advice.contains("upgrades.md"), "{advice}");
-    let saved = read_stopped_node(folder.path(), Some(Revision(3))).expect("it is read");
+    let saved = read_stopped_node(dir.path(), Some(Revision(3))).expect("it is read");
     assert_eq!((saved.revision(), saved.catalog.instance_count()), (Revision(2), 2));
 }
 
-fn open(folder: &Path) -> Result<Disk, DiskError> {
-    Disk::open(&FileSystem, folder, LogOptions::default(), Arc::new(()), None)
+fn open(dir: &Path) -> Result<Disk, DiskError> {
+    Disk::open(&FileSystem, dir, LogOptions::default(), Arc::new(()), None)
 }

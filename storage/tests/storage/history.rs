@@ -27,16 +27,16 @@ fn gap(after: u64, upto: u64, reason: GapReason) -> Gap {
 
 #[test]
 fn only_synced_changes_survive_a_restart() {
-    let temp_dir = tempfile::tempdir().expect("a folder");
-    let folder = temp_dir.path().join("history");
-    let history = open(&folder, UNLIMITED, Sizes::default());
+    let temp_dir = tempfile::tempdir().expect("a directory");
+    let dir = temp_dir.path().join("history");
+    let history = open(&dir, UNLIMITED, Sizes::default());
     append(&history, 10, 100);
     assert_eq!(covered(&history), []);
     history.sync(0).expect("it works");
     append(&history, 100, 200);
     assert_eq!(assert_right(&history, 300, 7), [(10, 100)]);
     drop(history);
-    let history = open(&folder, UNLIMITED, Sizes::default());
+    let history = open(&dir, UNLIMITED, Sizes::default());
     assert_eq!(assert_right(&history, 300, 7), [(10, 100)]);
     assert_eq!(history.appended(), Some(Revision(100)));
     assert_eq!(history.take_log_messages(), Vec::<String>::new());
@@ -44,9 +44,9 @@ fn only_synced_changes_survive_a_restart() {
 
 #[test]
 fn revisions_that_were_never_appended_are_a_gap_with_a_reason() {
-    let temp_dir = tempfile::tempdir().expect("a folder");
-    let folder = temp_dir.path().join("history");
-    let history = open(&folder, UNLIMITED, SMALL);
+    let temp_dir = tempfile::tempdir().expect("a directory");
+    let dir = temp_dir.path().join("history");
+    let history = open(&dir, UNLIMITED, SMALL);
     append(&history, 0, 50);
     append(&history, 70, 90);
     history.note_gap(Revision(95), GapReason::SnapshotInstalled);
@@ -57,7 +57,7 @@ fn revisions_that_were_never_appended_are_a_gap_with_a_reason() {
     let expected = [gap(50, 70, GapReason::Overflow), gap(90, 95, GapReason::SnapshotInstalled)];
     assert_eq!(history.gaps(), expected);
     drop(history);
-    let history = open(&folder, UNLIMITED, SMALL);
+    let history = open(&dir, UNLIMITED, SMALL);
     assert_eq!(history.gaps(), expected);
     assert_eq!(assert_right(&history, 105, 3), [(0, 50), (70, 90), (95, 105)]);
     let all = interest(None);
@@ -67,9 +67,9 @@ fn revisions_that_were_never_appended_are_a_gap_with_a_reason() {
 
 #[test]
 fn a_small_block_grows_with_the_next_changes() {
-    let temp_dir = tempfile::tempdir().expect("a folder");
-    let folder = temp_dir.path().join("history");
-    let history = open(&folder, UNLIMITED, Sizes::default());
+    let temp_dir = tempfile::tempdir().expect("a directory");
+    let dir = temp_dir.path().join("history");
+    let history = open(&dir, UNLIMITED, Sizes::default());
     for revision in 0..40 {
         append(&history, revision, revision + 1);
         history.sync(0).expect("it works");
@@ -85,9 +85,9 @@ fn a_small_block_grows_with_the_next_changes() {
 
 #[test]
 fn a_revision_with_20_000_events_is_read_back_completely() {
-    let temp_dir = tempfile::tempdir().expect("a folder");
-    let folder = temp_dir.path().join("history");
-    let history = open(&folder, UNLIMITED, Sizes::default());
+    let temp_dir = tempfile::tempdir().expect("a directory");
+    let dir = temp_dir.path().join("history");
+    let history = open(&dir, UNLIMITED, Sizes::default());
     let events: Vec<Event> = changes(0, 20_000).iter().flat_map(|c| c.events.clone()).collect();
     let large = Arc::new(Change::new(at(11), events.into_iter().cycle().take(20_000).collect()));
     append(&history, 0, 10);
@@ -95,7 +95,7 @@ fn a_revision_with_20_000_events_is_read_back_completely() {
     append(&history, 11, 20);
     history.sync(0).expect("it works");
     drop(history);
-    let history = open(&folder, UNLIMITED, Sizes::default());
+    let history = open(&dir, UNLIMITED, Sizes::default());
     let (visible, upto) = history.after(Revision(10), &interest(None), 1).expect("covered");
     assert_eq!(upto, Revision(11));
     let expected: Vec<Event> = large.visible().cloned().collect();
@@ -103,14 +103,14 @@ fn a_revision_with_20_000_events_is_read_back_completely() {
     assert!(history.bytes_kept() > 10 * Sizes::default().value_bytes as u64, "it is large");
     let (rest, _) = history.after(Revision(11), &interest(None), 100).expect("covered");
     assert_eq!(rest, crate::model::visible(11, 20, &interest(None)));
-    let blobs = std::fs::read_dir(folder.join("blobs")).expect("it is there");
+    let blobs = std::fs::read_dir(dir.join("blobs")).expect("it is there");
     assert_eq!(blobs.count(), 0, "nothing is in files that are not synced");
 }
 
 /// A page of events must not cost the decoding of all batches near it.
 #[test]
 fn a_read_ends_with_the_block_in_which_it_has_found_enough_events() {
-    let temp_dir = tempfile::tempdir().expect("a folder");
+    let temp_dir = tempfile::tempdir().expect("a directory");
     let history = open(&temp_dir.path().join("history"), UNLIMITED, SMALL);
     let events = changes(0, 200).into_iter().flat_map(|change| change.events.clone());
     let batch: Vec<Event> = events.filter(Event::is_visible).take(100).collect();
@@ -126,10 +126,10 @@ fn a_read_ends_with_the_block_in_which_it_has_found_enough_events() {
 
 #[test]
 fn the_oldest_blocks_are_removed_by_age_and_size_and_the_newest_stays() {
-    let temp_dir = tempfile::tempdir().expect("a folder");
-    let folder = temp_dir.path().join("history");
+    let temp_dir = tempfile::tempdir().expect("a directory");
+    let dir = temp_dir.path().join("history");
     let limits = HistoryLimits { bytes_max: u64::MAX, age_max_ms: 1_000 };
-    let history = open(&folder, limits, SMALL);
+    let history = open(&dir, limits, SMALL);
     append(&history, 0, 500);
     history.sync(wall_ms(1)).expect("it works");
     assert_eq!(assert_right(&history, 500, 9), [(0, 500)]);
@@ -144,7 +144,7 @@ fn the_oldest_blocks_are_removed_by_age_and_size_and_the_newest_stays() {
     assert!(floor > 480, "{floor}");
     drop(history);
     let limits = HistoryLimits { bytes_max: 10_000, age_max_ms: u64::MAX };
-    let history = open(&folder, limits, SMALL);
+    let history = open(&dir, limits, SMALL);
     append(&history, 500, 2_000);
     history.sync(0).expect("it works");
     assert!(history.has_expired_blocks(0), "what has just come goes with the next sync");
@@ -156,9 +156,9 @@ fn the_oldest_blocks_are_removed_by_age_and_size_and_the_newest_stays() {
 /// A large deletion in one batch would take much memory and lengthen sled's file.
 #[test]
 fn a_lower_limit_is_reached_in_several_syncs() {
-    let temp_dir = tempfile::tempdir().expect("a folder");
-    let folder = temp_dir.path().join("history");
-    let history = open(&folder, UNLIMITED, Sizes::default());
+    let temp_dir = tempfile::tempdir().expect("a directory");
+    let dir = temp_dir.path().join("history");
+    let history = open(&dir, UNLIMITED, Sizes::default());
     let mut newest = 0;
     while history.bytes_kept() < 2 << 20 {
         append(&history, newest, newest + 2_000);
@@ -166,7 +166,7 @@ fn a_lower_limit_is_reached_in_several_syncs() {
         newest += 2_000;
     }
     drop(history);
-    let history = open(&folder, HistoryLimits { bytes_max: 1, ..UNLIMITED }, Sizes::default());
+    let history = open(&dir, HistoryLimits { bytes_max: 1, ..UNLIMITED }, Sizes::default());
     history.sync(0).expect("it works");
     assert!(history.has_expired_blocks(0), "one sync left {} bytes", history.bytes_kept());
     history.sync(0).expect("it works");
@@ -176,11 +176,11 @@ fn a_lower_limit_is_reached_in_several_syncs() {
 
 /// sled's background thread, which would reclaim space, is off. So the writes themselves must do it.
 #[test]
-fn histories_in_one_folder_have_their_own_changes_and_limits() {
-    let temp_dir = tempfile::tempdir().expect("a folder");
-    let folder = temp_dir.path().join("history");
+fn histories_in_one_directory_have_their_own_changes_and_limits() {
+    let temp_dir = tempfile::tempdir().expect("a directory");
+    let dir = temp_dir.path().join("history");
     let limits = [UNLIMITED, HistoryLimits { bytes_max: 20_000, ..UNLIMITED }, UNLIMITED];
-    let all = open_all(&folder, &limits, SMALL);
+    let all = open_all(&dir, &limits, SMALL);
     for (history, upto) in all.iter().zip([300, 600, 100]) {
         for from in (0..upto).step_by(20) {
             append(history, from, from + 20);
@@ -188,7 +188,7 @@ fn histories_in_one_folder_have_their_own_changes_and_limits() {
         }
     }
     drop(all);
-    let all = open_all(&folder, &limits, SMALL);
+    let all = open_all(&dir, &limits, SMALL);
     assert_eq!(assert_right(&all[0], 300, 50), [(0, 300)]);
     assert!(matches!(assert_right(&all[1], 600, 50)[..], [(1.., 600)]), "it is trimmed");
     assert_eq!(assert_right(&all[2], 100, 50), [(0, 100)]);
@@ -197,7 +197,7 @@ fn histories_in_one_folder_have_their_own_changes_and_limits() {
 #[test]
 fn the_space_of_removed_blocks_is_used_again() {
     const BYTES_MAX: u64 = 200_000;
-    let temp_dir = tempfile::tempdir().expect("a folder");
+    let temp_dir = tempfile::tempdir().expect("a directory");
     let limits = HistoryLimits { bytes_max: BYTES_MAX, age_max_ms: u64::MAX };
     let history = open(&temp_dir.path().join("history"), limits, SMALL);
     let mut written = 0;
@@ -216,7 +216,7 @@ fn the_space_of_removed_blocks_is_used_again() {
 
 #[test]
 fn a_wall_time_finds_the_last_revision_before_it() {
-    let temp_dir = tempfile::tempdir().expect("a folder");
+    let temp_dir = tempfile::tempdir().expect("a directory");
     let history = open(&temp_dir.path().join("history"), UNLIMITED, SMALL);
     append(&history, 0, 300);
     history.sync(0).expect("it works");
@@ -236,7 +236,7 @@ fn a_wall_time_finds_the_last_revision_before_it() {
 /// the changes since a time must still include every change with a later time.
 #[test]
 fn no_change_since_a_wall_time_is_left_out() {
-    let temp_dir = tempfile::tempdir().expect("a folder");
+    let temp_dir = tempfile::tempdir().expect("a directory");
     let history = open(&temp_dir.path().join("history"), UNLIMITED, SMALL);
     append(&history, 0, 300);
     history.sync(0).expect("it works");
@@ -258,8 +258,8 @@ fn no_change_since_a_wall_time_is_left_out() {
 }
 
 /// Returns a history of 500 revisions. The leader's clock was a year ahead for those in `ahead`.
-fn with_wrong_times(folder: &Path, ahead: RangeInclusive<u64>) -> History {
-    let history = open(folder, HistoryLimits { bytes_max: u64::MAX, age_max_ms: 1_000 }, SMALL);
+fn with_wrong_times(dir: &Path, ahead: RangeInclusive<u64>) -> History {
+    let history = open(dir, HistoryLimits { bytes_max: u64::MAX, age_max_ms: 1_000 }, SMALL);
     let stamped = |change: Arc<Change>| {
         let mut at = change.at;
         if ahead.contains(&at.revision.0) {
@@ -275,7 +275,7 @@ fn with_wrong_times(folder: &Path, ahead: RangeInclusive<u64>) -> History {
 
 #[test]
 fn changes_from_next_year_do_not_disturb_searches_by_time() {
-    let temp_dir = tempfile::tempdir().expect("a folder");
+    let temp_dir = tempfile::tempdir().expect("a directory");
     let right = with_wrong_times(&temp_dir.path().join("right"), 0..=0);
     for last in [51, 150] {
         let wrong = with_wrong_times(&temp_dir.path().join(last.to_string()), 50..=last);
@@ -288,7 +288,7 @@ fn changes_from_next_year_do_not_disturb_searches_by_time() {
 
 #[test]
 fn changes_from_next_year_expire_with_the_changes_after_them() {
-    let temp_dir = tempfile::tempdir().expect("a folder");
+    let temp_dir = tempfile::tempdir().expect("a directory");
     let history = with_wrong_times(&temp_dir.path().join("history"), 50..=150);
     history.sync(wall_ms(200)).expect("it works");
     let [(..50, 500)] = covered(&history)[..] else { panic!("{:?}", covered(&history)) };
@@ -298,11 +298,11 @@ fn changes_from_next_year_expire_with_the_changes_after_them() {
 
 #[test]
 fn revisions_without_changes_expire_only_with_the_changes_after_them() {
-    let temp_dir = tempfile::tempdir().expect("a folder");
-    let folder = temp_dir.path().join("history");
+    let temp_dir = tempfile::tempdir().expect("a directory");
+    let dir = temp_dir.path().join("history");
     let age_max_ms = wall_ms(1_000) - wall_ms(0);
     for (from, changes) in [(0, Vec::new()), (10, changes(10, 20)), (20, Vec::new())] {
-        let history = open(&folder, HistoryLimits { age_max_ms, ..UNLIMITED }, SMALL);
+        let history = open(&dir, HistoryLimits { age_max_ms, ..UNLIMITED }, SMALL);
         history.append(Revision(from), Revision(from + 10), &changes);
         history.sync(wall_ms(30)).expect("it works");
         assert_eq!(covered(&history), [(0, from + 10)]);
@@ -313,7 +313,7 @@ fn revisions_without_changes_expire_only_with_the_changes_after_them() {
 /// Lock events belong to no app, so a block with only such events must be found by its locks.
 #[test]
 fn a_block_with_lock_events_only_is_found_by_its_locks() {
-    let temp_dir = tempfile::tempdir().expect("a folder");
+    let temp_dir = tempfile::tempdir().expect("a directory");
     let history = open(&temp_dir.path().join("history"), UNLIMITED, SMALL);
     let lock_requests: Vec<_> =
         changes(0, 100).into_iter().filter(|change| lock_of(change).is_some()).collect();
@@ -338,9 +338,9 @@ fn a_block_with_lock_events_only_is_found_by_its_locks() {
 /// a file in `blobs`, which is never synced.
 #[test]
 fn sessions_that_end_with_10_000_lock_requests_each_have_small_rows() {
-    let temp_dir = tempfile::tempdir().expect("a folder");
-    let folder = temp_dir.path().join("history");
-    let history = open(&folder, UNLIMITED, Sizes::default());
+    let temp_dir = tempfile::tempdir().expect("a directory");
+    let dir = temp_dir.path().join("history");
+    let history = open(&dir, UNLIMITED, Sizes::default());
     let mut events = changes(0, 10).into_iter().flat_map(|change| change.events.clone());
     let first = events.find(|event| event.lock().is_some());
     let Some(Event::LockRequestPut { lock_request, .. }) = first else { panic!("{first:?}") };
@@ -358,7 +358,7 @@ fn sessions_that_end_with_10_000_lock_requests_each_have_small_rows() {
     let one = EventFilter { locks: Some([crate::model::lock(4_321)].into()), ..interest(None) };
     let (visible, _) = history.after(Revision(5), &one, 1).expect("covered");
     assert_eq!(visible[0].events, all);
-    let blobs = std::fs::read_dir(folder.join("blobs")).expect("it is there");
+    let blobs = std::fs::read_dir(dir.join("blobs")).expect("it is there");
     assert_eq!(blobs.count(), 0, "nothing is in files that are not synced");
 }
 
@@ -366,9 +366,9 @@ fn sessions_that_end_with_10_000_lock_requests_each_have_small_rows() {
 /// which is never synced, so even a page of the largest values must stay below that size.
 #[test]
 fn pages_with_the_largest_values_stay_in_the_synced_file() {
-    let temp_dir = tempfile::tempdir().expect("a folder");
-    let folder = temp_dir.path().join("history");
-    let history = open(&folder, UNLIMITED, Sizes::default());
+    let temp_dir = tempfile::tempdir().expect("a directory");
+    let dir = temp_dir.path().join("history");
+    let history = open(&dir, UNLIMITED, Sizes::default());
     for from in (0..8_000).step_by(1_000) {
         append(&history, from, from + 1_000);
         history.sync(0).expect("it works");
@@ -377,7 +377,7 @@ fn pages_with_the_largest_values_stay_in_the_synced_file() {
         history.bytes_kept() > 40 * 2 * Sizes::default().value_bytes as u64,
         "several values each"
     );
-    let blobs = std::fs::read_dir(folder.join("blobs")).expect("it is there");
+    let blobs = std::fs::read_dir(dir.join("blobs")).expect("it is there");
     assert_eq!(blobs.count(), 0, "nothing is in files that are not synced");
 }
 
@@ -386,24 +386,23 @@ fn lock_of(change: &Change) -> Option<LockKey> {
 }
 
 #[test]
-fn a_folder_in_use_is_not_mistaken_for_a_damaged_one() {
-    let temp_dir = tempfile::tempdir().expect("a folder");
-    let folder = temp_dir.path().join("history");
-    let history = open(&folder, UNLIMITED, SMALL);
+fn a_directory_in_use_is_not_mistaken_for_a_damaged_one() {
+    let temp_dir = tempfile::tempdir().expect("a directory");
+    let dir = temp_dir.path().join("history");
+    let history = open(&dir, UNLIMITED, SMALL);
     append(&history, 0, 10);
     history.sync(0).expect("it works");
-    let second =
-        History::open(&FileSystem, &folder, &[UNLIMITED], SMALL).expect_err("it is in use");
+    let second = History::open(&FileSystem, &dir, &[UNLIMITED], SMALL).expect_err("it is in use");
     assert!(matches!(second, HistoryError::Busy { .. }), "{second}");
     drop(history);
-    assert_eq!(covered(&open(&folder, UNLIMITED, SMALL)), [(0, 10)]);
+    assert_eq!(covered(&open(&dir, UNLIMITED, SMALL)), [(0, 10)]);
 }
 
 /// The history stores changes in blocks. It may rewrite or remove a block after a reader has found
 /// the block in the index, but before the reader has read its bytes.
 #[test]
 fn readers_get_correct_changes_during_writing_and_trimming() {
-    let temp_dir = tempfile::tempdir().expect("a folder");
+    let temp_dir = tempfile::tempdir().expect("a directory");
     let limits = HistoryLimits { bytes_max: 20_000, age_max_ms: u64::MAX };
     let history = open(&temp_dir.path().join("history"), limits, SMALL);
     append(&history, 0, 100);
@@ -508,9 +507,9 @@ proptest! {
     ) {
         let sizes = Sizes { block_bytes, growing_bytes, value_bytes, ..SMALL };
         let limits = HistoryLimits { bytes_max, age_max_ms: u64::MAX };
-        let temp_dir = tempfile::tempdir().expect("a folder");
-        let folder = temp_dir.path().join("history");
-        let mut history = open(&folder, limits, sizes);
+        let temp_dir = tempfile::tempdir().expect("a directory");
+        let dir = temp_dir.path().join("history");
+        let mut history = open(&dir, limits, sizes);
         let mut expected = Expected::default();
         for action in actions {
             let end = expected.end().unwrap_or(start);
@@ -537,7 +536,7 @@ proptest! {
                 }
                 Action::Restart => {
                     drop(history);
-                    history = open(&folder, limits, sizes);
+                    history = open(&dir, limits, sizes);
                     expected.appended = expected.synced.clone();
                 }
                 Action::Jump(over) => {

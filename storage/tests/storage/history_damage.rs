@@ -22,31 +22,31 @@ fn append(history: &History, from: u64, upto: u64) {
     history.append(Revision(from), Revision(upto), &changes(from, upto));
 }
 
-fn temp_folder() -> (TempDir, PathBuf) {
-    let temp_dir = tempfile::tempdir().expect("a folder");
-    let folder = temp_dir.path().join("history");
-    (temp_dir, folder)
+fn history_dir() -> (TempDir, PathBuf) {
+    let temp_dir = tempfile::tempdir().expect("a directory");
+    let dir = temp_dir.path().join("history");
+    (temp_dir, dir)
 }
 
 /// Writes 600 revisions to a history and closes it. A size limit trims the oldest revisions.
 /// Returns the range that is left.
-fn filled(folder: &Path) -> (u64, u64) {
+fn filled(dir: &Path) -> (u64, u64) {
     let limits = HistoryLimits { bytes_max: 40_000, ..UNLIMITED };
     for run in 0..2 {
-        let history = open(folder, limits, SMALL);
+        let history = open(dir, limits, SMALL);
         for from in (run * 300..(run + 1) * 300).step_by(20) {
             append(&history, from, from + 20);
             history.sync(0).expect("it works");
         }
     }
-    let history = open(folder, limits, SMALL);
+    let history = open(dir, limits, SMALL);
     let [range] = covered(&history)[..] else { panic!("one range") };
     range
 }
 
 fn copy(from: &Path, to: &Path) {
-    fs::create_dir_all(to).expect("a folder");
-    for entry in fs::read_dir(from).expect("a folder") {
+    fs::create_dir_all(to).expect("a directory");
+    for entry in fs::read_dir(from).expect("a directory") {
         let entry = entry.expect("it is there");
         let target = to.join(entry.file_name());
         if entry.path().is_dir() {
@@ -61,14 +61,14 @@ fn copy(from: &Path, to: &Path) {
 /// includes `upto`.
 type Ranges = Vec<(u64, u64)>;
 
-/// Opens a damaged folder, appends more changes, and reopens it to check that lost revisions are
+/// Opens a damaged directory, appends more changes, and reopens it to check that lost revisions are
 /// still reported as gaps. Returns the covered ranges after the first and after the second opening.
-fn check_recovery(folder: &Path, newest: u64) -> (Ranges, Ranges) {
-    let history = open(folder, UNLIMITED, SMALL);
+fn check_recovery(dir: &Path, newest: u64) -> (Ranges, Ranges) {
+    let history = open(dir, UNLIMITED, SMALL);
     read_all(&history, newest);
     if history.check_enabled().is_err() {
         drop(history);
-        let history = open(folder, UNLIMITED, SMALL);
+        let history = open(dir, UNLIMITED, SMALL);
         assert_eq!(covered(&history), [], "it was set aside");
         return Default::default();
     }
@@ -78,7 +78,7 @@ fn check_recovery(folder: &Path, newest: u64) -> (Ranges, Ranges) {
     // The damage may make this sync fail. Whatever it has written is checked below.
     let _ = history.sync(0);
     drop(history);
-    let history = open(folder, UNLIMITED, SMALL);
+    let history = open(dir, UNLIMITED, SMALL);
     read_all(&history, newest + 100);
     if history.check_enabled().is_err() {
         return (ranges, Vec::new());
@@ -92,10 +92,10 @@ fn read_all(history: &History, newest: u64) {
     crate::model::read_forwards(history, newest, &all, 50);
 }
 
-/// Opens a history's database directly. Waits until the previous user of the folder has closed it.
-fn open_sled(folder: &Path) -> sled::Db {
+/// Opens a history's database directly. Waits until the previous user of the directory has closed it.
+fn open_sled(dir: &Path) -> sled::Db {
     loop {
-        match sled::Config::new().path(folder).segment_size(SMALL.segment_bytes).open() {
+        match sled::Config::new().path(dir).segment_size(SMALL.segment_bytes).open() {
             Ok(sled) => return sled,
             Err(e) if e.to_string().contains("could not acquire lock") => std::thread::yield_now(),
             Err(e) => panic!("{e}"),
@@ -104,45 +104,45 @@ fn open_sled(folder: &Path) -> sled::Db {
 }
 
 /// Returns the content of sled's file `db`, which has all data of a history.
-fn db(folder: &Path) -> Vec<u8> {
-    fs::read(folder.join("db")).expect("it is there")
+fn db(dir: &Path) -> Vec<u8> {
+    fs::read(dir.join("db")).expect("it is there")
 }
 
-/// A history folder that tests copy, but never change.
+/// A history directory that tests copy, but never change.
 struct Original {
     _temp_dir: TempDir,
-    folder: PathBuf,
+    dir: PathBuf,
     range: (u64, u64),
     db: Vec<u8>,
 }
 
 impl Original {
-    /// Flips bytes in a copy of the folder.
-    fn flip(&self, folder: &Path, flips: &[(Index, u8)]) {
+    /// Flips bytes in a copy of the directory.
+    fn flip(&self, dir: &Path, flips: &[(Index, u8)]) {
         let mut db = self.db.clone();
         for (offset, mask) in flips {
             *offset.get_mut(&mut db) ^= mask;
         }
-        fs::write(folder.join("db"), db).expect("written");
+        fs::write(dir.join("db"), db).expect("written");
     }
 }
 
 fn original() -> &'static Original {
     static ORIGINAL: std::sync::OnceLock<Original> = std::sync::OnceLock::new();
     ORIGINAL.get_or_init(|| {
-        let (temp_dir, folder) = temp_folder();
-        let range = filled(&folder);
-        let db = db(&folder);
-        Original { _temp_dir: temp_dir, folder, range, db }
+        let (temp_dir, dir) = history_dir();
+        let range = filled(&dir);
+        let db = db(&dir);
+        Original { _temp_dir: temp_dir, dir, range, db }
     })
 }
 
 #[test]
-fn a_missing_folder_is_replaced_by_an_empty_history() {
-    let (_temp_dir, folder) = temp_folder();
-    filled(&folder);
-    fs::remove_dir_all(&folder).expect("it was there");
-    let history = open(&folder, UNLIMITED, SMALL);
+fn a_missing_directory_is_replaced_by_an_empty_history() {
+    let (_temp_dir, dir) = history_dir();
+    filled(&dir);
+    fs::remove_dir_all(&dir).expect("it was there");
+    let history = open(&dir, UNLIMITED, SMALL);
     assert_eq!(history.take_log_messages(), Vec::<String>::new());
     assert_eq!(covered(&history), []);
     append(&history, 600, 700);
@@ -151,31 +151,31 @@ fn a_missing_folder_is_replaced_by_an_empty_history() {
 }
 
 #[test]
-fn an_invalid_folder_is_set_aside_and_only_the_newest_are_kept() {
-    let (temp_dir, folder) = temp_folder();
+fn an_invalid_directory_is_set_aside_and_only_the_newest_are_kept() {
+    let (temp_dir, dir) = history_dir();
     for round in 1..=SET_ASIDE_MAX + 2 {
-        fs::create_dir(&folder).expect("it is not there");
-        fs::write(folder.join("conf"), format!("nothing of ours, {round}")).expect("written");
-        let history = open(&folder, UNLIMITED, SMALL);
+        fs::create_dir(&dir).expect("it is not there");
+        fs::write(dir.join("conf"), format!("nothing of ours, {round}")).expect("written");
+        let history = open(&dir, UNLIMITED, SMALL);
         let notes = history.take_log_messages().join(" ");
         assert!(notes.contains(&format!("history.damaged-{round}")), "{notes}");
         append(&history, 0, 10);
         history.sync(0).expect("it works");
         drop(history);
-        assert_eq!(covered(&open(&folder, UNLIMITED, SMALL)), [(0, 10)]);
-        fs::remove_dir_all(&folder).expect("it was there");
+        assert_eq!(covered(&open(&dir, UNLIMITED, SMALL)), [(0, 10)]);
+        fs::remove_dir_all(&dir).expect("it was there");
     }
     let aside = |n: usize| temp_dir.path().join(format!("history.damaged-{n}")).exists();
     let kept: Vec<_> = (1..=SET_ASIDE_MAX + 2).filter(|n| aside(*n)).collect();
     assert_eq!(kept, [SET_ASIDE_MAX + 1, SET_ASIDE_MAX + 2]);
 }
 
-/// A history folder in an unknown format is renamed but not changed, so that the Roster version
+/// A history directory in an unknown format is renamed but not changed, so that the Roster version
 /// that wrote it can still read it.
 #[test]
-fn a_history_with_another_format_is_refused_and_left_alone() {
-    let (temp_dir, folder) = temp_folder();
-    let sled = open_sled(&folder);
+fn a_history_with_another_format_is_rejected_and_left_alone() {
+    let (temp_dir, dir) = history_dir();
+    let sled = open_sled(&dir);
     let key = [b"R".as_slice(), &7_u64.to_be_bytes()].concat();
     let format = [3];
     let sum = twox_hash::XxHash64::oneshot(0, &[key.as_slice(), &format].concat());
@@ -183,14 +183,14 @@ fn a_history_with_another_format_is_refused_and_left_alone() {
         .expect("it works");
     sled.flush().expect("it works");
     drop(sled);
-    let refused = try_open(&folder);
-    assert!(matches!(refused, Some(HistoryError::OtherVersion(_))), "{refused:?}");
-    assert_eq!(fs::read_dir(temp_dir.path()).expect("a folder").count(), 1);
+    let rejected = try_open(&dir);
+    assert!(matches!(rejected, Some(HistoryError::OtherVersion(_))), "{rejected:?}");
+    assert_eq!(fs::read_dir(temp_dir.path()).expect("a directory").count(), 1);
 }
 
 /// Gives the block at this position another format, with a right checksum.
-fn reformat_block(folder: &Path, position: impl Fn(usize) -> usize) {
-    let sled = open_sled(folder);
+fn reformat_block(dir: &Path, position: impl Fn(usize) -> usize) {
+    let sled = open_sled(dir);
     let rows: Vec<_> = sled.scan_prefix(b"\0R").keys().map(|key| key.expect("a key")).collect();
     let prefix = [b"\0B", &rows[position(rows.len())][2..]].concat();
     let parts: Vec<_> = sled.scan_prefix(prefix).map(|part| part.expect("a part")).collect();
@@ -205,35 +205,35 @@ fn reformat_block(folder: &Path, position: impl Fn(usize) -> usize) {
 }
 
 #[test]
-fn a_block_of_another_version_is_kept_and_refuses_the_opening_only_if_it_is_among_the_newest() {
-    let (_temp_dir, folder) = temp_folder();
-    let (floor, newest) = filled(&folder);
-    reformat_block(&folder, |_| 0);
-    let history = open(&folder, UNLIMITED, SMALL);
+fn a_block_of_another_version_is_kept_and_rejects_the_opening_only_if_it_is_among_the_newest() {
+    let (_temp_dir, dir) = history_dir();
+    let (floor, newest) = filled(&dir);
+    reformat_block(&dir, |_| 0);
+    let history = open(&dir, UNLIMITED, SMALL);
     let gap = history.after(Revision(floor), &EventFilter::all(), 1).expect_err("it is unknown");
     assert_eq!(gap.reason, GapReason::OtherVersion);
     append(&history, newest, newest + 200);
     history.sync(0).expect("it goes on");
     drop(history);
-    assert_eq!(covered(&open(&folder, UNLIMITED, SMALL)), [(floor, newest + 200)]);
+    assert_eq!(covered(&open(&dir, UNLIMITED, SMALL)), [(floor, newest + 200)]);
 
-    reformat_block(&folder, |count| count - 1);
-    let refused = try_open(&folder);
-    assert!(matches!(refused, Some(HistoryError::OtherVersion(_))), "{refused:?}");
+    reformat_block(&dir, |count| count - 1);
+    let rejected = try_open(&dir);
+    assert!(matches!(rejected, Some(HistoryError::OtherVersion(_))), "{rejected:?}");
 }
 
-/// Returns the error with which a history is refused, once its last user has released it.
-fn try_open(folder: &Path) -> Option<HistoryError> {
-    let mut errors = repeat_with(|| History::open(&FileSystem, folder, &[UNLIMITED], SMALL).err());
+/// Returns the error with which a history is rejected, once its last user has released it.
+fn try_open(dir: &Path) -> Option<HistoryError> {
+    let mut errors = repeat_with(|| History::open(&FileSystem, dir, &[UNLIMITED], SMALL).err());
     errors.find(|error| !matches!(error, Some(HistoryError::Busy { .. })))?
 }
 
 /// Only the revisions of the block are lost, and its other parts do not stay on the disk.
 #[test]
 fn a_block_that_lacks_a_part_becomes_a_gap_and_the_next_sync_deletes_it() {
-    let (_temp_dir, folder) = temp_folder();
-    let (floor, newest) = filled(&folder);
-    let sled = open_sled(&folder);
+    let (_temp_dir, dir) = history_dir();
+    let (floor, newest) = filled(&dir);
+    let sled = open_sled(&dir);
     let rows: Vec<_> = sled.scan_prefix(b"\0R").keys().map(|key| key.expect("a key")).collect();
     let parts = [b"\0B", &rows[rows.len() / 2][2..]].concat();
     let first_part = sled.remove([&parts[..], &[0; 4]].concat()).expect("it works");
@@ -241,7 +241,7 @@ fn a_block_that_lacks_a_part_becomes_a_gap_and_the_next_sync_deletes_it() {
     sled.flush().expect("it works");
     drop(sled);
 
-    let history = open(&folder, UNLIMITED, SMALL);
+    let history = open(&dir, UNLIMITED, SMALL);
     read_all(&history, newest);
     let [gap] = history.gaps()[..] else { panic!("{:?}", history.gaps()) };
     assert_eq!(gap.reason, GapReason::Damaged);
@@ -250,19 +250,19 @@ fn a_block_that_lacks_a_part_becomes_a_gap_and_the_next_sync_deletes_it() {
     assert!(notes.contains("part 0 of it is missing"), "{notes}");
     history.sync(0).expect("it works");
     drop(history);
-    assert_eq!(open_sled(&folder).scan_prefix(&parts).count(), 0);
+    assert_eq!(open_sled(&dir).scan_prefix(&parts).count(), 0);
 }
 
 #[test]
-fn a_folder_that_crashes_every_start_is_set_aside() {
-    let (temp_dir, folder) = temp_folder();
-    filled(&folder);
+fn a_directory_that_crashes_every_start_is_set_aside() {
+    let (temp_dir, dir) = history_dir();
+    filled(&dir);
     let opening = temp_dir.path().join("history.opening");
     fs::write(&opening, (OPENINGS_MAX - 1).to_string()).expect("written");
-    assert_ne!(covered(&open(&folder, UNLIMITED, SMALL)), [], "one more try");
+    assert_ne!(covered(&open(&dir, UNLIMITED, SMALL)), [], "one more try");
     assert!(!opening.exists());
     fs::write(&opening, OPENINGS_MAX.to_string()).expect("written");
-    let history = open(&folder, UNLIMITED, SMALL);
+    let history = open(&dir, UNLIMITED, SMALL);
     assert_eq!(covered(&history), []);
     assert!(temp_dir.path().join("history.damaged-1").exists());
     assert!(!opening.exists());
@@ -271,15 +271,15 @@ fn a_folder_that_crashes_every_start_is_set_aside() {
 #[test]
 fn a_missing_file_is_never_a_silent_loss() {
     for file in ["db", "conf", "snap"] {
-        let (_temp_dir, folder) = temp_folder();
-        let (_, newest) = filled(&folder);
-        for entry in fs::read_dir(&folder).expect("a folder") {
+        let (_temp_dir, dir) = history_dir();
+        let (_, newest) = filled(&dir);
+        for entry in fs::read_dir(&dir).expect("a directory") {
             let path = entry.expect("it is there").path();
             if path.file_name().is_some_and(|n| n.to_string_lossy().starts_with(file)) {
                 fs::remove_file(path).expect("it was there");
             }
         }
-        check_recovery(&folder, newest);
+        check_recovery(&dir, newest);
     }
 }
 
@@ -293,10 +293,10 @@ proptest! {
         flips in vec((any::<Index>(), 1..=255_u8), 1..4)
     ) {
         let original = original();
-        let (_temp_dir, folder) = temp_folder();
-        copy(&original.folder, &folder);
-        original.flip(&folder, &flips);
-        check_recovery(&folder, original.range.1);
+        let (_temp_dir, dir) = history_dir();
+        copy(&original.dir, &dir);
+        original.flip(&dir, &flips);
+        check_recovery(&dir, original.range.1);
     }
 
     #[test]
@@ -304,10 +304,10 @@ proptest! {
         flips in vec((any::<Index>(), 1..=255_u8), 1..40)
     ) {
         let original = original();
-        let (_temp_dir, folder) = temp_folder();
-        copy(&original.folder, &folder);
-        let history = open(&folder, UNLIMITED, SMALL);
-        original.flip(&folder, &flips);
+        let (_temp_dir, dir) = history_dir();
+        copy(&original.dir, &dir);
+        let history = open(&dir, UNLIMITED, SMALL);
+        original.flip(&dir, &flips);
         read_all(&history, original.range.1);
         if history.check_enabled().is_ok() {
             assert_right(&history, original.range.1, 50);
@@ -317,11 +317,11 @@ proptest! {
     #[test]
     fn a_truncated_file_never_causes_a_wrong_answer_or_a_silent_loss(length: Index) {
         let original = original();
-        let (_temp_dir, folder) = temp_folder();
-        copy(&original.folder, &folder);
+        let (_temp_dir, dir) = history_dir();
+        copy(&original.dir, &dir);
         let length = length.index(original.db.len());
-        fs::write(folder.join("db"), &original.db[..length]).expect("written");
-        check_recovery(&folder, original.range.1);
+        fs::write(dir.join("db"), &original.db[..length]).expect("written");
+        check_recovery(&dir, original.range.1);
     }
 }
 
@@ -390,27 +390,27 @@ prop_compose! {
 /// next sync wrote may be on the disk. Returns whether the history had to be set aside.
 fn power_cut(cut: PowerCut) -> bool {
     let PowerCut { left, cut, before, step, bytes_max } = cut;
-    let (_temp_dir, folder) = temp_folder();
+    let (_temp_dir, dir) = history_dir();
     let limits = HistoryLimits { bytes_max, ..UNLIMITED };
-    let mut history = open(&folder, limits, SMALL);
+    let mut history = open(&dir, limits, SMALL);
     for n in 0..before {
         if n == before / 2 {
             drop(history);
-            history = open(&folder, limits, SMALL);
+            history = open(&dir, limits, SMALL);
         }
         append(&history, n * step, (n + 1) * step);
         history.sync(0).expect("it works");
     }
-    let synced = db(&folder);
+    let synced = db(&dir);
     let promised = covered(&history);
     append(&history, before * step, (before + 1) * step);
     history.sync(0).expect("it works");
     // Revisions up to `floor` may be missing after the power failure: the last sync deletes them to
     // limit the history's size, and that deletion may be on disk once sled has begun to write.
     let floor = covered(&history).first().map_or(0, |(from, _)| *from);
-    let (_other_temp_dir, other) = temp_folder();
-    copy(&folder, &other);
-    fs::write(other.join("db"), mixed(&synced, &db(&folder), &left, cut)).expect("written");
+    let (_other_temp_dir, other) = history_dir();
+    copy(&dir, &other);
+    fs::write(other.join("db"), mixed(&synced, &db(&dir), &left, cut)).expect("written");
     let newest = (before + 1) * step;
     let mut history = open(&other, limits, SMALL);
     read_all(&history, newest);
@@ -418,7 +418,7 @@ fn power_cut(cut: PowerCut) -> bool {
     if history.check_enabled().is_err() {
         // sled failed while reading: the history is disabled and reports it.
         assert_eq!(covered(&history), [], "nothing can be read of it");
-        assert!(notes.iter().any(|note| note.contains("sets the folder aside")), "{notes:?}");
+        assert!(notes.iter().any(|note| note.contains("sets the directory aside")), "{notes:?}");
         drop(history);
         history = open(&other, limits, SMALL);
         notes = history.take_log_messages();
@@ -453,7 +453,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 48, max_shrink_iters: 20, ..ProptestConfig::default() })]
 
     /// A power failure leaves a mix of old and new pages in sled's file, and sled cannot open every
-    /// such mix. The history must then rename the folder, start empty and report that.
+    /// such mix. The history must then rename the directory, start empty and report that.
     #[test]
     fn synced_changes_survive_a_power_failure_or_their_loss_is_reported(
         cut in any_power_cut()
@@ -464,8 +464,8 @@ proptest! {
 
 #[test]
 fn changes_during_a_disabled_history_are_a_gap() {
-    let (_temp_dir, folder) = temp_folder();
-    let history = open(&folder, UNLIMITED, SMALL);
+    let (_temp_dir, dir) = history_dir();
+    let history = open(&dir, UNLIMITED, SMALL);
     append(&history, 0, 50);
     history.sync(0).expect("it works");
     history.note_gap(Revision(60), GapReason::Failed);

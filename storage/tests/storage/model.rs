@@ -176,15 +176,15 @@ pub fn visible(from: u64, upto: u64, interest: &EventFilter) -> Vec<Arc<Change>>
     asked.filter(|change| interest.matches_change(change)).cloned().collect()
 }
 
-/// Opens a history. Waits until the previous user of the folder has closed it.
-pub fn open(folder: &Path, limits: HistoryLimits, sizes: Sizes) -> History {
-    open_all(folder, &[limits], sizes).remove(0)
+/// Opens a history. Waits until the previous user of the directory has closed it.
+pub fn open(dir: &Path, limits: HistoryLimits, sizes: Sizes) -> History {
+    open_all(dir, &[limits], sizes).remove(0)
 }
 
-/// Like [`open`], for several histories in one folder.
-pub fn open_all(folder: &Path, limits: &[HistoryLimits], sizes: Sizes) -> Vec<History> {
+/// Like [`open`], for several histories in one directory.
+pub fn open_all(dir: &Path, limits: &[HistoryLimits], sizes: Sizes) -> Vec<History> {
     loop {
-        match History::open(&FileSystem, folder, limits, sizes) {
+        match History::open(&FileSystem, dir, limits, sizes) {
             Ok(histories) => return histories,
             Err(HistoryError::Busy { .. }) => std::thread::yield_now(),
             Err(e) => panic!("{e}"),

@@ -13,14 +13,14 @@ struct Stores;
 
 impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for Stores {
     async fn build(&self) -> Result<(TempDir, LogStore, StateMachine), StorageError<TypeConfig>> {
-        let folder = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         let (log, repairs) =
-            LogStore::open(&FileSystem, &folder.path().join("log"), LogOptions::default())
+            LogStore::open(&FileSystem, &dir.path().join("log"), LogOptions::default())
                 .expect("a log");
         assert!(repairs.is_empty());
-        let snapshots = folder.path().join("snapshots");
+        let snapshots = dir.path().join("snapshots");
         let machine = StateMachine::open(&snapshots, Arc::new(())).expect("a state machine");
-        Ok((folder, log, machine))
+        Ok((dir, log, machine))
     }
 }
 

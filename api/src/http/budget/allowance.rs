@@ -41,7 +41,7 @@ const ABANDONED: Duration = CREDIT.saturating_mul(2);
 pub enum Work {
     /// A search or a long list, on the background threads.
     Search,
-    /// The next part of an answer that has begun, on the background threads.
+    /// The next part of a response that has begun, on the background threads.
     Part,
     /// A step on the client threads, such as parsing a large body.
     Step,
@@ -54,7 +54,7 @@ pub enum Work {
 impl From<IfBusy> for Work {
     fn from(if_busy: IfBusy) -> Self {
         match if_busy {
-            IfBusy::Refuse => Self::Search,
+            IfBusy::Reject => Self::Search,
             IfBusy::Wait => Self::Part,
         }
     }
@@ -100,7 +100,7 @@ impl Default for Allowance {
 }
 
 impl Budget {
-    /// Waits for a seat. Only [`Work::Search`] can be refused. A caller without the quota needs none.
+    /// Waits for a seat. Only [`Work::Search`] can be rejected. A caller without the quota needs none.
     pub async fn seat(&self, work: Work) -> Result<Option<SemaphorePermit<'_>>, ApiError> {
         let Some(permits) = self.permits_per_task(work) else { return Ok(None) };
         // The semaphores are never closed.
@@ -131,7 +131,7 @@ impl Budget {
         u64::from(tasks) * 100 / self.limits().background_tasks
     }
 
-    /// Waits for the seats of a write. One that gives something up is never refused.
+    /// Waits for the seats of a write. One that gives something up is never rejected.
     pub(crate) async fn write_seat(
         &self,
         registry: &dyn Registry,

@@ -75,17 +75,17 @@ impl Document {
             assert!(undescribed.contains(&status) || takes_any, "{method} {path}: {status}");
             return;
         };
-        let answer = operation.answer(status.as_u16());
-        for (name, _) in answer["headers"].as_object().into_iter().flatten() {
+        let response = operation.respond(status.as_u16());
+        for (name, _) in response["headers"].as_object().into_iter().flatten() {
             let later = ["Roster-Consistency", "ETag", "Retry-After"].contains(&name.as_str());
             assert!(later || headers.contains_key(name), "{method} {path}: no {name}");
         }
         let content_type = headers.get("content-type").map_or("", |v| v.to_str().expect("text"));
         let media_type = content_type.split(';').next().unwrap_or_default();
-        if body.is_empty() && answer["content"].is_null() {
+        if body.is_empty() && response["content"].is_null() {
             return;
         }
-        let content = &answer["content"][media_type];
+        let content = &response["content"][media_type];
         assert!(!content.is_null(), "{method} {path}: {status} is not described as {media_type}");
         if media_type == "application/problem+json" && method != "HEAD" {
             let problem: Value = serde_json::from_slice(body).expect("a problem");
@@ -108,13 +108,13 @@ impl Document {
 }
 
 impl<'a> Operation<'a> {
-    fn answer(&self, status: u16) -> &'a Value {
-        let answers = &self.described["responses"];
-        let answer = &answers[status.to_string()];
+    fn respond(&self, status: u16) -> &'a Value {
+        let responses = &self.described["responses"];
+        let response = &responses[status.to_string()];
         let method = self.method;
         let path = self.path;
-        assert!(!answer.is_null(), "{method} {path}: {status} is not described");
-        self.document.resolved(answer)
+        assert!(!response.is_null(), "{method} {path}: {status} is not described");
+        self.document.resolved(response)
     }
 
     pub fn id(&self) -> &'a str {
@@ -122,8 +122,8 @@ impl<'a> Operation<'a> {
     }
 
     pub fn statuses(&self) -> impl Iterator<Item = &'a str> + use<'a> {
-        let answers = self.described["responses"].as_object().expect("answers");
-        answers.keys().map(String::as_str)
+        let responses = self.described["responses"].as_object().expect("answers");
+        responses.keys().map(String::as_str)
     }
 
     pub fn parameters(&self, location: &'a str) -> impl Iterator<Item = &'a Value> + use<'a> {
@@ -136,8 +136,8 @@ impl<'a> Operation<'a> {
 
 /// Returns true if a path matches a template.
 fn fits(template: &str, path: &str) -> bool {
-    if let Some(folder) = template.strip_suffix("{file}") {
-        return path.len() > folder.len() && path.starts_with(folder);
+    if let Some(dir) = template.strip_suffix("{file}") {
+        return path.len() > dir.len() && path.starts_with(dir);
     }
     let template = template.split('/');
     let path = path.split('/');

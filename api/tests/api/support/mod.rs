@@ -26,7 +26,8 @@ use roster_compat::{ApiService, Counters, Settings, service};
 use roster_registry::access::{Access, Author, SessionKey};
 use roster_registry::catalog::{At, Catalog, CatalogBuilder, Record};
 use roster_registry::command::{
-    AppPolicy, Command, Condition, EncodedCommand, LEVEL, Outcome, PutApp, Rebalance, Stamp,
+    AppPolicy, CLUSTER_VERSION, Command, Condition, EncodedCommand, Outcome, PutApp, Rebalance,
+    Stamp,
 };
 use roster_registry::events::{Change, EventFilter, Kinds, WatchCache, WatchCacheLimits};
 use roster_registry::names::{NodeId, Revision, SessionId, ShardSetName, TokenName};
@@ -67,7 +68,7 @@ pub struct SingleNode {
     pub delay_next: AtomicBool,
     pub delayed: Mutex<Option<Command>>,
     /// If set, commands take effect at once, but their callers must wait a moment for the outcome.
-    pub answers_slowly: AtomicBool,
+    pub responses_slowly: AtomicBool,
     /// Makes the next write take a second on its way to the log.
     pub delays_next_write: AtomicBool,
     /// Number of commands that failed.
@@ -171,7 +172,7 @@ impl SingleNode {
     pub async fn rebalance(&self, set: &str) {
         let sets = vec![set.parse().expect("a name")];
         let outcome = self.propose(Command::Rebalance(Rebalance { sets }), None).await;
-        outcome.expect("an answer").result.expect("a plan");
+        outcome.expect("a response").result.expect("a plan");
     }
 
     /// Gives the state a key that signs session ids, as every real cluster has one. Without it,
@@ -257,12 +258,12 @@ impl Administration for SingleNode {
         &self,
         node: NodeId,
         _: NodeChange,
-    ) -> Result<Result<(), NodeRefusal>, Unavailable> {
+    ) -> Result<Result<(), NodeRejection>, Unavailable> {
         self.check()?;
-        Ok(if node == NODE { Ok(()) } else { Err(NodeRefusal::UnknownNode(node)) })
+        Ok(if node == NODE { Ok(()) } else { Err(NodeRejection::UnknownNode(node)) })
     }
 
-    async fn drain(&self, node: NodeId, _: bool) -> Result<Result<(), NodeRefusal>, Unavailable> {
+    async fn drain(&self, node: NodeId, _: bool) -> Result<Result<(), NodeRejection>, Unavailable> {
         self.change_node(node, NodeChange::Lead).await
     }
 }
@@ -278,7 +279,7 @@ impl Store for SingleNode {
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
         let outcome = self.append(command, author);
-        if self.answers_slowly.load(Ordering::Relaxed) {
+        if self.responses_slowly.load(Ordering::Relaxed) {
             tokio::task::yield_now().await;
         }
         outcome
@@ -408,7 +409,7 @@ impl Background for SingleNode {
     ) -> Result<(), Unavailable> {
         self.background_calls.lock().push(if_busy);
         drop(self.background_gate.lock().await);
-        if let (Some(why), IfBusy::Refuse) = (self.busy.lock().clone(), if_busy) {
+        if let (Some(why), IfBusy::Reject) = (self.busy.lock().clone(), if_busy) {
             return Err(why);
         }
         IN_BACKGROUND.scope((), work).await;
@@ -463,7 +464,7 @@ impl Monitoring for SingleNode {
             tokio::task::yield_now().await;
         }
         self.asking.fetch_sub(1, Ordering::Relaxed);
-        vec![(1, Asked::Answered(self.subscribers.report(1, &question).await))]
+        vec![(1, Asked::Responded(self.subscribers.report(1, &question).await))]
     }
 
     fn apply_time_of(&self, token: &TokenName) -> Duration {
@@ -507,30 +508,30 @@ impl Monitoring for SingleNode {
     }
 
     async fn cluster(&self) -> ClusterStatus {
-        let answer = ClusterNodeAnswer {
+        let response = ClusterNodeResponse {
             role: Role::Leader,
             commit: 9,
             applied: 7,
             state_hash: 0xabc,
             version: "0.1.0".into(),
-            level: LEVEL,
+            cluster_version: CLUSTER_VERSION,
             is_drained: false,
             backup_served_at_ms: Some(STARTED_MS),
         };
-        let node = |id, answer: Option<_>| ClusterNode {
-            keeps_up: answer.is_some(),
+        let node = |id, response: Option<_>| ClusterNode {
+            keeps_up: response.is_some(),
             id,
             api: format!("127.0.0.1:740{id}"),
             peer: format!("127.0.0.1:750{id}"),
             votes: true,
-            answer,
+            response,
         };
         ClusterStatus {
             cluster_id: Some("c1".into()),
             leader: Some(NODE),
             term: 1,
-            level: LEVEL,
-            nodes: vec![node(1, Some(answer)), node(2, None)],
+            cluster_version: CLUSTER_VERSION,
+            nodes: vec![node(1, Some(response)), node(2, None)],
             alarms: vec![Alarm::new("disk-full", STARTED_MS, "low".into())],
             heartbeats_per_second: Some(3),
             voters: 2,
@@ -570,7 +571,7 @@ impl Server {
         Self { service: service(registry.clone(), options, settings, counters), registry }
     }
 
-    /// Sends a request and checks the answer against the OpenAPI document.
+    /// Sends a request and checks the response against the OpenAPI document.
     pub async fn send(&self, request: Request<Body>) -> Reply {
         let method = request.method().to_string();
         let path = request.uri().to_string();
@@ -592,7 +593,7 @@ impl Server {
         Reply { status: parts.status, headers: parts.headers, body }
     }
 
-    /// Sends a request without a body, and does not check the answer against the OpenAPI document.
+    /// Sends a request without a body, and does not check the response against the OpenAPI document.
     pub async fn plain(&self, line: &str) -> Reply {
         let (method, path) = line.split_once(' ').expect("a method and a path");
         let request = Request::builder().method(method).uri(path);
@@ -685,7 +686,7 @@ impl Server {
         Stream { status: parts.status, headers: parts.headers, body, read: Vec::new() }
     }
 
-    /// Returns the problem document if the answer is an error. Other answers are not read, because
+    /// Returns the problem document if the response is an error. Other answers are not read, because
     /// they may be endless.
     pub async fn problem_at(&self, line: &str) -> Option<Value> {
         let (method, path) = line.split_once(' ').expect("a method and a path");

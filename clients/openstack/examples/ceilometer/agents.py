@@ -24,18 +24,18 @@ _METADATA = "Metadata-Version: 2.1\nName: roster-ceilometer-example\nVersion: 1.
 
 
 class Agents:
-    """A folder with the configuration of agents, and the agents that use it."""
+    """A directory with the configuration of agents, and the agents that use it."""
 
     def __init__(
         self,
-        folder: Path,
+        directory: Path,
         url: str,
         resources: Sequence[str],
         *,
         interval: int = 1,
         static: Sequence[str] = (),
     ) -> None:
-        self.folder = folder
+        self.directory = directory
         self._url = url
         self._started: Dict[str, Agent] = {}
         self.set_resources(resources)
@@ -44,12 +44,12 @@ class Agents:
 
     def set_resources(self, resources: Sequence[str]) -> None:
         """Sets the resources that the agents discover, and then share among them for polling."""
-        new = self.folder / "resources.new"
+        new = self.directory / "resources.new"
         new.write_text("".join(f"{resource}\n" for resource in resources))
-        new.replace(self.folder / "resources")
+        new.replace(self.directory / "resources")
 
     def _write_plugin(self) -> None:
-        site = self.folder / "site"
+        site = self.directory / "site"
         about = site / "roster_ceilometer_example-1.0.dist-info"
         about.mkdir(parents=True)
         (site / "roster_ceilometer_example.py").write_text((HERE / "plugin.py").read_text())
@@ -64,15 +64,15 @@ class Agents:
             "discovery": ["roster_example"],
             "resources": list(static),
         }
-        (self.folder / "polling.yaml").write_text(json.dumps({"sources": [source]}))
-        (self.folder / "ceilometer.conf").write_text(
+        (self.directory / "polling.yaml").write_text(json.dumps({"sources": [source]}))
+        (self.directory / "ceilometer.conf").write_text(
             f"""\
 [DEFAULT]
-pollsters_definitions_dirs = {self.folder}/none
+pollsters_definitions_dirs = {self.directory}/none
 [coordination]
 backend_url = {self._url}
 [polling]
-cfg_file = {self.folder}/polling.yaml
+cfg_file = {self.directory}/polling.yaml
 enable_notifications = false
 [service_credentials]
 auth_type = none
@@ -82,7 +82,7 @@ auth_type = none
     def start(self, name: str) -> Agent:
         """Starts an agent. It writes its output to ``<name>.log`` and its polls to
         ``<name>.polled``."""
-        agent = Agent(self.folder, name)
+        agent = Agent(self.directory, name)
         self._started[name] = agent
         return agent
 
@@ -115,26 +115,26 @@ def shares(running: Sequence[Agent], began: float) -> Optional[Dict[str, List[st
 class Agent:
     """A process that runs ceilometer's polling manager."""
 
-    def __init__(self, folder: Path, name: str) -> None:
+    def __init__(self, directory: Path, name: str) -> None:
         self.name = name
-        self._polled = folder / f"{name}.polled"
+        self._polled = directory / f"{name}.polled"
         self._polled.touch()
         environment = {
             **os.environ,
             "PYTHONPATH": os.pathsep.join(
-                [str(folder / "site"), *filter(None, [os.environ.get("PYTHONPATH")])]
+                [str(directory / "site"), *filter(None, [os.environ.get("PYTHONPATH")])]
             ),
             # ceilometer names the coordination group for statically configured resources after
             # their Python hash(). A fixed seed gives all agents the same name.
             "PYTHONHASHSEED": "0",
-            # stevedore caches entry points in this folder.
-            "XDG_CACHE_HOME": str(folder / "cache"),
+            # stevedore caches entry points in this directory.
+            "XDG_CACHE_HOME": str(directory / "cache"),
             "POLLED_FILE": str(self._polled),
-            "RESOURCES_FILE": str(folder / "resources"),
+            "RESOURCES_FILE": str(directory / "resources"),
         }
-        with open(folder / f"{name}.log", "w", encoding="utf-8") as log:
+        with open(directory / f"{name}.log", "w", encoding="utf-8") as log:
             self.process = subprocess.Popen(
-                [sys.executable, str(HERE / "agent.py"), str(folder / "ceilometer.conf")],
+                [sys.executable, str(HERE / "agent.py"), str(directory / "ceilometer.conf")],
                 env=environment,
                 stdout=log,
                 stderr=subprocess.STDOUT,

@@ -21,8 +21,8 @@ TIMEOUT_SECONDS = 60.0
 def main() -> None:
     if len(sys.argv) != 2:
         sys.exit(__doc__)
-    with tempfile.TemporaryDirectory() as folder:
-        agents = Agents(Path(folder), sys.argv[1], RESOURCES)
+    with tempfile.TemporaryDirectory() as directory:
+        agents = Agents(Path(directory), sys.argv[1], RESOURCES)
         try:
             run(agents)
         finally:

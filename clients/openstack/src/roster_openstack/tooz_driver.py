@@ -94,7 +94,7 @@ class RosterDriver(
                          ``true`` with a token, otherwise ``false``
     ca_file              file with the trusted CA certificates; turns TLS on
     token_file           file with the token of a secured cluster. It is read again when a
-                         node refuses the token. Turns TLS on, unless ``tls=false``
+                         node rejects the token. Turns TLS on, unless ``tls=false``
     ==========  =======  ===================================================================
     """
 

@@ -46,7 +46,7 @@ class WatchedGroups:
         self._index = revision if self._index is None else min(self._index, revision)
 
     def poll(self, elections: Iterable[bytes], timeout: Optional[float]) -> None:
-        """Asks for the changes since the last poll, in one request. The answer includes every write
+        """Asks for the changes since the last poll, in one request. The response includes every write
         that was acknowledged before this call. Sends nothing if nothing is watched."""
         names = {self._ids.group(group): group for group in self.members}
         candidacies = {self._ids.group(group): group for group in elections}

@@ -50,8 +50,8 @@ def agents_with_long_timeout(tmp_path: Path) -> Iterator[Agents]:
 
 
 @contextlib.contextmanager
-def agents_in(folder: Path, url: str) -> Iterator[Agents]:
-    agents = Agents(folder, url, FOUND, static=STATIC)
+def agents_in(directory: Path, url: str) -> Iterator[Agents]:
+    agents = Agents(directory, url, FOUND, static=STATIC)
     try:
         yield agents
     finally:

@@ -25,8 +25,8 @@ def wait_until(condition: Callable[[], Any], what: str) -> None:
 class Cluster:
     """The nodes of ``roster dev`` by their positions in ``endpoints``: 0, 1 and 2."""
 
-    def __init__(self, folder: Path) -> None:
-        self._running = dev.cluster(folder)
+    def __init__(self, directory: Path) -> None:
+        self._running = dev.cluster(directory)
         self._silent: Set[int] = set()
 
     def __enter__(self) -> Cluster:

@@ -63,7 +63,7 @@ class Nova:
     """Nova's ``servicegroup.API`` on a Roster cluster. Also runs a test's Nova processes."""
 
     def __init__(
-        self, cluster: Any, folder: Path, service_down_time: int = 3, options: str = ""
+        self, cluster: Any, directory: Path, service_down_time: int = 3, options: str = ""
     ) -> None:
         import nova.conf
         from nova import servicegroup
@@ -71,9 +71,9 @@ class Nova:
         self.cluster = cluster
         self.closed = False
         self.conf = nova.conf.CONF
-        self._folder = folder
+        self._directory = directory
         self._processes: List[subprocess.Popen[bytes]] = []
-        self.config_file = folder / "nova.conf"
+        self.config_file = directory / "nova.conf"
         self.config_file.write_text(
             "[DEFAULT]\n"
             "config_source = roster\n"
@@ -99,7 +99,7 @@ class Nova:
     ) -> subprocess.Popen[bytes]:
         """Starts a Nova service process for this host, which joins the service group ``topic``."""
         patching = {"OS_NOVA_DISABLE_EVENTLET_PATCHING": "0" if eventlet else "1"}
-        with open(self._folder / f"{host}-{len(self._processes)}.log", "wb") as log:
+        with open(self._directory / f"{host}-{len(self._processes)}.log", "wb") as log:
             process = subprocess.Popen(
                 [
                     *(sys.executable, str(PROGRAM), str(self.config_file)),

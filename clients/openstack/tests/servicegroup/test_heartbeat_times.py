@@ -24,7 +24,7 @@ class FakeClient:
     def instances(self, app: str, heartbeats: bool) -> Iterator[Dict[str, Any]]:
         self.requests += 1
         if self.unavailable:
-            raise Unavailable("no answer")
+            raise Unavailable("no response")
         return iter([{"id": "host/1", "last_heartbeat": LAST_HEARTBEAT}])
 
 

@@ -19,7 +19,7 @@ from roster_openstack.servicegroup.options import with_port
         ("[fd00::1]", "[fd00::1]:7400"),
         ("host1:7401", "host1:7401"),
         ("[fd00::1]:7401", "[fd00::1]:7401"),
-        # Invalid addresses stay as they are. The client refuses them.
+        # Invalid addresses stay as they are. The client rejects them.
         ("no address", "no address"),
         ("fd00::1", "fd00::1"),
     ],

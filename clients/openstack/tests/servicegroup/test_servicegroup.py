@@ -55,7 +55,7 @@ class Sampling:
             time.sleep(0.001)
 
     def stop(self) -> List[Any]:
-        """Stops asking and returns the answers, without consecutive duplicates."""
+        """Stops asking and returns the responses, without consecutive duplicates."""
         self._stopped.set()
         self._thread.join()
         return self.answers
@@ -298,7 +298,7 @@ def test_without_a_quorum_no_service_counts_as_down(nova_on_own_cluster: Nova) -
             return False
         return True
 
-    wait_until(is_available, "an answer")
+    wait_until(is_available, "a response")
     assert after == [True]
     assert scheduler_filter_passes(host)
 
@@ -577,8 +577,8 @@ def test_the_first_question_of_a_process_waits_for_the_list(
     nova.driver.leave(host, "compute")
 
 
-def run_with(folder: Path, config: str, program: str) -> subprocess.CompletedProcess[str]:
-    file = folder / "nova.conf"
+def run_with(directory: Path, config: str, program: str) -> subprocess.CompletedProcess[str]:
+    file = directory / "nova.conf"
     file.write_text(config)
     run = f"FILE = {str(file)!r}\n{program}"
     return subprocess.run(
@@ -601,7 +601,7 @@ def test_nova_conf_enables_the_driver(tmp_path: Path) -> None:
     assert result.stdout == "RosterDriver\n", result.stderr
 
 
-def test_an_incomplete_configuration_is_refused(tmp_path: Path) -> None:
+def test_an_incomplete_configuration_is_rejected(tmp_path: Path) -> None:
     result = run_with(tmp_path, "[DEFAULT]\nservicegroup_driver = roster\n", MAKE_API)
     assert result.returncode != 0 and "servicegroup_driver" in result.stderr
     result = run_with(tmp_path, ON, MAKE_API)

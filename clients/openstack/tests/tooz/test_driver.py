@@ -388,7 +388,7 @@ def test_a_changed_weight_leaves_no_object_without_an_owner(coordinators: Coordi
 
 
 @pytest.mark.parametrize("weight", [0, -1, 1.5, "2", True, None])
-def test_a_weight_that_is_not_a_positive_integer_is_refused(
+def test_a_weight_that_is_not_a_positive_integer_is_rejected(
     coordinators: Coordinators, weight: Any
 ) -> None:
     driver, group = coordinators(), fresh("group")
@@ -552,13 +552,13 @@ def test_a_group_that_cannot_be_joined_again_does_not_affect_others(
     coordinators.lose_session(driver)
     join = Groups.join
 
-    def refused(groups: Groups, group: bytes, *arguments: Any) -> int:
+    def rejected(groups: Groups, group: bytes, *arguments: Any) -> int:
         if group == failing:
             raise UnexpectedAnswer("no")
         return join(groups, group, *arguments)
 
     with monkeypatch.context() as patched:
-        patched.setattr(Groups, "join", refused)
+        patched.setattr(Groups, "join", rejected)
         with pytest.raises(tooz.ToozError):
             driver.heartbeat()
         assert other.get_members(fine).get() == {driver._member_id}

@@ -29,8 +29,8 @@ def test_workers_that_ask_at_the_same_time_get_their_own_answers(
     def ask_for_free_locks() -> Set[bool]:
         return {driver.get_lock(fresh("free")).acquire(blocking=False) for _ in range(30)}
 
-    with child(ask_for_the_held_lock) as refused, child(ask_for_free_locks) as granted:
-        assert (refused(), granted()) == ({False}, {True})
+    with child(ask_for_the_held_lock) as rejected, child(ask_for_free_locks) as granted:
+        assert (rejected(), granted()) == ({False}, {True})
 
 
 def test_the_lock_of_a_dead_worker_expires_while_its_parent_lives(

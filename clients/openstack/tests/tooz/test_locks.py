@@ -278,7 +278,7 @@ def test_a_lock_whose_acquisition_had_an_unknown_outcome_is_released(
 
 
 @pytest.mark.parametrize("seconds", [float("nan"), float("inf")])
-def test_an_infinite_number_of_seconds_is_refused(
+def test_an_infinite_number_of_seconds_is_rejected(
     coordinators: Coordinators, seconds: float
 ) -> None:
     lock = coordinators().get_lock(fresh("lock"))

@@ -11,7 +11,7 @@ from typing import Callable, Iterator, List
 import pytest
 from tooz import ToozError, coordination
 
-from roster_client import Client, Event, Registration, RingFollower
+from roster_client import Client, Event, Registration, RingWatcher
 from roster_openstack.servicegroup.group import Group
 
 from ..cluster import Cluster, cluster, needs_binary, wait_for
@@ -91,7 +91,7 @@ def test_registrations_watches_and_rings_go_on(nodes: Cluster) -> None:
         keep = client.keep_alive("pay", "a", Registration(ip="192.0.2.1", port=1, ttl=3))
         before = keep.registered.incarnation
         client.put_ring("pay")
-        ring = RingFollower(client, "pay")
+        ring = RingWatcher(client, "pay")
         known = ring.wait_for(timeout=30)
         assert known is not None
         events: List[Event] = []

@@ -34,13 +34,13 @@ def test_the_test_suite_of_tooz_passes(tmp_path: Path) -> None:
     assert len(outcomes) == 105, sorted(outcomes)
 
 
-def run_tests(tests: Sequence[str], folder: Path) -> tuple[Dict[str, str], str]:
+def run_tests(tests: Sequence[str], directory: Path) -> tuple[Dict[str, str], str]:
     """Runs tests of tooz. Returns their outcomes by name, and pytest's output."""
-    report = folder / "report.xml"
+    report = directory / "report.xml"
     run = subprocess.run(
         [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "--pyargs"]
         + [*targets(tests), "-k", f"not {LEFT_OUT}", f"--junit-xml={report}"],
-        cwd=folder,
+        cwd=directory,
         env={**os.environ, "TOOZ_TEST_URL": f"roster://{ENDPOINT}"},
         capture_output=True,
         text=True,
@@ -59,11 +59,11 @@ def targets(tests: Sequence[str]) -> list[str]:
     test class after a module name."""
     import tooz.tests
 
-    folder = Path(tooz.tests.__file__).parent
+    directory = Path(tooz.tests.__file__).parent
     targets = []
     for target in tests:
         module, _, rest = target.partition("::")
-        file = str(folder / f"{module.rpartition('.')[2]}.py")
+        file = str(directory / f"{module.rpartition('.')[2]}.py")
         targets.append(f"{file}::{rest}" if rest else file)
     return targets
 

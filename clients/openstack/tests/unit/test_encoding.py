@@ -41,7 +41,7 @@ def test_names_of_other_programs_are_decoded_as_utf8() -> None:
         assert decode(text) == text.encode()
 
 
-def test_strings_are_encoded_as_utf8_and_other_types_are_refused() -> None:
+def test_strings_are_encoded_as_utf8_and_other_types_are_rejected() -> None:
     assert to_bytes("größer") == "größer".encode()
     assert to_bytes(b"\xff") == b"\xff"
     with pytest.raises(TypeError):
@@ -50,7 +50,7 @@ def test_strings_are_encoded_as_utf8_and_other_types_are_refused() -> None:
         to_bytes("\ud800")
 
 
-def test_an_id_over_the_size_limit_is_refused() -> None:
+def test_an_id_over_the_size_limit_is_rejected() -> None:
     ids = Ids("cloud/")
     assert len(ids.group(b"a" * 1_018)) == 1_024
     with pytest.raises(tooz.ToozError, match="takes 1025 bytes in Roster; the limit is 1024"):

@@ -28,7 +28,7 @@ SESSION_LOST = NotFound("no such session", code="unknown-session", status=404)
 HELD = LockHeld("held", code="lock-held", status=409)
 BROKEN = Unavailable("the connection broke", outcome=Outcome.UNKNOWN, retryable=True)
 FULL = Unavailable("the queue is full", code="rate-limited", status=429, retryable=True)
-SILENT = Unavailable("no answer", retryable=True)
+SILENT = Unavailable("no response", retryable=True)
 
 
 class Clock:

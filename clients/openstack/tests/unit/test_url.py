@@ -48,7 +48,7 @@ def test_a_token_turns_tls_on_unless_the_url_turns_it_off(tmp_path: Path) -> Non
     assert settings(f"roster://a/?token_file={file}&tls=false").endpoints == ("http://a:7400",)
 
 
-def test_a_token_in_the_url_is_refused_and_not_shown(tmp_path: Path) -> None:
+def test_a_token_in_the_url_is_rejected_and_not_shown(tmp_path: Path) -> None:
     for url in ("roster://a/?token=rst_ci_secret", "roster://rst_ci_secret@a"):
         with pytest.raises(coordination.ToozConnectionError) as raised:
             coordination.get_coordinator(url, b"m")

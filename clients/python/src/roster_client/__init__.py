@@ -4,7 +4,7 @@
 - :class:`KeepAlive`: a registration with heartbeats, and the state of its lease
 - :class:`InstanceCache`: the instances of an app to call, in memory
 - :class:`HeldLock`: a lock or a leadership that is kept until its release
-- :class:`RingView`, :class:`RingFollower`: the owners of keys, computed locally
+- :class:`RingView`, :class:`RingWatcher`: the owners of keys, computed locally
 - :class:`ShardWorker`: starts and stops work on the shards that are assigned to this process
 - :class:`Watch`: every change, once and in order
 
@@ -30,7 +30,7 @@ from .errors import (
     UnexpectedAnswer,
     Untrusted,
 )
-from .held_lock import HeldLock, KeptSession
+from .held_lock import HeldLock, SessionHandle
 from .instance_cache import InstanceCache
 from .keep_alive import Ended, KeepAlive
 from .models import (
@@ -54,7 +54,7 @@ from .models import (
     session_number,
 )
 from .ring import RingView
-from .ring_follower import RingFollower
+from .ring_watcher import RingWatcher
 from .shard_worker import Lease, ShardWorker
 from .transport import Answer, Call, Cancellation, path
 from .watch import Event, Watch
@@ -78,7 +78,7 @@ __all__ = [
     "InstanceCache",
     "InvalidRequest",
     "KeepAlive",
-    "KeptSession",
+    "SessionHandle",
     "KeyOwners",
     "Lease",
     "LockHeld",
@@ -96,7 +96,7 @@ __all__ = [
     "Released",
     "Renewed",
     "RingError",
-    "RingFollower",
+    "RingWatcher",
     "RingView",
     "RosterError",
     "ShardWorker",

@@ -12,7 +12,7 @@ from . import held_lock, models
 from .credentials import Token
 from .durations import format_duration
 from .errors import Compacted, InvalidRequest, RosterError
-from .held_lock import HeldLock, KeptSession
+from .held_lock import HeldLock, SessionHandle
 from .instance_cache import InstanceCache
 from .keep_alive import KeepAlive
 from .models import (
@@ -57,7 +57,7 @@ class Client:
       It is read again when a node has a certificate of another CA, so a CA can be replaced while
       the client runs. A CA that is removed from the file stays trusted until the client is
       recreated.
-    - ``token_file``: file with the client's token. It is read again when a node refuses the token,
+    - ``token_file``: file with the client's token. It is read again when a node rejects the token,
       so a token can be replaced while the client runs.
     - ``token``: the token itself, instead of a file
     - ``app``: the app that this process belongs to. The apps that it watches show it as a subscriber
@@ -242,9 +242,9 @@ class Client:
         call = Call("POST", "/v1/sessions", body=json_body(body), headers=headers)
         return models.parse(self.send(call), models.parse_session)
 
-    def keep_session(self, *, ttl: Optional[float] = None, name: str = "") -> KeptSession:
-        """Opens a session and keeps it alive with heartbeats, see :class:`KeptSession`."""
-        return KeptSession(self, ttl=ttl, name=name)
+    def keep_session(self, *, ttl: Optional[float] = None, name: str = "") -> SessionHandle:
+        """Opens a session and keeps it alive with heartbeats, see :class:`SessionHandle`."""
+        return SessionHandle(self, ttl=ttl, name=name)
 
     def session_heartbeat(
         self,
@@ -386,7 +386,7 @@ class Client:
         self, name: str, worker: str, shards: Iterable[Tuple[str, int]]
     ) -> Tuple[Released, ...]:
         """Releases shards on which work has stopped, each with its fencing token. More than 10,000
-        in one call are refused (:class:`TooLarge`). The call is idempotent, because a shard that is
+        in one call are rejected (:class:`TooLarge`). The call is idempotent, because a shard that is
         assigned again has another fencing token. A shard that is not held under its token gets the
         code ``stale-fencing-token``."""
         listed = [

@@ -16,7 +16,7 @@ _log = logging.getLogger(__name__)
 # else: only a node can tell whether a token is valid.
 _TOKEN = re.compile(r"[!-~]+")
 
-# Advice about certificates that OpenSSL refuses, by its error code.
+# Advice about certificates that OpenSSL rejects, by its error code.
 _ADVICE = {
     # No trusted CA has issued the certificate.
     **dict.fromkeys((18, 19, 20, 21), "; set ca_file to the ca.crt of the cluster"),
@@ -73,7 +73,7 @@ def handshake_failure(error: OSError) -> str:
     """Returns a message that explains a failed TLS handshake, with advice if there is any."""
     if isinstance(error, ssl.SSLCertVerificationError):
         advice = _ADVICE.get(error.verify_code, "")
-        return f"its certificate is refused: {error.verify_message.rstrip('.')}{advice}"
+        return f"its certificate is rejected: {error.verify_message.rstrip('.')}{advice}"
     return "this port does not use TLS" if is_untrusted(error) else f"no TLS handshake: {error}"
 
 

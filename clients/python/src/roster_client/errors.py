@@ -39,7 +39,7 @@ class RosterError(Exception):
       the response had none; empty without a response
     - ``outcome``: whether any attempt of the call may have taken effect
     - ``retryable``: whether the call may succeed on another node or later
-    - ``revision``: the revision of the node when it refused the call
+    - ``revision``: the revision of the node when it rejected the call
     - ``incarnation``: for ``stale-incarnation``, the incarnation that replaced this one
     - ``restart_from``: for ``compacted``, the revision from which to list again
     - ``retry_after``: the node's ``Retry-After`` in seconds
@@ -78,7 +78,7 @@ class RosterError(Exception):
 
 
 class InvalidRequest(RosterError, ValueError):
-    """The request is invalid: refused by a node, or never sent (then ``status`` is ``None``)."""
+    """The request is invalid: rejected by a node, or never sent (then ``status`` is ``None``)."""
 
 
 class RingError(RosterError, ValueError):
@@ -121,7 +121,7 @@ class PreconditionFailed(RosterError):
 
 
 class TooLarge(RosterError):
-    """A size limit was exceeded (413): by a request, an answer or the changes of one revision."""
+    """A size limit was exceeded (413): by a request, a response or the changes of one revision."""
 
 
 class Unavailable(RosterError):
@@ -155,7 +155,7 @@ _BY_CODE: Dict[str, Type[RosterError]] = {
 }
 
 
-def refusal(
+def rejection(
     endpoint: str, status: int, body: bytes, retry_after: Optional[float] = None
 ) -> RosterError:
     """Returns the exception for an error response. The HTTP status fills in missing fields."""
@@ -188,7 +188,7 @@ def refusal(
 
 def forbidden_detail(endpoint: str, why: str) -> str:
     """Returns the ``detail`` of a :class:`Forbidden` error, with a hint on how to set a token."""
-    return f"{endpoint} refused this client: {why} (token_file sets the token of a client)"
+    return f"{endpoint} rejected this client: {why} (token_file sets the token of a client)"
 
 
 def _not_roster(endpoint: str, status: int, body: bytes) -> UnexpectedAnswer:

@@ -25,8 +25,8 @@ _JITTER = 0.1
 # Lower bound of the random pause after a start or an outage, as a fraction of the interval.
 _FIRST_MIN = 0.1
 
-# If an answer took longer than this fraction of the interval, an outage has probably just ended,
-# and many clients got their answers at the same moment. The next pause is then random, to spread
+# If a response took longer than this fraction of the interval, an outage has probably just ended,
+# and many clients got their responses at the same moment. The next pause is then random, to spread
 # their heartbeats out again.
 _LATE_PART = 0.1
 

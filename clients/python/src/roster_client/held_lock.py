@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
-# The longest time that one request may wait for a lock or election. Nodes refuse longer waits.
+# The longest time that one request may wait for a lock or election. Nodes reject longer waits.
 _WAIT_SECONDS_MAX = 600.0
 
 # Safety margin, as a fraction of the TTL: the client stops relying on a session (its lease ends)
@@ -45,7 +45,7 @@ _NODE_TIMEOUT_SECONDS_MAX = 5.0
 _NODE_TIMEOUT_SECONDS_MIN = 0.25
 
 
-class KeptSession:
+class SessionHandle:
     """Opens a session and keeps it alive with heartbeats from a thread. Instances, locks and
     candidacies can belong to it and end with it. In a ``with`` block, the session is closed at the
     end.
@@ -89,7 +89,7 @@ class KeptSession:
         if own is not None:
             own.close()
 
-    def __enter__(self) -> KeptSession:
+    def __enter__(self) -> SessionHandle:
         return self
 
     def __exit__(
@@ -102,7 +102,7 @@ class KeptSession:
 
 
 class _ProcessSession:
-    """The session and the thread that a :class:`KeptSession` has in one process."""
+    """The session and the thread that a :class:`SessionHandle` has in one process."""
 
     def __init__(self, client: Client, ttl: Optional[float], name: str) -> None:
         self._client = client
@@ -198,13 +198,13 @@ class HeldLock:
 
     **Stop the work** when :meth:`is_safe` returns false: the cluster may give the lock to the next
     waiter soon. Send the ``fencing_token`` along with every external side effect, so that its
-    receiver can refuse a former holder.
+    receiver can reject a former holder.
 
     A forked child does not hold the lock, and cannot release it."""
 
     def __init__(
         self,
-        session: KeptSession,
+        session: SessionHandle,
         fencing_token: int,
         is_held: Callable[[], bool],
         release: Callable[[], None],
@@ -279,7 +279,7 @@ def lock(
     def acquire(session: str, seconds: float) -> int:
         return client.acquire_lock(name, session, shared=shared, wait=seconds).fencing_token
 
-    def held(session: KeptSession, token: int) -> HeldLock:
+    def held(session: SessionHandle, token: int) -> HeldLock:
         return HeldLock(
             session,
             token,
@@ -301,7 +301,7 @@ def lead(
             raise LockHeld(f"another candidate leads the election {name!r}", code="lock-held")
         return token
 
-    def held(session: KeptSession, token: int) -> HeldLock:
+    def held(session: SessionHandle, token: int) -> HeldLock:
         return HeldLock(
             session,
             token,
@@ -315,13 +315,13 @@ def lead(
 def _acquired(
     client: Client,
     acquire: Callable[[str, float], int],
-    held: Callable[[KeptSession, int], HeldLock],
+    held: Callable[[SessionHandle, int], HeldLock],
     wait: Optional[float],
     ttl: Optional[float],
 ) -> HeldLock:
     """Opens a session and waits for the lock. On failure, closes the session, which also gives up
     the place in the queue."""
-    session = KeptSession(client, ttl=ttl, name=f"{socket.gethostname()}, process {os.getpid()}")
+    session = SessionHandle(client, ttl=ttl, name=f"{socket.gethostname()}, process {os.getpid()}")
     until = None if wait is None else lease_now() + wait
     token: Optional[int]
     try:

@@ -31,7 +31,7 @@ _COLD = 0.1
 # Longest time for which a call to an instance that is out of service delays a drain.
 _CALLS_END_SECONDS = 5.0
 
-# Pause after the cluster has refused the watch.
+# Pause after the cluster has rejected the watch.
 _RETRY_SECONDS = 2.0
 
 
@@ -75,14 +75,14 @@ class InstanceCache:
         return [members[name][0] for name in sorted(members)]
 
     @property
-    def is_old(self) -> bool:
+    def is_stale(self) -> bool:
         """True if no node has confirmed the list for 5 s, so that drains may have passed this cache
         over. It keeps trying."""
         return time.monotonic() > self._subscription.get().confirmed_at + LEASE_SECONDS
 
     @property
     def error(self) -> Optional[RosterError]:
-        """The refusal, such as that of a revoked token, because of which the list may be outdated.
+        """The rejection, such as that of a revoked token, because of which the list may be outdated.
         The cache keeps trying."""
         return self._subscription.get().error
 

@@ -65,8 +65,8 @@ class Ended(enum.Enum):
     """Another process has registered the same id. This process must stop its work and should not
     register again, because the two would replace each other again and again. Give each its own id,
     or stop one of them. :attr:`KeepAlive.error` names the other process."""
-    REFUSED = "refused"
-    """The cluster refuses this instance; see :attr:`KeepAlive.error`."""
+    REFUSED = "rejected"
+    """The cluster rejects this instance; see :attr:`KeepAlive.error`."""
     FORKED = "forked"
     """This process is a forked child, and the instance is its parent's. Register another id."""
 
@@ -279,7 +279,7 @@ class KeepAlive:
         return sent_at + schedule.pause(self.safe_for(), chance) - lease_now()
 
     def _heartbeat(self, sent_at: float) -> Optional[Ended]:
-        """Sends one heartbeat, or registers again, and handles the answer. After a heartbeat, the
+        """Sends one heartbeat, or registers again, and handles the response. After a heartbeat, the
         TTL is counted from ``sent_at``, the time before the first node was tried, even if a later
         node answered."""
         if self._unregistered or self._unknown_outcome_until is not None:

@@ -16,7 +16,7 @@ DRAINING = {"status": "draining", "detail": "asked to stop"}
 
 @dataclass(frozen=True)
 class Registration:
-    """The data of an instance. Nodes refuse values over the API's limits."""
+    """The data of an instance. Nodes reject values over the API's limits."""
 
     ip: str
     port: int
@@ -51,7 +51,7 @@ class Registration:
             "payload": base64.b64encode(self.payload).decode("ascii"),
         }
         if self.tags:
-            # A single text goes as it is, for the node to refuse, and not as a list of its letters.
+            # A single text goes as it is, for the node to reject, and not as a list of its letters.
             body["tags"] = self.tags if isinstance(self.tags, str) else list(self.tags)
         if self.ttl is not None:
             body["ttl"] = format_duration(self.ttl)
@@ -109,7 +109,7 @@ class Drain:
     """True if every subscriber on every node has the change; false if the wait was over first."""
     lacking: Tuple[Mapping[str, Any], ...]
     """Up to 100 subscribers that lack it, as the API's JSON objects."""
-    unanswered_nodes: Tuple[str, ...]
+    unresponsive_nodes: Tuple[str, ...]
 
 
 @dataclass(frozen=True)
@@ -278,7 +278,7 @@ def parse(answer: Answer, parser: Callable[[Dict[str, Any]], T]) -> T:
 
 def parse_drain(body: Dict[str, Any]) -> Drain:
     drain = body["drain"]
-    return Drain(drain["complete"], tuple(drain["lacking"]), tuple(drain["unanswered_nodes"]))
+    return Drain(drain["complete"], tuple(drain["lagging"]), tuple(drain["unresponsive_nodes"]))
 
 
 def parse_registered(body: Dict[str, Any]) -> Registered:

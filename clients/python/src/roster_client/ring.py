@@ -101,20 +101,20 @@ class RingView:
 
         Raises :class:`RingError` if it is malformed, rather than risk computing wrong owners."""
         if not isinstance(description, Mapping):
-            raise _refused("it is not an object")
+            raise _rejected("it is not an object")
         if _number(description, "v") != 1:
-            raise _refused(f"v is {description['v']}, but this client only supports 1")
+            raise _rejected(f"v is {description['v']}, but this client only supports 1")
         if description.get("kind") != KIND:
-            raise _refused(
+            raise _rejected(
                 f"kind is {description.get('kind')!r}, but this client only supports {KIND!r}"
             )
         group = description.get("group")
         if not isinstance(group, str):
-            raise _refused("group is not a string")
+            raise _rejected("group is not a string")
         epoch, seed = _number(description, "epoch"), _number(description, "seed")
         replicas = _number(description, "replicas")
         if not 1 <= replicas <= REPLICAS_MAX:
-            raise _refused(f"replicas is {replicas}, not 1 to {REPLICAS_MAX}")
+            raise _rejected(f"replicas is {replicas}, not 1 to {REPLICAS_MAX}")
         workers = _workers(description.get("workers"))
         slots = _slots(description.get("slots"), workers)
         return cls(group, epoch, seed, replicas, workers, slots)
@@ -178,7 +178,7 @@ def checked_replicas(replicas: int) -> int:
     return replicas
 
 
-def _refused(why: str) -> RingError:
+def _rejected(why: str) -> RingError:
     return RingError(f"malformed description of a ring: {why}")
 
 
@@ -189,29 +189,29 @@ def _is_number(value: object) -> bool:
 def _number(description: Mapping[str, Any], name: str) -> int:
     value = description.get(name)
     if not isinstance(value, int) or isinstance(value, bool) or not 0 <= value < _NUMBER_END:
-        raise _refused(f"{name} is {value!r}, not an integer of 0 to 2^53-1")
+        raise _rejected(f"{name} is {value!r}, not an integer of 0 to 2^53-1")
     return value
 
 
 def _workers(listed: object) -> Tuple[Tuple[str, int], ...]:
     if not isinstance(listed, (list, tuple)):
-        raise _refused("workers is not a list")
+        raise _rejected("workers is not a list")
     workers = tuple(_worker(entry) for entry in listed)
     ids = [worker.encode("utf-8") for worker, _ in workers]
     for before, after in zip(ids, ids[1:]):
         if before >= after:
-            raise _refused(f"workers are not sorted by id: {after!r} comes after {before!r}")
+            raise _rejected(f"workers are not sorted by id: {after!r} comes after {before!r}")
     return workers
 
 
 def _worker(entry: object) -> Tuple[str, int]:
     if not isinstance(entry, (list, tuple)) or len(entry) != 2:
-        raise _refused(f"worker {entry!r} is not a pair of id and weight")
+        raise _rejected(f"worker {entry!r} is not a pair of id and weight")
     worker, weight = entry
     if not isinstance(worker, str) or not worker or not _is_utf8(worker):
-        raise _refused(f"worker id {worker!r} is not a string of at least one character")
+        raise _rejected(f"worker id {worker!r} is not a string of at least one character")
     if not _is_number(weight) or not 1 <= weight <= WEIGHT_MAX:
-        raise _refused(f"the weight of worker {worker!r} is {weight!r}, not 1 to {WEIGHT_MAX}")
+        raise _rejected(f"the weight of worker {worker!r} is {weight!r}, not 1 to {WEIGHT_MAX}")
     return worker, weight
 
 
@@ -225,16 +225,16 @@ def _is_utf8(text: str) -> bool:
 
 def _slots(listed: object, workers: Tuple[Tuple[str, int], ...]) -> Tuple[int, ...]:
     if not isinstance(listed, (list, tuple)):
-        raise _refused("slots is not a list")
+        raise _rejected("slots is not a list")
     if len(listed) > SLOTS_MAX:
-        raise _refused(f"{len(listed)} slots exceed the limit of {SLOTS_MAX}")
+        raise _rejected(f"{len(listed)} slots exceed the limit of {SLOTS_MAX}")
     held = [0] * len(workers)
     for slot, index in enumerate(listed):
         if not _is_number(index) or not _VACANT <= index < len(workers):
-            raise _refused(f"slot {slot} names worker {index!r} of {len(workers)}")
+            raise _rejected(f"slot {slot} names worker {index!r} of {len(workers)}")
         if index != _VACANT:
             held[index] += 1
     for (worker, weight), slots in zip(workers, held):
         if weight != slots:
-            raise _refused(f"worker {worker!r} of weight {weight} holds {slots} slots")
+            raise _rejected(f"worker {worker!r} of weight {weight} holds {slots} slots")
     return tuple(listed)

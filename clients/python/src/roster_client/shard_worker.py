@@ -213,7 +213,7 @@ class ShardWorker:
         backoff = Backoff(1)
         index: Optional[int] = None
         while self._is_active():
-            # Note the worker's current registration (incarnation) before the poll. The answer is
+            # Note the worker's current registration (incarnation) before the poll. The response is
             # valid only for that registration.
             incarnation = self._lease.safe_incarnation()
             if incarnation is None:

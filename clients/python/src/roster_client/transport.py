@@ -40,7 +40,7 @@ from .errors import (
     Unavailable,
     UnexpectedAnswer,
     Untrusted,
-    refusal,
+    rejection,
 )
 from .forks import PerProcess, Process
 from .heartbeat_schedule import RETRY_AFTER_SECONDS_MAX
@@ -63,7 +63,7 @@ _LATE_ATTEMPT_SECONDS_MIN = 0.25
 # That leaves room for two retries, each with twice the time of the attempt before.
 _FIRST_PART = 1 / (1 + 2 + 4)
 
-# Maximum time without an answer for a request that waits for a change or a lock. The request is
+# Maximum time without a response for a request that waits for a change or a lock. The request is
 # then repeated, since its connection or node may have died silently.
 _SILENCE_SECONDS_MAX = 10.0
 
@@ -82,7 +82,7 @@ _TCP_KEEP_ALIVE_SECONDS = 15
 _BACKOFF_SECONDS_MIN = 0.1
 _BACKOFF_SECONDS_MAX = 5.0
 
-# Long polls reuse an idle connection only if it got an answer within this time. No firewall drops a
+# Long polls reuse an idle connection only if it got a response within this time. No firewall drops a
 # connection that soon, so it is almost certainly alive.
 _RECENT_SECONDS = 1.0
 
@@ -187,7 +187,7 @@ class Call:
     node_timeout_min: Optional[float] = None
     """Minimum time in seconds that each node gets to answer; ``None`` for the client's default."""
     wait: float = 0.0
-    """Time in seconds for which a node may delay its answer, as in a long poll. Must equal the
+    """Time in seconds for which a node may delay its response, as in a long poll. Must equal the
     ``wait`` in the query or JSON body. Such a call must be idempotent, because it is resent after
     an interruption."""
     cancellation: Optional[Cancellation] = None
@@ -269,7 +269,7 @@ class Node:
     def open(self, call: Call, timeout: float) -> urllib3.BaseHTTPResponse:
         """Sends a call and returns a successful response once its headers have arrived. ``timeout``
         is the number of seconds that the node may stay silent, including while the body is read. If
-        the node refuses the token and the token file now has a different one, the call is repeated
+        the node rejects the token and the token file now has a different one, the call is repeated
         once."""
         token = self._token.headers
         response = self._request(call, timeout, token)
@@ -279,7 +279,7 @@ class Node:
             response = self._request(call, timeout, self._token.headers)
         if 200 <= response.status < 300:
             return response
-        raise self._refusal(call, response)
+        raise self._rejection(call, response)
 
     def _request(
         self, call: Call, timeout: float, token: Mapping[str, str]
@@ -305,7 +305,7 @@ class Node:
                 enforce_content_length=True,
             )
         except (HTTPError, OSError) as error:
-            failure = self.no_answer(call, error)
+            failure = self.no_response(call, error)
             if not (tls and ca_file and isinstance(failure, Untrusted)):
                 raise failure from error
             if not trust_new_cas(tls, ca_file, trusted):
@@ -320,7 +320,7 @@ class Node:
         number = int(revision) if revision.isascii() and revision.isdigit() else None
         return Answer(response.status, number, body, self.name)
 
-    def no_answer(self, call: Call, error: Exception) -> Unavailable:
+    def no_response(self, call: Call, error: Exception) -> Unavailable:
         not_sent = isinstance(error, (NewConnectionError, ConnectTimeoutError))
         nothing = not_sent or call.method == "GET"
         outcome = Outcome.NONE if nothing else Outcome.UNKNOWN
@@ -331,7 +331,7 @@ class Node:
             # The text begins with a description of the connection object.
             why = why.partition(": ")[2]
         kind = Untrusted if is_untrusted(error.__cause__) else Unavailable
-        return kind(f"{self.name}: no answer: {why}", outcome=outcome, retryable=True)
+        return kind(f"{self.name}: no response: {why}", outcome=outcome, retryable=True)
 
     def close(self) -> None:
         self._pool.get().close()
@@ -346,7 +346,7 @@ class Node:
         """Returns the connection pool for a call. An idle connection may have died silently, which
         a call only notices by timing out. So only idempotent calls that do not wait may reuse any
         idle connection. Long polls, which would notice late, only reuse a connection that has just
-        got an answer. Calls that cannot be retried open a new connection."""
+        got a response. Calls that cannot be retried open a new connection."""
         if call.cancellation is not None:
             # The connections of other calls must not be closed by the cancellation.
             return self._new_pool(_cancellable(call.cancellation))
@@ -354,7 +354,7 @@ class Node:
             return self._new_pool()
         return (self._wait_pool if call.wait > 0 else self._pool).get()
 
-    def _refusal(self, call: Call, response: urllib3.BaseHTTPResponse) -> RosterError:
+    def _rejection(self, call: Call, response: urllib3.BaseHTTPResponse) -> RosterError:
         if response.status < 400:
             response.close()
             detail = f"{self.name} does not answer like a Roster node: status {response.status}"
@@ -362,7 +362,7 @@ class Node:
             return UnexpectedAnswer(detail, status=response.status, outcome=outcome, retryable=True)
         seconds = response.headers.get("retry-after", "")
         retry_after = float(seconds) if seconds.isascii() and seconds.isdigit() else None
-        error = refusal(self.name, response.status, self._read(call, response), retry_after)
+        error = rejection(self.name, response.status, self._read(call, response), retry_after)
         if call.method == "GET":
             error.outcome = Outcome.NONE
         return error
@@ -376,7 +376,7 @@ class Node:
                     break
         except (HTTPError, OSError) as error:
             response.close()
-            raise self.no_answer(call, error) from error
+            raise self.no_response(call, error) from error
         if len(body) > _ANSWER_BYTES_MAX:
             response.close()
             detail = f"{self.name}: the response exceeds the limit of {_ANSWER_BYTES_MAX} bytes"
@@ -403,7 +403,7 @@ class _Connection(HTTPConnection):
 
 
 class _RecentConnection(_Connection):
-    """A connection that is reused only within ``_RECENT_SECONDS`` of its last answer."""
+    """A connection that is reused only within ``_RECENT_SECONDS`` of its last response."""
 
     _answered_at = -math.inf
 
@@ -687,7 +687,7 @@ class Transport:
         return True
 
     def _drop_idle_connections(self) -> None:
-        """Drops all idle connections after one broke or gave no answer, since the others may be
+        """Drops all idle connections after one broke or gave no response, since the others may be
         dead, too."""
         for node in self.nodes:
             node.drop_idle_connections()

@@ -281,7 +281,7 @@ class Watch:
 
     Iterating raises the errors that the watch cannot recover from:
 
-    - a refusal of the request, such as for an unknown kind
+    - a rejection of the request, such as for an unknown kind
     - :class:`Forbidden` if the token has lost its access and ``token_file`` has no working one
     - with ``restart=False``: :class:`Compacted` if every node has compacted the next changes, and
       :class:`TooLarge` for a revision with more than 64 MiB of changes
@@ -499,7 +499,7 @@ class Watch:
 
     def _handle_loss_of_access(self, why: ForbiddenByNode) -> None:
         """Reloads the token file, so that the watch resumes on the same node with the current
-        token. If the node refuses that token as well, ends the watch."""
+        token. If the node rejects that token as well, ends the watch."""
         self._disconnect()
         if self._forbidden:
             self.close()

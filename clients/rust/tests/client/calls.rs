@@ -23,7 +23,7 @@ use scripted_node::{
 };
 
 fn done() -> Action {
-    Action::Answer(200, json!({}))
+    Action::ApiResponse(200, json!({}))
 }
 
 fn put() -> Call {
@@ -47,7 +47,7 @@ async fn a_lock_request_leaves_a_host_that_does_not_answer_attempts_to_connect()
     let dead = address(9, 7400);
     let _cut = impair(Impairment::Cut, |_, to| to == 9);
     let acquired = json!({"name": "db", "fencing_token": 5, "mode": "exclusive", "revision": 5});
-    let node = Scripted::start([Action::Answer(200, acquired)]).await;
+    let node = Scripted::start([Action::ApiResponse(200, acquired)]).await;
     let client = Client::new(&format!("{dead},{}", node.address)).expect("a client");
     let wait = Duration::from_secs(600);
     let acquiring = client.acquire_lock("db", "4", "", LockMode::Exclusive, wait);
@@ -95,10 +95,10 @@ async fn a_post_with_an_idempotency_key_is_retried_with_the_same_key() {
 }
 
 #[apply(simulated)]
-async fn a_refusal_after_an_attempt_of_unknown_outcome_has_an_unknown_outcome() {
+async fn a_rejection_after_an_attempt_of_unknown_outcome_has_an_unknown_outcome() {
     let first = Scripted::start([Action::Broken]).await;
     let second = Scripted::start([problem(409, "app-not-empty", "none")]).await;
-    let error = client(&[&first, &second]).send(put()).await.expect_err("a refusal");
+    let error = client(&[&first, &second]).send(put()).await.expect_err("a rejection");
     assert_eq!((error.code(), error.outcome()), (Some(&Code::AppNotEmpty), Outcome::Unknown));
 }
 
@@ -133,7 +133,7 @@ async fn a_hanging_node_leaves_time_for_the_others() {
     let third = Scripted::start([done()]).await;
     let no_retries = Options { retry_timeout: Duration::ZERO, ..fast_options() };
     let client = Client::with(&hung.before(&[&second, &third]), no_retries).expect("a client");
-    within("an answer", client.send(put())).await.expect("the third takes it");
+    within("a response", client.send(put())).await.expect("the third takes it");
     assert_eq!((second.lines().len(), third.lines().len()), (1, 1));
 }
 
@@ -151,8 +151,8 @@ async fn after_a_failure_that_cannot_be_retried_the_next_call_asks_another_node(
 #[apply(simulated)]
 async fn an_unanswered_write_has_an_unknown_outcome_and_an_unanswered_read_none() {
     let hung = HungServer::start().await;
-    let refusals = [problem(503, "no-leader", "none"), problem(503, "no-leader", "none")];
-    let second = Scripted::start(refusals).await;
+    let rejections = [problem(503, "no-leader", "none"), problem(503, "no-leader", "none")];
+    let second = Scripted::start(rejections).await;
     let list = hung.before(&[&second]);
     let error = async |call| {
         let call_timeout = Duration::from_millis(200);
@@ -169,7 +169,7 @@ async fn an_unanswered_write_has_an_unknown_outcome_and_an_unanswered_read_none(
 }
 
 #[apply(simulated)]
-async fn when_every_node_fails_a_refusal_is_reported_before_unreachable_nodes() {
+async fn when_every_node_fails_a_rejection_is_reported_before_unreachable_nodes() {
     let node = Scripted::start([]).await;
     let first = unused_address();
     let last = unused_address();
@@ -206,7 +206,7 @@ fn dying_node(reads: bool) -> SocketAddr {
 }
 
 #[apply(simulated)]
-async fn a_dead_node_is_not_reached_whether_it_refuses_or_closes_connections() {
+async fn a_dead_node_is_not_reached_whether_it_rejects_or_closes_connections() {
     let node = Scripted::start([]).await;
     let dead = [unused_address(), dying_node(false), dying_node(true)];
     let dead = dead.map(|address| address.to_string());
@@ -229,8 +229,9 @@ async fn the_only_node_that_is_left_gets_the_time_to_say_why_it_fails() {
     // With the shorter limit, the call's time is over before the other nodes were tried.
     for retry_timeout in [Options::default().retry_timeout, Duration::from_secs(1)] {
         let timed_out = Arc::new(Notify::new());
-        let refusal = Action::After(timed_out.clone(), Box::new(problem(503, "no-leader", "none")));
-        let node = Scripted::start([Action::Silence, refusal]).await;
+        let rejection =
+            Action::After(timed_out.clone(), Box::new(problem(503, "no-leader", "none")));
+        let node = Scripted::start([Action::Silence, rejection]).await;
         let list = format!("{},{},{}", node.address, unused_address(), unused_address());
         let options = Options { retry_timeout, ..Options::default() };
         let client = Client::with(&list, options).expect("a client");
@@ -247,7 +248,7 @@ async fn the_only_node_that_is_left_gets_the_time_to_say_why_it_fails() {
 }
 
 #[apply(simulated)]
-async fn a_final_refusal_does_not_mention_unreachable_nodes() {
+async fn a_final_rejection_does_not_mention_unreachable_nodes() {
     let node = Scripted::start([problem(404, "unknown-app", "none")]).await;
     let list = format!("{},{},{}", unused_address(), unused_address(), node.address);
     let client = Client::with(&list, fast_options()).expect("a client");
@@ -266,6 +267,6 @@ async fn an_answer_of_another_program_is_reported_as_such() {
 
     let node = Scripted::start([done()]).await;
     let result = scripted_node::client(&[&node]).register("a", "b", &Registration::default()).await;
-    let error = result.expect_err("an answer of another shape");
+    let error = result.expect_err("a response of another shape");
     assert_eq!(error.outcome(), Outcome::Unknown, "{error}");
 }

@@ -1,4 +1,4 @@
-//! The client reads the token file again when a node refuses the token, and the CA file when a node
+//! The client reads the token file again when a node rejects the token, and the CA file when a node
 //! is not trusted.
 
 use std::io::{Read, Write};
@@ -40,10 +40,10 @@ fn tokens(node: &Scripted) -> Vec<String> {
 
 #[tokio::test]
 async fn a_call_is_repeated_once_if_the_file_has_another_token() {
-    let refused = || problem(401, "unauthenticated", "none");
-    let node = Scripted::start([refused(), Action::Answer(200, json!({})), refused()]).await;
-    let folder = tempfile::tempdir().expect("a folder");
-    let file = folder.path().join("token");
+    let rejected = || problem(401, "unauthenticated", "none");
+    let node = Scripted::start([rejected(), Action::ApiResponse(200, json!({})), rejected()]).await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let file = dir.path().join("token");
     write(&file, "rst_ci_1");
     let client = client(&node, &file);
     write(&file, "rst_ci_2");
@@ -63,8 +63,8 @@ async fn a_watch_that_lost_its_access_is_resumed_once_with_the_token_in_the_file
         stream(&[FORBIDDEN], Then::Close),
     ])
     .await;
-    let folder = tempfile::tempdir().expect("a folder");
-    let file = folder.path().join("token");
+    let dir = tempfile::tempdir().expect("a directory");
+    let file = dir.path().join("token");
     write(&file, "rst_ci_1");
     let mut watch = client(&node, &file).watch(WatchRequest::default());
     write(&file, "rst_ci_2");
@@ -107,8 +107,9 @@ fn start_tls_node(CertifiedKey { cert, signing_key }: &CertifiedKey<KeyPair>) ->
             let mut connection = StreamOwned::new(tls, connection.expect("a connection"));
             // Clients that do not trust the node send no request.
             if let Ok(1..) = connection.read(&mut [0; 4096]) {
-                let answer = b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\nconnection: close\r\n\r\n{}";
-                connection.write_all(answer).expect("sent");
+                let response =
+                    b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\nconnection: close\r\n\r\n{}";
+                connection.write_all(response).expect("sent");
             }
         }
     });
@@ -117,8 +118,8 @@ fn start_tls_node(CertifiedKey { cert, signing_key }: &CertifiedKey<KeyPair>) ->
 
 #[tokio::test]
 async fn a_call_is_repeated_if_the_ca_file_has_the_ca_of_the_node_by_now() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let file = folder.path().join("ca.crt");
+    let dir = tempfile::tempdir().expect("a directory");
+    let file = dir.path().join("ca.crt");
     let node = certificate();
     let other_ca = certificate().cert.pem();
     std::fs::write(&file, &other_ca).expect("written");
@@ -148,15 +149,15 @@ fn a_token_is_not_shown_in_errors_or_debug_output() {
 
 #[tokio::test]
 async fn an_endpoint_without_a_scheme_means_tls_with_a_token_or_a_ca_file() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let file = folder.path().join("ca.crt");
+    let dir = tempfile::tempdir().expect("a directory");
+    let file = dir.path().join("ca.crt");
     let node = certificate();
     std::fs::write(&file, node.cert.pem()).expect("written");
     let options = Options { ca_file: Some(file), ..fast_options() };
     let client = Client::with(&start_tls_node(&node).to_string(), options).expect("a client");
     client.send(Call::post("/v1/sessions".into())).await.expect("it uses TLS");
 
-    let plain = Scripted::start([Action::Answer(200, json!({}))]).await;
+    let plain = Scripted::start([Action::ApiResponse(200, json!({}))]).await;
     let options = Options { token: Some(Token::Text("rst_ci_1".into())), ..fast_options() };
     assert_eq!(options.with_schemes("unix:///admin.sock"), "unix:///admin.sock");
     // A client with a token uses TLS. Skip the request on a machine without system CA certificates,

@@ -11,7 +11,7 @@ fn page(revisions: &[u64], next: Option<&str>) -> Action {
         .iter()
         .map(|revision| json!({"event": "put", "kind": "app", "revision": revision, "app": "pay", "id": "pay"}))
         .collect();
-    Action::Answer(
+    Action::ApiResponse(
         200,
         json!({"events": events, "next_cursor": next, "covered": [[1, 4], [6, 9]], "first_revision": 1}),
     )

@@ -16,11 +16,11 @@ fn registered(incarnation: u64) -> Action {
         "app": "pay", "id": "a", "incarnation": incarnation, "session": "1",
         "ttl": "30ms", "heartbeat_interval": "10ms", "revision": incarnation,
     });
-    Action::Answer(201, body)
+    Action::ApiResponse(201, body)
 }
 
 fn renewed() -> Action {
-    Action::Answer(200, json!({"ttl": "30ms", "heartbeat_interval": "10ms", "revision": 9}))
+    Action::ApiResponse(200, json!({"ttl": "30ms", "heartbeat_interval": "10ms", "revision": 9}))
 }
 
 fn gone(code: &str) -> Action {
@@ -46,7 +46,7 @@ async fn heartbeats_name_the_incarnation_and_share_one_connection() {
 }
 
 #[apply(simulated)]
-async fn a_heartbeat_that_one_node_refuses_goes_to_the_next_one() {
+async fn a_heartbeat_that_one_node_rejects_goes_to_the_next_one() {
     let first = [registered(7), renewed(), problem(503, "no-leader", "none")];
     let first = Scripted::start(first).await;
     let second = Scripted::start([renewed(), renewed()]).await;
@@ -59,12 +59,12 @@ async fn a_heartbeat_that_one_node_refuses_goes_to_the_next_one() {
 
 #[apply(simulated)]
 async fn a_process_takes_over_from_the_one_that_has_its_id() {
-    let refused = |code| problem(412, code, "none");
-    let read = |revision| Action::Answer(200, record(5, revision));
+    let rejected = |code| problem(412, code, "none");
+    let read = |revision| Action::ApiResponse(200, record(5, revision));
     let script = [
-        refused("instance-exists"),
+        rejected("instance-exists"),
         read(5),
-        refused("precondition-failed"),
+        rejected("precondition-failed"),
         read(6),
         // The connection breaks during the second takeover request. The client retries with the
         // same `If-Match`, so that the retry cannot replace a newer registration.
@@ -106,7 +106,7 @@ fn record(incarnation: u64, revision: u64) -> serde_json::Value {
 }
 
 fn page(revision: u64, next: Option<&str>) -> Action {
-    Action::Answer(
+    Action::ApiResponse(
         200,
         json!({"instances": [record(7, revision)], "next_cursor": next, "revision": revision}),
     )
@@ -138,13 +138,13 @@ async fn a_list_is_read_again_if_another_node_is_asked_for_its_next_page() {
 async fn changes_by_others_survive_an_expiry() {
     let mut changed = json!({"ttl": "30ms", "heartbeat_interval": "10ms", "revision": 9});
     changed["record_revision"] = json!(8);
-    let renewed_with_change = || Action::Answer(200, changed.clone());
+    let renewed_with_change = || Action::ApiResponse(200, changed.clone());
     let script = [
         registered(7),
         renewed_with_change(),
-        Action::Answer(200, record(6, 6)),
+        Action::ApiResponse(200, record(6, 6)),
         renewed_with_change(),
-        Action::Answer(200, record(7, 8)),
+        Action::ApiResponse(200, record(7, 8)),
         renewed_with_change(),
         gone("unknown-instance"),
         registered(10),
@@ -217,12 +217,15 @@ async fn a_registration_of_unknown_outcome_is_left_to_expire_and_then_repeated()
 }
 
 #[apply(simulated)]
-async fn a_refused_instance_stops_and_reports_the_error() {
-    let refused = problem(400, "invalid-ttl", "none");
-    let node = Scripted::start([registered(7), gone("unknown-instance"), refused]).await;
+async fn a_rejected_instance_stops_and_reports_the_error() {
+    let rejected = problem(400, "invalid-ttl", "none");
+    let node = Scripted::start([registered(7), gone("unknown-instance"), rejected]).await;
     let kept = client(&[&node]).keep_alive("pay", "a", Registration::default()).await;
     let ended = within("the end", kept.expect("registered").ended()).await;
-    assert!(matches!(&ended, Ended::Refused(error) if error.is(Code::invalid("ttl"))), "{ended:?}");
+    assert!(
+        matches!(&ended, Ended::Rejected(error) if error.is(Code::invalid("ttl"))),
+        "{ended:?}"
+    );
 }
 
 #[apply(simulated)]
@@ -237,12 +240,12 @@ async fn unacknowledged_heartbeats_are_reported_and_continue() {
 
 #[apply(simulated)]
 async fn leaving_deregisters_only_this_incarnation() {
-    let quiet = Action::Answer(
+    let quiet = Action::ApiResponse(
         201,
         json!({"app": "pay", "id": "a", "incarnation": 7, "session": "1", "ttl": "3h",
             "heartbeat_interval": "1h", "revision": 7}),
     );
-    let node = Scripted::start([quiet, Action::Answer(200, json!({}))]).await;
+    let node = Scripted::start([quiet, Action::ApiResponse(200, json!({}))]).await;
     let kept = client(&[&node]).keep_alive("pay", "a", Registration::default()).await;
     within("the departure", kept.expect("registered").leave()).await.expect("left");
     let leave = "DELETE /v1/apps/pay/instances/a?incarnation=7".to_owned();
@@ -253,7 +256,7 @@ async fn leaving_deregisters_only_this_incarnation() {
 async fn leaving_waits_for_a_registration_in_flight() {
     let gate = Arc::new(Notify::new());
     let late = Action::After(gate.clone(), Box::new(registered(8)));
-    let left = Action::Answer(200, json!({}));
+    let left = Action::ApiResponse(200, json!({}));
     let node = Scripted::start([registered(7), gone("unknown-instance"), late, left]).await;
     let kept = client(&[&node]).keep_alive("pay", "a", Registration::default()).await;
     let kept = kept.expect("registered");

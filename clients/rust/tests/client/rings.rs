@@ -1,13 +1,11 @@
-//! Tests of `RingFollower`, which keeps a copy of an app's hash ring up to date.
+//! Tests of `RingWatcher`, which keeps a copy of an app's hash ring up to date.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
 use axum::response::Response;
-use roster_client::{
-    Client, Error, Options, Registration, Revision, RingDescription, RingFollower,
-};
+use roster_client::{Client, Error, Options, Registration, Revision, RingDescription, RingWatcher};
 use serde_json::{Value, json};
 use simulator::{apply, simulated};
 use tokio::sync::Notify;
@@ -31,8 +29,8 @@ fn ring(epoch: u64, slots: [i64; 2]) -> Value {
     })
 }
 
-fn answer(ring: Value) -> Action {
-    Action::Answer(200, ring)
+fn respond(ring: Value) -> Action {
+    Action::ApiResponse(200, ring)
 }
 
 #[apply(simulated)]
@@ -43,7 +41,7 @@ async fn a_ring_is_read_as_messagepack_or_json() {
         .header("content-type", "application/msgpack")
         .body(Body::from(msgpack))
         .expect("a response");
-    let node = Scripted::start([Action::Raw(msgpack), answer(ring(7, [0, 1]))]).await;
+    let node = Scripted::start([Action::Raw(msgpack), respond(ring(7, [0, 1]))]).await;
     let client = client(&[&node]);
     for _ in 0..2 {
         let view = client.ring("pay").await.expect("a ring");
@@ -53,7 +51,7 @@ async fn a_ring_is_read_as_messagepack_or_json() {
 }
 
 #[apply(simulated)]
-async fn a_malformed_ring_is_refused() {
+async fn a_malformed_ring_is_rejected() {
     let with = |field: &str, value: Value| {
         let mut ring = ring(7, [0, 1]);
         ring[field] = value;
@@ -69,7 +67,7 @@ async fn a_malformed_ring_is_refused() {
         json!({"v": 1}),
     ];
     for description in malformed {
-        let node = Scripted::start([answer(description.clone())]).await;
+        let node = Scripted::start([respond(description.clone())]).await;
         let error = client(&[&node]).ring("pay").await.expect_err("malformed");
         assert!(matches!(error, Error::NotRoster { .. }), "{description}: {error}");
     }
@@ -79,11 +77,11 @@ async fn a_malformed_ring_is_refused() {
 async fn a_follower_takes_newer_rings_and_never_goes_back() {
     let gates = [(); 2].map(|()| Arc::new(Notify::new()));
     let later = |gate: usize, action: Action| Action::After(gates[gate].clone(), Box::new(action));
-    let malformed = later(0, answer(json!({"v": 9})));
-    let polls = vec![answer(ring(3, [1, 0])), malformed, later(1, answer(ring(9, [0, 1])))];
-    let node = Scripted::on([(POLLS, polls), (READS, vec![answer(ring(5, [0, 1]))])]).await;
+    let malformed = later(0, respond(json!({"v": 9})));
+    let polls = vec![respond(ring(3, [1, 0])), malformed, later(1, respond(ring(9, [0, 1])))];
+    let node = Scripted::on([(POLLS, polls), (READS, vec![respond(ring(5, [0, 1]))])]).await;
     let mut follower = client(&[&node]).follow_ring("pay").await.expect("a ring");
-    let error = |follower: &RingFollower| follower.error().expect("an error").to_string();
+    let error = |follower: &RingWatcher| follower.error().expect("an error").to_string();
     node.wait_for_requests_with(POLLS, 2).await;
     assert_eq!(follower.view().epoch(), Revision(5));
     assert!(
@@ -109,10 +107,11 @@ async fn a_follower_takes_newer_rings_and_never_goes_back() {
 async fn a_lease_starts_when_the_heartbeat_was_sent_not_when_it_was_answered() {
     let gate = Arc::new(Notify::new());
     let late = json!({"ttl": "500ms", "heartbeat_interval": "10ms", "revision": 9});
-    let late = Action::After(gate.clone(), Box::new(Action::Answer(200, late)));
+    let late = Action::After(gate.clone(), Box::new(Action::ApiResponse(200, late)));
     let registered = json!({"app": "pay", "id": "me", "incarnation": 4, "session": "1",
         "ttl": "500ms", "heartbeat_interval": "50ms", "revision": 4});
-    let topics = [(HEARTBEATS, vec![late]), (REGISTRATIONS, vec![Action::Answer(201, registered)])];
+    let topics =
+        [(HEARTBEATS, vec![late]), (REGISTRATIONS, vec![Action::ApiResponse(201, registered)])];
     let node = Scripted::on(topics).await;
     let options = Options { heartbeat_timeout_min: Duration::from_secs(20), ..fast_options() };
     let client = Client::with(&endpoints(&[&node]), options).expect("a client");
@@ -125,5 +124,5 @@ async fn a_lease_starts_when_the_heartbeat_was_sent_not_when_it_was_answered() {
     assert!(!kept.lease().is_safe());
     gate.notify_one();
     node.wait_for_requests_with(HEARTBEATS, 2).await;
-    assert!(kept.lease().left() < Duration::from_millis(200), "it counts from the answer");
+    assert!(kept.lease().left() < Duration::from_millis(200), "it counts from the response");
 }

@@ -25,7 +25,7 @@ const POLLS: &str = "workers/f1?index=";
 const READS: &str = "GET /v1/shard-sets/polling/workers/f1";
 
 fn registered(incarnation: u64, ttl: &str) -> Action {
-    Action::Answer(
+    Action::ApiResponse(
         201,
         json!({"app": "fetchers", "id": "f1", "incarnation": incarnation, "session": "1",
             "ttl": ttl, "heartbeat_interval": "50ms", "revision": incarnation}),
@@ -34,10 +34,10 @@ fn registered(incarnation: u64, ttl: &str) -> Action {
 
 fn renewed() -> Action {
     let body = json!({"ttl": "60s", "heartbeat_interval": "50ms", "revision": 9});
-    Action::Answer(200, body)
+    Action::ApiResponse(200, body)
 }
 
-/// Builds a node's answer that lists the worker's shards with their fencing tokens. A `!` marks a
+/// Builds a node's response that lists the worker's shards with their fencing tokens. A `!` marks a
 /// shard that is being revoked.
 fn view(epoch: u64, shards: &[(&str, u64)]) -> Action {
     let shards: Vec<Value> = shards
@@ -47,7 +47,7 @@ fn view(epoch: u64, shards: &[(&str, u64)]) -> Action {
             json!({"shard": shard.trim_end_matches('!'), "fencing_token": fencing_token, "revoking": release})
         })
         .collect();
-    Action::Answer(200, json!({"epoch": epoch, "worker": "f1", "shards": shards}))
+    Action::ApiResponse(200, json!({"epoch": epoch, "worker": "f1", "shards": shards}))
 }
 
 /// Records the calls of `start` and `stop`. For some shards, `stop` returns only when the test
@@ -128,7 +128,7 @@ async fn node(first: Action, polls: Vec<Action>, releases: Vec<Action>) -> Scrip
     Scripted::on([
         (HEARTBEATS, vec![Action::Always(Box::new(renewed))]),
         (REGISTRATIONS, vec![registered(7, "60s")]),
-        (DEREGISTRATIONS, vec![Action::Answer(200, json!({}))]),
+        (DEREGISTRATIONS, vec![Action::ApiResponse(200, json!({}))]),
         (RELEASES, releases),
         (POLLS, polls),
         (READS, vec![first]),
@@ -149,7 +149,7 @@ async fn revoked_shards_are_released_in_one_call_and_a_stale_fencing_token_count
     let node = node(
         view(10, &[("pay/a", 3), ("pay/b", 4), ("pay/c", 5)]),
         vec![view(11, &[("pay/a!", 3), ("pay/b!", 4), ("pay/c", 5)])],
-        vec![Action::Answer(200, released)],
+        vec![Action::ApiResponse(200, released)],
     )
     .await;
     let work = Work::new(none);
@@ -166,7 +166,7 @@ async fn revoked_shards_are_released_in_one_call_and_a_stale_fencing_token_count
     ];
     assert_eq!(body(&node, 0), json!({"shards": expected}));
 
-    // The node lags behind, so its answer still lists the released shards.
+    // The node lags behind, so its response still lists the released shards.
     node.then(POLLS, view(12, &[("pay/a!", 3), ("pay/b!", 4), ("pay/c", 5), ("pay/d", 12)]));
     assert_eq!(work.calls(6).await[5], "start pay/d 12");
     node.then(POLLS, view(13, &[("pay/c", 5), ("pay/d", 12), ("pay/b", 13)]));
@@ -194,13 +194,13 @@ async fn a_shard_whose_revocation_is_cancelled_while_it_stops_is_started_again()
 async fn an_unanswered_release_is_retried_and_the_shard_not_started_under_the_same_fencing_token() {
     let released = json!({"results": [{"shard": "pay/a"}], "revision": 12});
     let gate = Arc::new(Notify::new());
-    let late = Action::After(gate.clone(), Box::new(Action::Answer(200, released)));
+    let late = Action::After(gate.clone(), Box::new(Action::ApiResponse(200, released)));
     let polls = vec![view(11, &[("pay/a!", 3)])];
     let node = node(view(10, &[("pay/a", 3)]), polls, vec![Action::Broken, late]).await;
     let work = Work::new(none);
     let worker = worker(&node, &work).await;
     node.wait_for_requests_with(RELEASES, 2).await;
-    // The next answer cancels the revocation of `pay/a`. But the release whose connection broke may
+    // The next response cancels the revocation of `pay/a`. But the release whose connection broke may
     // still take effect, so the worker must not start the shard again.
     node.then(POLLS, view(12, &[("pay/a", 3)]));
     node.then(POLLS, view(13, &[("pay/a", 3), ("pay/b", 13)]));
@@ -302,10 +302,11 @@ async fn error_of(worker: &ShardWorker, node: &Scripted, expected: bool) -> Opti
 async fn a_hanging_stop_delays_only_its_own_shard_and_is_reported() {
     let renewed = || {
         let body = json!({"ttl": "2s", "heartbeat_interval": "20ms", "revision": 9});
-        Action::Answer(200, body)
+        Action::ApiResponse(200, body)
     };
-    let released =
-        |shard: &str| Action::Answer(200, json!({"results": [{"shard": shard}], "revision": 12}));
+    let released = |shard: &str| {
+        Action::ApiResponse(200, json!({"results": [{"shard": shard}], "revision": 12}))
+    };
     let node = Scripted::on([
         (HEARTBEATS, vec![Action::Always(Box::new(renewed))]),
         (REGISTRATIONS, vec![registered(7, "2s")]),

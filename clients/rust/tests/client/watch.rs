@@ -181,7 +181,7 @@ async fn a_watch_survives_nodes_that_are_down_or_cannot_serve() {
 #[apply(simulated)]
 async fn changes_compacted_on_one_node_are_read_from_another() {
     let gone = || {
-        Action::Answer(
+        Action::ApiResponse(
             410,
             json!({"code": "compacted", "outcome": "none", "retryable": false, "restart_from": 90}),
         )
@@ -196,7 +196,7 @@ async fn changes_compacted_on_one_node_are_read_from_another() {
 async fn changes_compacted_on_every_node_end_the_watch() {
     let line = r#"{"event":"compacted","restart_from":90,"detail":"too old"}"#;
     let first = Scripted::start([stream(&[line], Then::Close)]).await;
-    let gone = Action::Answer(
+    let gone = Action::ApiResponse(
         410,
         json!({"code": "compacted", "detail": "gone", "outcome": "none", "retryable": false, "restart_from": 95}),
     );
@@ -232,7 +232,7 @@ async fn an_invalid_request_ends_the_watch_at_once() {
     let first = Scripted::start([problem(400, "invalid-kind", "none")]).await;
     let second = Scripted::start([]).await;
     let mut watch = client(&[&first, &second]).watch(WatchRequest::default());
-    let error = next(&mut watch).await.expect_err("a refusal");
+    let error = next(&mut watch).await.expect_err("a rejection");
     assert_eq!(error.code(), Some(&Code::invalid("kind")));
     assert!(second.lines().is_empty());
 }
@@ -290,7 +290,7 @@ async fn a_watch_that_cannot_start_in_time_returns_the_last_error() {
     let list = format!("{},{}", unused_address(), unused_address());
     let mut watch = Client::with(&list, options).expect("a client").watch(WatchRequest::default());
     let error = next(&mut watch).await.expect_err("no node is reachable").to_string();
-    assert!(error.contains("refused") && error.contains(&list.replace(',', ", ")), "{error}");
+    assert!(error.contains("rejected") && error.contains(&list.replace(',', ", ")), "{error}");
 }
 
 #[apply(simulated)]
@@ -336,8 +336,8 @@ async fn cancelling_the_wait_for_an_item_loses_nothing() {
 #[apply(simulated)]
 async fn a_subscriber_is_back_within_its_lease_whatever_a_proxy_asks() {
     let later = || {
-        let refusal = Response::builder().status(503).header("retry-after", "20");
-        Action::Raw(refusal.body(Body::empty()).expect("a response"))
+        let rejection = Response::builder().status(503).header("retry-after", "20");
+        Action::Raw(rejection.body(Body::empty()).expect("a response"))
     };
     let first = stream(&[BEGIN, END], Then::Break);
     let last = stream(&[&put(5, "a")], Then::Stay);

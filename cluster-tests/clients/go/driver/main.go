@@ -64,7 +64,7 @@ func run(ctx context.Context, command string, words []string) (answer any, err e
 	case "drain":
 		var late *roster.DrainError
 		if err = registration.Drain(ctx, time.Duration(number(0))*time.Second); errors.As(err, &late) {
-			return fmt.Sprint("false ", len(late.Lacking)), nil
+			return fmt.Sprint("false ", len(late.Lagging)), nil
 		}
 		return "true 0", err
 	case "leave":
@@ -79,8 +79,8 @@ func run(ctx context.Context, command string, words []string) (answer any, err e
 		}
 		return strings.Join(ids, " "), nil
 	case "old":
-		return cache.IsOld(), nil
-	case "refused":
+		return cache.IsStale(), nil
+	case "rejected":
 		return cache.Err() != nil, nil
 	case "choose":
 		callEnded()
@@ -102,7 +102,7 @@ func run(ctx context.Context, command string, words []string) (answer any, err e
 		return hold(client.Lock(waiting, words[0], roster.LockOptions{TTL: ttl}))
 	case "lead":
 		return hold(client.Lead(ctx, words[0], words[1], roster.LockOptions{TTL: ttl}))
-	case "follow-leader": // Has an answer for each value.
+	case "follow-leader": // Has a response for each value.
 		for value, exists := range client.FollowLeader(ctx, words[0]) {
 			if value == words[1] { // The last one.
 				break

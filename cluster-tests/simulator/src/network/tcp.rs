@@ -398,7 +398,7 @@ impl Network {
         let delays = self.impairments_of(id).map(|impairment| match impairment {
             Impairment::Delay(delay) => delay,
             Impairment::Jitter(delay) => delay.mul_f64(fastrand::f64()),
-            Impairment::Cut | Impairment::Loss(_) | Impairment::Refusal => Duration::ZERO,
+            Impairment::Cut | Impairment::Loss(_) | Impairment::Rejection => Duration::ZERO,
         });
         let sent = self.now;
         let due = self.now + STEP + delays.sum();
@@ -433,7 +433,7 @@ impl Network {
             || self.impairments_of(id).any(|impairment| match impairment {
                 Impairment::Cut => true,
                 Impairment::Loss(share) => fastrand::f64() < share,
-                Impairment::Delay(_) | Impairment::Jitter(_) | Impairment::Refusal => false,
+                Impairment::Delay(_) | Impairment::Jitter(_) | Impairment::Rejection => false,
             })
     }
 
@@ -483,9 +483,9 @@ impl Network {
 
     /// Answers a request for a connection.
     fn admit(&mut self, id: SocketId) {
-        let is_refused = self.impairments_of(id.peer()).any(|it| it == Impairment::Refusal);
+        let is_rejected = self.impairments_of(id.peer()).any(|it| it == Impairment::Rejection);
         let address = self.socket(id).address;
-        let Some(port) = self.ports.get_mut(&address).filter(|_| !is_refused) else {
+        let Some(port) = self.ports.get_mut(&address).filter(|_| !is_rejected) else {
             return self.send(id, Payload::Reset);
         };
         port.backlog.push_back(id);

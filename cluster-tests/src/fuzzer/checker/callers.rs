@@ -15,7 +15,7 @@ const BEHIND_MAX: Duration = Duration::from_secs(7);
 
 /// A node works for the callers while it answers linearizable reads that come this often, this fast.
 pub const ASKED_EVERY: Duration = Duration::from_millis(200);
-pub const ANSWERS_WITHIN: Duration = Duration::from_secs(1);
+pub const RESPONSES_WITHIN: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub(super) struct Callers {
@@ -27,16 +27,16 @@ pub(super) struct Callers {
 }
 
 impl Callers {
-    fn surveyed(&mut self, node: Host, sent: Duration, has_answered: bool) {
+    fn surveyed(&mut self, node: Host, sent: Duration, has_responded: bool) {
         let times = self.works.entry(node).or_default();
-        *times = has_answered.then(|| (times.map_or(sent, |(since, _)| since), sent));
+        *times = has_responded.then(|| (times.map_or(sent, |(since, _)| since), sent));
     }
 
     /// Returns the nodes that have worked for [`BEHIND_MAX`], if they are most of all that there ever
     /// were. A lease is long enough to pass over two others.
     fn majority(&self) -> Option<BTreeSet<Host>> {
         let works = |(since, until): (Duration, Duration)| {
-            since + BEHIND_MAX <= now() && now() <= until + ASKED_EVERY + ANSWERS_WITHIN
+            since + BEHIND_MAX <= now() && now() <= until + ASKED_EVERY + RESPONSES_WITHIN
         };
         let working = self.works.iter().filter(|(_, times)| times.is_some_and(works));
         let working = BTreeSet::from_iter(working.map(|(node, _)| *node));
@@ -47,13 +47,13 @@ impl Callers {
 
 impl Checker {
     /// Records whether a node has answered the read that was `sent` then.
-    pub fn surveyed(&self, node: Host, sent: Duration, has_answered: bool) {
-        self.0.lock().callers.surveyed(node, sent, has_answered);
+    pub fn surveyed(&self, node: Host, sent: Duration, has_responded: bool) {
+        self.0.lock().callers.surveyed(node, sent, has_responded);
     }
 
     /// The same for a read from the host of an agent.
-    pub fn surveyed_from(&self, host: Host, node: Host, sent: Duration, has_answered: bool) {
-        self.0.lock().hosts.entry(host).or_default().surveyed(node, sent, has_answered);
+    pub fn surveyed_from(&self, host: Host, node: Host, sent: Duration, has_responded: bool) {
+        self.0.lock().hosts.entry(host).or_default().surveyed(node, sent, has_responded);
     }
 
     pub fn reaches_majority(&self, host: Host) -> bool {

@@ -8,7 +8,7 @@ use simulator::now;
 use super::{Checker, Seen};
 use crate::fuzzer::model::Record;
 
-/// The time from a change to the answer of a request that waits for it.
+/// The time from a change to the response of a request that waits for it.
 const WOKEN_WITHIN: Duration = Duration::from_secs(1);
 
 /// The further time for a change that has left the watch cache, until the history has it on disk.

@@ -105,9 +105,12 @@ impl Seen {
     fn applied(&mut self, node: Host, applied: &Applied) {
         let id = applied.entry.log_id;
         let catalog = &applied.state.version.catalog;
-        let level = catalog.clock().level;
+        let cluster_version = catalog.clock().cluster_version;
         let binary = Binary::this();
-        assert!(level <= binary.level, "S24: node {node} applies level {level} with {binary}");
+        assert!(
+            cluster_version <= binary.cluster_version,
+            "S24: node {node} applies level {cluster_version} with {binary}"
+        );
         // A node that has the same state as another one, and applies the same entry, adds nothing.
         let follows = self.applied.insert(node, id.index) == Some(id.index - 1);
         let is_new = !follows || !self.log.contains_key(&id.index);
@@ -150,17 +153,18 @@ impl Seen {
 
         let before = self.step_before(revision, catalog).clone();
         let mut step = Step { applied: Some((id, catalog.clone())), time: now(), ..before.clone() };
-        (step.model.revision, step.write, step.answer) = (revision, Write::Other, Ok(Reply::Done));
+        (step.model.revision, step.write, step.response) =
+            (revision, Write::Other, Ok(Reply::Done));
         let mut command = None;
         if let EntryPayload::Normal(proposal) = &entry.payload {
             let command = command.insert(proposal.command.decode().expect("it was applied"));
             let mut entry = translate::entry(id, proposal, command);
-            let answer = translate::answer(&outcome.result);
+            let response = translate::respond(&outcome.result);
             match &entry.write {
                 Write::Other => log(format!("revision {revision}: {command:?}")),
                 write => {
                     log(format!(
-                        "revision {revision}: {write:?} by {:?}: {answer:?}",
+                        "revision {revision}: {write:?} by {:?}: {response:?}",
                         entry.author
                     ));
                 }
@@ -170,7 +174,7 @@ impl Seen {
                 .author
                 .as_ref()
                 .and_then(|it| Some(before.model.tokens.get(&it.name)?.changed > it.known_at));
-            if changed == Some(true) && answer == Err(Code::Unauthenticated) {
+            if changed == Some(true) && response == Err(Code::Unauthenticated) {
                 (entry.write, entry.repeatable) = (Write::Other, None);
             }
             if limit!(TIMERS_PER_ENTRY_MAX) < TIMERS_PER_ENTRY_MAX {
@@ -179,15 +183,15 @@ impl Seen {
             let write = translate::within_bytes(&entry.write, &outcome.result);
             let expected = step.model.apply(&Entry { write, ..entry.clone() });
             assert!(
-                entry.write == Write::Other || expected == (outcome.revision.0, answer.clone()),
-                "S1: revision {revision}, {:?}, has answered {answer:?} at {}, and should have {expected:?}",
+                entry.write == Write::Other || expected == (outcome.revision.0, response.clone()),
+                "S1: revision {revision}, {:?}, has answered {response:?} at {}, and should have {expected:?}",
                 entry.write,
                 outcome.revision
             );
-            if answer.is_ok() {
+            if response.is_ok() {
                 self.took_effect(&entry, &before.model, &step.model);
             }
-            (step.write, step.answer) = (entry.write, answer);
+            (step.write, step.response) = (entry.write, response);
         }
         let records = step.model.records();
         if let Some(wrong) = difference(&records, |_| true, &translate::records(catalog)) {
@@ -215,7 +219,7 @@ impl Seen {
             let limits = Limits {
                 session_attachments: limit!(SESSION_ATTACHMENTS_MAX),
                 lock_requests: limit!(LOCK_REQUESTS_MAX),
-                keeps_one_answer: limit!(IDEMPOTENCY_BYTES_MAX) < IDEMPOTENCY_BYTES_MAX,
+                keeps_one_response: limit!(IDEMPOTENCY_BYTES_MAX) < IDEMPOTENCY_BYTES_MAX,
             };
             let model = match self.backup {
                 Some((backup, grace)) => {
@@ -228,10 +232,10 @@ impl Seen {
             };
             let records = model.records().into();
             let write = Write::Other;
-            let answer = Ok(Reply::Done);
+            let response = Ok(Reply::Done);
             self.log.insert(
                 began_after,
-                Step { applied: None, time: now(), write, answer, model, records },
+                Step { applied: None, time: now(), write, response, model, records },
             );
         }
         let before = self.log.get(&(revision - 1));

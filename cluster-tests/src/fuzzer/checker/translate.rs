@@ -6,7 +6,7 @@ use roster_api::error::ApiError;
 use roster_registry::access::Level;
 use roster_registry::catalog::{Catalog, State};
 use roster_registry::command::{
-    self, Acquisition, BatchItem, Command, Proposal, QueueExit, Refusal,
+    self, Acquisition, BatchItem, Command, Proposal, QueueExit, Rejection,
 };
 use roster_registry::lock::{LockOwner, Mode};
 use roster_registry::names::{InstanceKey, LockKey, LockKind};
@@ -15,8 +15,8 @@ use roster_storage::raft_types::LogId;
 use roster_wire::error::Code;
 
 use crate::fuzzer::model::{
-    Answer, Author, Condition, Entry, Key, Lock, OnHost, Owner, Patch, Quotas, Record, Records,
-    Register, Repeatable, Reply, Write, document_text, instance_text,
+    ApiResponse, Author, Condition, Entry, Key, Lock, OnHost, Owner, Patch, Quotas, Record,
+    Records, Register, Repeatable, Reply, Write, document_text, instance_text,
 };
 
 pub fn entry(id: LogId, proposal: &Proposal, command: &Command) -> Entry {
@@ -147,10 +147,10 @@ pub fn write(command: &Command) -> Write {
     }
 }
 
-/// Replaces what a quota on bytes has refused by [`Write::BeyondBytes`].
-pub fn within_bytes(write: &Write, result: &Result<command::Reply, Refusal>) -> Write {
-    let replace = |write: &Write, refusal: Option<&Refusal>| match refusal {
-        Some(Refusal::QuotaReached { token, quota: Quota::Bytes, .. }) if write.may_grow() => {
+/// Replaces what a quota on bytes has rejected by [`Write::BeyondBytes`].
+pub fn within_bytes(write: &Write, result: &Result<command::Reply, Rejection>) -> Write {
+    let replace = |write: &Write, rejection: Option<&Rejection>| match rejection {
+        Some(Rejection::QuotaReached { token, quota: Quota::Bytes, .. }) if write.may_grow() => {
             let may_join = matches!(write, Write::Register(_) | Write::Patch(_));
             Write::BeyondBytes { token: token.to_string(), may_join }
         }
@@ -219,9 +219,9 @@ fn condition(condition: command::Condition) -> Condition {
     }
 }
 
-pub fn answer(result: &Result<command::Reply, Refusal>) -> Answer {
+pub fn respond(result: &Result<command::Reply, Rejection>) -> ApiResponse {
     use command::Reply as Own;
-    let code = |refusal: &Refusal| ApiError::from(refusal.clone()).code().clone();
+    let code = |rejection: &Rejection| ApiError::from(rejection.clone()).code().clone();
     Ok(match result.as_ref().map_err(code)? {
         Own::PutApp(put) | Own::PutDocument(put) => Reply::Put { created: put.created },
         Own::Register(it) => {

@@ -16,7 +16,7 @@ use tokio::time::sleep;
 use super::{Job, Program};
 use crate::client::instance;
 use crate::fuzzer::any_ms;
-use crate::fuzzer::checker::{ANSWERS_WITHIN, ASKED_EVERY};
+use crate::fuzzer::checker::{ASKED_EVERY, RESPONSES_WITHIN};
 use crate::fuzzer::setup::{self, CALLED, token_text};
 use crate::simulation::addresses;
 
@@ -41,11 +41,11 @@ impl Program {
     }
 
     async fn survey(self: Rc<Self>, node: u64) {
-        let client = self.plain_client(self.token(setup::PLAIN)).with_timeout(ANSWERS_WITHIN);
+        let client = self.plain_client(self.token(setup::PLAIN)).with_timeout(RESPONSES_WITHIN);
         loop {
             let sent = now();
-            let answer = client.at(node).get(&instance("none", "it")).await;
-            self.checker.surveyed(node, sent, answer.is_err_and(|it| it.status() == Some(404)));
+            let response = client.at(node).get(&instance("none", "it")).await;
+            self.checker.surveyed(node, sent, response.is_err_and(|it| it.status() == Some(404)));
             sleep(ASKED_EVERY).await;
         }
     }
@@ -93,8 +93,8 @@ impl Program {
         let incarnation = self.call_in_order(&register).await.ok()?.json()["incarnation"].as_u64();
         sleep(any_ms(0..=2_000)).await;
         let drain = self.request(Method::PUT, format!("{path}/health?wait=7s")).patient();
-        let answer = self.call_in_order(&drain.json(json!({"status": "draining"}))).await;
-        let drain = answer.map(|it| it.json()["drain"].take()).unwrap_or_default();
+        let response = self.call_in_order(&drain.json(json!({"status": "draining"}))).await;
+        let drain = response.map(|it| it.json()["drain"].take()).unwrap_or_default();
         log(format!("the drain of {path}: {drain}"));
         if drain["complete"] == true {
             self.checker.stops(&id, incarnation.expect("an incarnation"));

@@ -40,12 +40,12 @@ impl Program {
         // Watches that have ended are expected back for 5 s, so the drain must wait longer.
         let (action, field) = any([("override", "state"), ("health", "status")]);
         let request = self.request(Method::PUT, format!("{path}/{action}?wait=7s")).patient();
-        let answer = self.call_in_order(&request.json(json!({field: "draining"}))).await.ok();
-        let drain = answer.as_ref().map(|it| it.json()["drain"].take()).unwrap_or_default();
+        let response = self.call_in_order(&request.json(json!({field: "draining"}))).await.ok();
+        let drain = response.as_ref().map(|it| it.json()["drain"].take()).unwrap_or_default();
         log(format!("the drain of {path}: {drain}"));
-        let complete = answer.filter(|_| drain["complete"] == true);
-        if let Some(answer) = &complete {
-            self.checker.drained(Record::new("instance", &app, id), answer.revision);
+        let complete = response.filter(|_| drain["complete"] == true);
+        if let Some(response) = &complete {
+            self.checker.drained(Record::new("instance", &app, id), response.revision);
             serve().await;
             sleep(any_ms(0..=500)).await;
         }
@@ -60,7 +60,7 @@ impl Program {
         // If nodes forget what absent subscribers had, one of a crowd has always just come back.
         let is_forgetful = self.shared.probe.has_shrunk("ABSENT_BYTES_MAX");
         let is_crowded_out =
-            self.shared.is_crowd && (is_forgetful || lacks_only_refused_watches(drain));
+            self.shared.is_crowd && (is_forgetful || lacks_only_rejected_watches(drain));
         (drain["complete"] == true || is_crowded_out).then_some(())
     }
 
@@ -109,13 +109,13 @@ impl Program {
     }
 }
 
-/// A watch that is refused as `compacted` lacks the change, and is expected back. In a crowd, there
+/// A watch that is rejected as `compacted` lacks the change, and is expected back. In a crowd, there
 /// is always one.
-fn lacks_only_refused_watches(drain: &Value) -> bool {
-    let is_refused =
+fn lacks_only_rejected_watches(drain: &Value) -> bool {
+    let is_rejected =
         |it: &Value| it["connected"] == false && it["id"].is_null() && it["revision"].is_null();
-    drain["unanswered_nodes"] == json!([])
-        && drain["lacking"]
+    drain["unresponsive_nodes"] == json!([])
+        && drain["lagging"]
             .as_array()
-            .is_some_and(|all| !all.is_empty() && all.iter().all(is_refused))
+            .is_some_and(|all| !all.is_empty() && all.iter().all(is_rejected))
 }

@@ -1,5 +1,5 @@
 //! Calls over plain HTTP. Unlike the Rust client, they hide nothing that a node does: they are not
-//! repeated, and no answer is dropped.
+//! repeated, and no response is dropped.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use serde_json::Value;
 use simulator::log;
 
 use super::{PATIENCE, Program};
-use crate::client::{Answer, CallError, CallResult, Client};
+use crate::client::{ApiResponse, CallError, CallResult, Client};
 use crate::fuzzer::any;
 use crate::fuzzer::setup::{self, token_text};
 
@@ -61,13 +61,15 @@ impl Request {
         Self { node: Some(node), ..self }
     }
 
-    /// Returns the revision of an answer that tells something about the state.
+    /// Returns the revision of a response that tells something about the state.
     pub fn revision_of(&self, result: &CallResult) -> Option<u64> {
-        // Without its grants, a token is told of no session, and gets a refusal for each item of a batch.
+        // Without its grants, a token is told of no session, and gets a rejection for each item of a batch.
         let may_lack_grants = self.token == Some(setup::FICKLE);
         match result {
-            Ok(answer) if may_lack_grants && answer.text.contains(r#""code":"forbidden""#) => None,
-            Ok(answer) => Some(answer.revision),
+            Ok(response) if may_lack_grants && response.text.contains(r#""code":"forbidden""#) => {
+                None
+            }
+            Ok(response) => Some(response.revision),
             Err(error) if may_lack_grants && error.code() == "unknown-session" => None,
             Err(error) if matches!(error.status(), Some(404 | 409 | 412)) => {
                 error.problem().body["revision"].as_u64()
@@ -121,19 +123,19 @@ impl Program {
             .fold(at.request(method.clone(), path), |it, (name, value)| it.header(*name, value));
         let sent = simulator::now();
         let result = at.send(body.iter().fold(built, |it, body| it.json(body))).await;
-        let answer = match &result {
-            Ok(Answer { status, revision, .. }) => format!("{status} at {revision}"),
+        let response = match &result {
+            Ok(ApiResponse { status, revision, .. }) => format!("{status} at {revision}"),
             Err(error) => format!("{error} at {}", error.problem().body["revision"]),
         };
         let body = body.as_ref().map(Value::to_string).unwrap_or_default();
         log(format!(
-            "{method} {path} {headers:?} {body:.200} to node {node} at {sent:?}: {answer}"
+            "{method} {path} {headers:?} {body:.200} to node {node} at {sent:?}: {response}"
         ));
         let is_understood = result
             .as_ref()
             .err()
             .is_none_or(|it| it.status() != Some(400) || DEPEND_ON_STATE.contains(&it.code()));
-        assert!(is_understood, "the fuzzer's request {method} {path} {body} got {answer}");
+        assert!(is_understood, "the fuzzer's request {method} {path} {body} got {response}");
         result.inspect_err(|error| {
             self.check_cause(&format!("{method} {path} to node {node}"), sent, error);
         })
@@ -148,12 +150,16 @@ impl Program {
         assert!(has_cause && error.status() != Some(500), "L5: {request} at {sent:?} got {error}");
     }
 
-    /// Like [`Self::call`], for a request whose answer must be as new as all earlier ones (S2).
+    /// Like [`Self::call`], for a request whose response must be as new as all earlier ones (S2).
     pub(super) async fn call_in_order(&self, request: &Request) -> CallResult {
         let known = self.checker.newest();
         let result = self.call(request).await;
         if let Some(revision) = request.revision_of(&result) {
-            self.checker.answered(&format!("{} {}", request.method, request.path), known, revision);
+            self.checker.responded(
+                &format!("{} {}", request.method, request.path),
+                known,
+                revision,
+            );
         }
         result
     }

@@ -17,7 +17,7 @@ use crate::fuzzer::model::Key;
 use crate::fuzzer::{any, any_ms};
 
 impl Program {
-    /// Checks that a list has the ids of an app's instances. These protocols get stale answers while
+    /// Checks that a list has the ids of an app's instances. These protocols get stale responses while
     /// there is no leader, and say so (S3).
     async fn list_ids(
         &self,
@@ -26,17 +26,17 @@ impl Program {
         ids: impl Fn(&Value) -> Vec<String>,
     ) -> Option<()> {
         let known = self.checker.newest();
-        let answer = self.call(&request.header("accept", "application/json")).await.ok()?;
-        let is_stale = answer.consistency.as_deref() == Some("stale");
-        self.checker.answered(app, if is_stale { 0 } else { known }, answer.revision);
-        let records = self.checker.records(answer.revision)?;
+        let response = self.call(&request.header("accept", "application/json")).await.ok()?;
+        let is_stale = response.consistency.as_deref() == Some("stale");
+        self.checker.responded(app, if is_stale { 0 } else { known }, response.revision);
+        let records = self.checker.records(response.revision)?;
         let own = records.keys().filter(|it| it.kind == "instance" && it.scope == app);
         let expected = BTreeSet::from_iter(own.map(|it| it.id.clone()));
-        let found = BTreeSet::from_iter(ids(&answer.json()));
+        let found = BTreeSet::from_iter(ids(&response.json()));
         assert_eq!(
             found, expected,
             "S1: the list of {app} at revision {} (left) is not the model's",
-            answer.revision
+            response.revision
         );
         Some(())
     }
@@ -45,10 +45,10 @@ impl Program {
     async fn renew_as(&self, key: Key, request: &Request) -> Option<()> {
         let known = self.checker.newest();
         let sent = now();
-        let answer = self.call_in_order(request).await.ok()?;
-        // Sentinel's refusals have the status 200.
-        let is_accepted = !answer.text.contains(r#""success":false"#);
-        is_accepted.then(|| self.checker.renewed_instance(&key, (known, answer.revision), sent))
+        let response = self.call_in_order(request).await.ok()?;
+        // Sentinel's rejections have the status 200.
+        let is_accepted = !response.text.contains(r#""success":false"#);
+        is_accepted.then(|| self.checker.renewed_instance(&key, (known, response.revision), sent))
     }
 
     pub(super) async fn use_consul(&self) -> Option<()> {

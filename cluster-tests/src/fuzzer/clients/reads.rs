@@ -10,7 +10,7 @@ use tokio::time::{sleep, timeout};
 use super::plain::Request;
 use super::writes::{any_key, any_lock};
 use super::{Job, Program};
-use crate::client::{Answer, instance};
+use crate::client::{ApiResponse, instance};
 use crate::fuzzer::model::{Lock, Record, Records, is_serving};
 use crate::fuzzer::setup::{FICKLE, PLAIN};
 use crate::fuzzer::{any, any_ms, one_in};
@@ -108,7 +108,7 @@ impl Program {
     }
 
     /// Reads in any consistency, and at times as a long poll, which the `waking` records must end.
-    /// Returns the request's path, the answer's revision, and its records.
+    /// Returns the request's path, the response's revision, and its records.
     async fn read_once(
         &self,
         path: String,
@@ -128,20 +128,20 @@ impl Program {
         let result = self.call(&request).await;
         let revision = request.revision_of(&result)?;
         index.inspect(|index| self.checker.waited(&request.path, sent, *index, waking));
-        self.checker.answered(
+        self.checker.responded(
             &request.path,
             if is_stale { least.unwrap_or(0) } else { known },
             revision,
         );
-        if let Ok(answer) = &result {
+        if let Ok(response) = &result {
             let consistency = if is_stale { "stale" } else { "linearizable" };
-            assert_eq!(answer.consistency.as_deref(), Some(consistency), "S3: {}", request.path);
+            assert_eq!(response.consistency.as_deref(), Some(consistency), "S3: {}", request.path);
         }
         request.token.inspect(|token| self.checker.served(&request.path, token, revision));
         Some((
             request.path,
             revision,
-            result.map(|answer| parse(&answer.json())).unwrap_or_default(),
+            result.map(|response| parse(&response.json())).unwrap_or_default(),
         ))
     }
 
@@ -152,11 +152,16 @@ impl Program {
         let token = known.unwrap_or(model.revision);
         let path = format!("/v1/locks/{}/check?fencing_token={token}", lock.name);
         sleep(any_ms(0..=100)).await;
-        let answer = self.call_in_order(&self.request(Method::GET, &path)).await.ok()?;
-        let records = self.checker.records(answer.revision)?;
+        let response = self.call_in_order(&self.request(Method::GET, &path)).await.ok()?;
+        let records = self.checker.records(response.revision)?;
         let held = format!("{:?}", Some(token));
         let holds = records.iter().any(|(it, text)| it.scope == lock.name && *text == held);
-        assert_eq!(answer.json()["holds"], holds, "S12: {path} at revision {}", answer.revision);
+        assert_eq!(
+            response.json()["holds"],
+            holds,
+            "S12: {path} at revision {}",
+            response.revision
+        );
         Some(())
     }
 
@@ -170,13 +175,13 @@ impl Program {
         let path = format!("/v1/changes?app={app}&kind=instance&index={index}");
         let request = self.request(Method::GET, path).query("wait", one_in(2).then_some("2s"));
         let sent = now();
-        let answer = self.call_in_order(&request).await.ok()?;
+        let response = self.call_in_order(&request).await.ok()?;
         let id = |it: &Value| it["id"].as_str().expect("an id").to_owned();
-        let found = views(&answer.json(), "changed")
+        let found = views(&response.json(), "changed")
             .map(|it| Record::new("instance", app, id(it)))
             .collect();
         let wanted = |it: &Record| it.kind == "instance" && it.scope == app;
-        self.checker.read_changes(&request.path, (index, answer.revision), wanted, &found);
+        self.checker.read_changes(&request.path, (index, response.revision), wanted, &found);
         self.checker.waited(&request.path, sent, index, wanted);
         Some(())
     }
@@ -191,14 +196,14 @@ impl Program {
     ) -> Option<()> {
         let path =
             format!("/v1/events?order={order}&since={since}&limit={limit}{}", interest.query());
-        let answer = self.call_in_order(&self.request(Method::GET, &path)).await.ok()?;
-        let page = answer.json();
+        let response = self.call_in_order(&self.request(Method::GET, &path)).await.ok()?;
+        let page = response.json();
         let mut events = Vec::from_iter(views(&page, "events").cloned());
         events.iter_mut().filter_map(Value::as_object_mut).for_each(|it| drop(it.remove("more")));
         let number = |it: &Value| it.as_u64().expect("a revision");
         // A page may end within a revision.
         let mut first = since + 1;
-        let mut last = answer.revision;
+        let mut last = response.revision;
         if !page["next_cursor"].is_null() {
             let cut = number(&events.last()?["revision"]);
             (first, last) = if order == "asc" { (first, cut - 1) } else { (cut + 1, last) };
@@ -230,7 +235,7 @@ impl Program {
             let Some(cursor) = page["next_cursor"].as_str() else { break };
             sleep(any_ms(0..=20)).await;
             let next = self.call(&request.clone().query("cursor", Some(cursor))).await;
-            page = next.as_ref().map(Answer::json).ok()?;
+            page = next.as_ref().map(ApiResponse::json).ok()?;
         }
         self.checker.read(
             &request.path,
@@ -251,7 +256,7 @@ impl Program {
         let is_filtered = interest.kinds.contains("instance") && fastrand::bool();
         let filter = if is_filtered { "&filter=state+in+(up,suspect)" } else { "" };
         let mut from = self.recent_revision().filter(|_| !one_in(3));
-        // A watch that names no app is not refused for a lack of grants, but shows less.
+        // A watch that names no app is not rejected for a lack of grants, but shows less.
         let token = self.any_token().filter(|it| *it != FICKLE || !interest.apps.is_empty());
         let token = token.or(self.token(PLAIN));
         let client = self.plain_client(token);

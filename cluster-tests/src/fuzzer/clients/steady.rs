@@ -86,7 +86,7 @@ impl Program {
         });
     }
 
-    /// Sends a write to each node, and soon closes the connections of those that have no answer.
+    /// Sends a write to each node, and soon closes the connections of those that have no response.
     pub(super) async fn give_up(&self) -> Option<()> {
         let write = async |node: u64| {
             let name = format!("{} at {:?} to node {node}", self.who, now());
@@ -126,12 +126,12 @@ impl Program {
         let mut first = None;
         loop {
             sleep(HEARTBEAT_EVERY).await;
-            let Ok(answer) = self.call_in_order(&self.request(Method::GET, &look)).await else {
+            let Ok(response) = self.call_in_order(&self.request(Method::GET, &look)).await else {
                 continue;
             };
-            let now = answer.json().pointer(pointer).cloned();
+            let now = response.json().pointer(pointer).cloned();
             first = first.or(now.clone());
-            let is_same_cluster = self.checker.generation(answer.revision) == generation;
+            let is_same_cluster = self.checker.generation(response.revision) == generation;
             assert!(
                 now == first || !is_same_cluster,
                 "L1: a steady client had {first:?}, and has {now:?}"

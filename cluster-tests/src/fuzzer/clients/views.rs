@@ -1,6 +1,6 @@
 //! Reads of every kind around a write to objects that nobody else changes. These checks need no model:
 //! all answers to one question at one revision are equal, whichever node gives them and however long
-//! it has waited, and a long poll ends if its answer changes, and not before anything has.
+//! it has waited, and a long poll ends if its response changes, and not before anything has.
 
 use std::time::Duration;
 
@@ -173,15 +173,15 @@ impl Program {
         Some(())
     }
 
-    /// Returns `None` for an answer that says nothing of the state, or is only a part of a list.
+    /// Returns `None` for a response that says nothing of the state, or is only a part of a list.
     async fn look(&self, request: Request) -> Option<Shown> {
         let known = self.checker.newest();
         let result = self.call(&request).await;
         let revision = request.revision_of(&result)?;
-        let answer = result.as_ref().ok();
-        answer.is_none_or(|it| it.consistency.as_deref() != Some("stale")).then_some(())?;
-        self.checker.answered(&request.path, known, revision);
-        let index = answer.and_then(|it| it.consul_index.clone()).unwrap_or(revision.to_string());
+        let response = result.as_ref().ok();
+        response.is_none_or(|it| it.consistency.as_deref() != Some("stale")).then_some(())?;
+        self.checker.responded(&request.path, known, revision);
+        let index = response.and_then(|it| it.consul_index.clone()).unwrap_or(revision.to_string());
         let mut content = result.map(|it| it.json()).map_err(|error| error.code().to_owned());
         let mut is_whole = true;
         if let Some(fields) = content.as_mut().ok().and_then(Value::as_object_mut) {

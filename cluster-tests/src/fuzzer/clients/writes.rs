@@ -15,7 +15,8 @@ use super::Program;
 use super::plain::Request;
 use crate::client::{self, CallError, CallResult};
 use crate::fuzzer::model::{
-    Answer, Condition, Key, Lock, Model, Owner, Patch, Register, Reply, TTL_MS_PERSISTENT, Write,
+    ApiResponse, Condition, Key, Lock, Model, Owner, Patch, Register, Reply, TTL_MS_PERSISTENT,
+    Write,
 };
 use crate::fuzzer::{any, any_ms, one_in, setup};
 
@@ -248,9 +249,14 @@ impl Program {
         Some(())
     }
 
-    /// Sends a write. If the state decides its answer, checks that, and returns it with its revision,
+    /// Sends a write. If the state decides its response, checks that, and returns it with its revision,
     /// which must be at least `known`.
-    async fn attempt(&self, write: &Write, request: &Request, known: u64) -> Option<(u64, Answer)> {
+    async fn attempt(
+        &self,
+        write: &Write,
+        request: &Request,
+        known: u64,
+    ) -> Option<(u64, ApiResponse)> {
         let entries = write.entries(limit!(COMMAND_BYTES_MAX) < COMMAND_BYTES_MAX);
         entries.iter().for_each(|entry| self.checker.sends(&entry.name()));
         let result = self.call(request).await;
@@ -262,9 +268,9 @@ impl Program {
             entries.iter().for_each(|entry| self.checker.must_not_be_applied(&entry.name(), why));
         }
         let revision = request.revision_of(&result)?;
-        let answer = answer_to(write, &result);
-        self.checker.answered(&request.path, known, revision);
-        match (&entries[..], &answer) {
+        let response = response_to(write, &result);
+        self.checker.responded(&request.path, known, revision);
+        match (&entries[..], &response) {
             ([_, .., last @ Write::Batch(items)], Ok(Reply::Each(all))) => {
                 // An entry after the first may have failed in any way in which a request can.
                 let is_by_state = |code: &Code| matches!(code.status().as_u16(), 404 | 409);
@@ -272,9 +278,9 @@ impl Program {
                 let own = Reply::Each(all[all.len() - items.len()..].to_vec());
                 self.checker.wrote(last, request.token, known..=revision, &Ok(own));
             }
-            _ => self.checker.wrote(write, request.token, known..=revision, &answer),
+            _ => self.checker.wrote(write, request.token, known..=revision, &response),
         }
-        Some((revision, answer))
+        Some((revision, response))
     }
 
     fn request_for(&self, write: &Write) -> Request {
@@ -372,7 +378,7 @@ impl Program {
         let key = any_key();
         let live = draw.model.instances.get(&key);
         let session = live.map_or(draw.session().unwrap_or(1), |live| live.session);
-        // What has ended meanwhile must be refused.
+        // What has ended meanwhile must be rejected.
         sleep(any_ms(0..=any([0, 1_000]))).await;
         self.renew(session, live.map(|live| (&key, live.incarnation))).await
     }
@@ -433,7 +439,7 @@ impl Program {
             let is_unchanged = lease(&self.checker.model()) == lease(&before);
             assert!(
                 !is_unchanged,
-                "S4: {path} of {sent:?} was refused at {revision}, within its lease"
+                "S4: {path} of {sent:?} was rejected at {revision}, within its lease"
             );
         }
         Some(())
@@ -531,13 +537,13 @@ fn item(write: &Write) -> Value {
     item
 }
 
-fn answer_to(write: &Write, result: &CallResult) -> Answer {
+fn response_to(write: &Write, result: &CallResult) -> ApiResponse {
     let code =
         |code: &Value| serde_json::from_value::<Option<Code>>(code.clone()).expect("a known code");
-    let answer =
+    let response =
         result.as_ref().map_err(|error| code(&error.problem().body["code"]).expect("a code"))?;
-    let body = answer.json();
-    let created = answer.status == 201;
+    let body = response.json();
+    let created = response.status == 201;
     let number =
         |field: &str| body[field].as_u64().unwrap_or_else(|| panic!("{body} lacks {field}"));
     Ok(match write {

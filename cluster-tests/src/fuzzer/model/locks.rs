@@ -2,7 +2,7 @@
 
 use roster_wire::error::Code;
 
-use super::{Answer, Model, Payer, Reply};
+use super::{ApiResponse, Model, Payer, Reply};
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Lock {
@@ -79,7 +79,7 @@ impl Model {
         waits: bool,
         call: u64,
         author: &Payer,
-    ) -> Answer {
+    ) -> ApiResponse {
         match self.request(lock, by) {
             Some(known) if known.token.is_none() && !waits => {
                 self.remove_requests(|it, request| it == lock && request.by == *by);
@@ -119,7 +119,7 @@ impl Model {
         by: &Owner,
         call: Option<u64>,
         releases: bool,
-    ) -> Answer {
+    ) -> ApiResponse {
         self.session(by.session)?;
         let known = self.request(lock, by).ok_or(Code::StaleToken)?;
         let is_only_call = call.is_none_or(|call| call == known.last_call);

@@ -161,7 +161,7 @@ pub enum Write {
         workers: String,
     },
     DeleteShardSet(String),
-    /// Stands for a write that was refused for the bytes of this token, which the model does not count.
+    /// Stands for a write that was rejected for the bytes of this token, which the model does not count.
     BeyondBytes {
         token: String,
         /// True if it may enlarge a ring, for which even a token without objects needs room.
@@ -214,7 +214,7 @@ impl Write {
         mark.cloned().unwrap_or_else(|| format!("{self:?}"))
     }
 
-    /// Returns whether it may make something larger, so that a quota on bytes may refuse it.
+    /// Returns whether it may make something larger, so that a quota on bytes may reject it.
     pub fn may_grow(&self) -> bool {
         matches!(
             self,
@@ -250,8 +250,8 @@ impl Write {
     }
 }
 
-/// An answer, as far as the HTTP API tells it.
-pub type Answer = Result<Reply, Code>;
+/// A response, as far as the HTTP API tells it.
+pub type ModelResult = Result<Reply, Code>;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
@@ -269,6 +269,6 @@ pub enum Reply {
     Opened(u64),
     Holds(u64),
     Waits,
-    /// The refusals of a batch's items.
+    /// The rejections of a batch's items.
     Each(Vec<Option<Code>>),
 }

@@ -35,8 +35,8 @@ async fn drain(cluster: &Cluster, app: &str) -> Duration {
     let client = cluster.client().with_timeout(RECOVERS_WITHIN);
     let began = Instant::now();
     let path = instance(app, "a") + "/override?wait=15s";
-    let answer = client.at(1).put(&path, &json!({"state": "draining"})).await.expect("drained");
-    assert_eq!(answer.json()["drain"]["complete"], true);
+    let response = client.at(1).put(&path, &json!({"state": "draining"})).await.expect("drained");
+    assert_eq!(response.json()["drain"]["complete"], true);
     began.elapsed()
 }
 
@@ -128,8 +128,8 @@ async fn an_agent_that_restarts_beside_a_frozen_node_asks_the_others_before_it_a
     client.at(leader).delete(&instance("pay", "a")).await.expect("removed");
     cluster.pause(followers[0]);
     let host = Host::with(&endpoints, None, lasting(1), Vec::new());
-    let answers = tokio::join!(host.resolve("pay"), host.resolve("cart"));
-    assert_eq!(answers, ("NXDOMAIN".into(), "10.0.0.1".into()));
+    let responses = tokio::join!(host.resolve("pay"), host.resolve("cart"));
+    assert_eq!(responses, ("NXDOMAIN".into(), "10.0.0.1".into()));
 }
 
 #[apply(simulated)]
@@ -155,7 +155,7 @@ async fn an_agent_that_restarts_without_nodes_answers_what_it_knew_and_denies_no
     assert_eq!((host.passing().await, services(&host).await), known);
     host.agent.stop_for_restart().await;
 
-    // With nodes, it gives nothing from its folder that has been drained meanwhile.
+    // With nodes, it gives nothing from its directory that has been drained meanwhile.
     cluster.start_all();
     cluster.ready().await;
     drain(&cluster, "pay").await;
@@ -196,8 +196,8 @@ async fn equal_blocking_queries_are_one_to_the_nodes_and_a_drain_lets_their_clie
     };
     host.resolve("cart").await;
     let both = async { (change(1, "cart").await, change(1, "pay").await) };
-    let (answers, (of_cart, of_pay)) = tokio::join!(block_on("/v1/health/service/pay"), both);
-    assert!(answers.iter().all(|it| it[0]["Checks"][0]["Status"] == "critical"));
+    let (responses, (of_cart, of_pay)) = tokio::join!(block_on("/v1/health/service/pay"), both);
+    assert!(responses.iter().all(|it| it[0]["Checks"][0]["Status"] == "critical"));
     assert!(of_cart < SETTLES_IN && SETTLES_IN <= of_pay, "{of_cart:?} {of_pay:?}");
 
     cluster.client().at(1).register("all", "a", "1m").await.expect("registered");
@@ -277,12 +277,12 @@ async fn a_blocking_query_sees_an_app_appear_in_any_spelling() {
         let record = json!({"ip": "10.0.0.1", "port": 80});
         cluster.client().at(1).put(&instance("Orders", "a"), &record).await.expect("registered");
     };
-    let (answer, ()) = tokio::join!(at.get(&query), register);
-    assert_eq!(answer.expect("a list").json()[0]["Service"]["Service"], "Orders");
+    let (response, ()) = tokio::join!(at.get(&query), register);
+    assert_eq!(response.expect("a list").json()[0]["Service"]["Service"], "Orders");
 }
 
 #[apply(simulated)]
-async fn what_the_cluster_has_refused_stays_out_after_a_restart_without_nodes() {
+async fn what_the_cluster_has_rejected_stays_out_after_a_restart_without_nodes() {
     let mut cluster = node_with_tokens().await;
     let token = put_token(&cluster, json!({"grants": ["join pay"]})).await;
     let pay = |last: u8| {
@@ -293,7 +293,7 @@ async fn what_the_cluster_has_refused_stays_out_after_a_restart_without_nodes() 
     host.until_resolves_to(&[1]).await;
     put_token(&cluster, json!({"grants": ["join pay"], "quotas": {"bytes": 1}})).await;
     host.agent.set_services(vec![pay(1), pay(2)]);
-    assert!(host.agent.flush("2").await.is_some(), "it is refused");
+    assert!(host.agent.flush("2").await.is_some(), "it is rejected");
     cluster.kill_all();
     host.agent.stop_for_restart().await;
     let host = Host::with(&endpoint, token, lasting(1), vec![pay(1), pay(2), pay(3)]);
@@ -302,7 +302,7 @@ async fn what_the_cluster_has_refused_stays_out_after_a_restart_without_nodes() 
 }
 
 #[apply(simulated)]
-async fn dns_has_nothing_that_the_cluster_refuses_and_a_lost_grant_costs_only_its_app() {
+async fn dns_has_nothing_that_the_cluster_rejects_and_a_lost_grant_costs_only_its_app() {
     let cluster = node_with_tokens().await;
     let client = cluster.client();
     let record = json!({"ip": "10.0.0.9", "persistent": true});
@@ -328,6 +328,7 @@ async fn dns_has_nothing_that_the_cluster_refuses_and_a_lost_grant_costs_only_it
     client.at(1).delete(&instance("pay", "a")).await.expect("removed");
     until("DNS has the change", LEASE, async || host.resolves_to(&[]).await).await;
     assert_eq!(host.resolve("cart").await, SERVFAIL);
-    let refusal = host.port.at(0).get("/v1/health/service/cart").await.expect_err("it is refused");
-    assert_eq!(refusal.status(), Some(403));
+    let rejection =
+        host.port.at(0).get("/v1/health/service/cart").await.expect_err("it is rejected");
+    assert_eq!(rejection.status(), Some(403));
 }

@@ -12,8 +12,8 @@ use crate::three_nodes;
 
 impl Host {
     async fn datacenter(&self) -> Result<Value, u16> {
-        let answer = self.port.at(0).get("/v1/agent/self").await;
-        answer
+        let response = self.port.at(0).get("/v1/agent/self").await;
+        response
             .map(|it| it.json()["Config"]["Datacenter"].take())
             .map_err(|it| status::<()>(Err(it)))
     }
@@ -41,8 +41,8 @@ async fn nodes_and_agents_answer_for_the_datacenter_of_the_cluster_and_for_no_ot
             ("catalog/service/pay", "/0/Datacenter"),
             ("health/service/pay", "/0/Node/Datacenter"),
         ] {
-            let answer = at.get(&format!("/v1/{path}?dc=east")).await.expect(path).json();
-            assert_eq!(answer.pointer(field), Some(&"east".into()), "{path}");
+            let response = at.get(&format!("/v1/{path}?dc=east")).await.expect(path).json();
+            assert_eq!(response.pointer(field), Some(&"east".into()), "{path}");
         }
         for path in ["catalog/services", "health/service/pay"] {
             assert_eq!(status(at.get(&format!("/v1/{path}?dc=dc1")).await), 400, "{path}");
@@ -51,7 +51,7 @@ async fn nodes_and_agents_answer_for_the_datacenter_of_the_cluster_and_for_no_ot
 }
 
 #[apply(simulated)]
-async fn without_nodes_an_agent_has_the_name_from_its_folder_or_none_at_all() {
+async fn without_nodes_an_agent_has_the_name_from_its_directory_or_none_at_all() {
     let mut cluster = three_nodes().set("--datacenter", "east").start().await;
     let endpoints = cluster.endpoints(1);
     let start = |number| Host::with(&endpoints, None, lasting(number), Vec::new());

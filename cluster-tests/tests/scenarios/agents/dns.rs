@@ -1,4 +1,4 @@
-//! The answers of DNS. docs/guides/dns.md says which resolver needs each.
+//! The responses of DNS. docs/guides/dns.md says which resolver needs each.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
@@ -64,32 +64,33 @@ pub(super) fn query(name: &str, kind: RecordType, edns: Option<u16>) -> Vec<u8> 
 }
 
 async fn send(zone: &Zone, query: &[u8], transport: Transport) -> Message {
-    Message::from_vec(&zone.answer(query, ASKER, transport).await.expect("an answer")).expect("DNS")
+    Message::from_vec(&zone.respond(query, ASKER, transport).await.expect("a response"))
+        .expect("DNS")
 }
 
-fn data(answer: &Message) -> BTreeSet<String> {
-    answer.answers.iter().map(|record| record.data.to_string()).collect()
+fn data(response: &Message) -> BTreeSet<String> {
+    response.answers.iter().map(|record| record.data.to_string()).collect()
 }
 
-/// Returns the sorted records of an answer, or why it has none.
+/// Returns the sorted records of a response, or why it has none.
 pub(super) async fn ask(zone: &Zone, name: &str, kind: RecordType) -> String {
-    let answer = send(zone, &query(name, kind, None), Transport::Udp).await;
+    let response = send(zone, &query(name, kind, None), Transport::Udp).await;
     let mut owner = format!("{name}.");
-    for record in &answer.answers {
+    for record in &response.answers {
         assert_eq!(record.name.to_ascii(), owner, "the case of the question, or the last alias");
         if let RData::CNAME(target) = &record.data {
             owner = target.to_ascii();
         }
     }
-    let missing = match answer.metadata.response_code {
-        ResponseCode::NoError if answer.answers.is_empty() => "NODATA",
-        ResponseCode::NoError => return Vec::from_iter(data(&answer)).join(", "),
+    let missing = match response.metadata.response_code {
+        ResponseCode::NoError if response.answers.is_empty() => "NODATA",
+        ResponseCode::NoError => return Vec::from_iter(data(&response)).join(", "),
         ResponseCode::NXDomain => "NXDOMAIN",
         other => return other.to_string(),
     };
-    let soa = &answer.authorities[0];
-    assert!(answer.metadata.authoritative && soa.ttl == 0, "{answer}");
-    assert!(matches!(&soa.data, RData::SOA(soa) if soa.minimum == 0), "{answer}");
+    let soa = &response.authorities[0];
+    assert!(response.metadata.authoritative && soa.ttl == 0, "{response}");
+    assert!(matches!(&soa.data, RData::SOA(soa) if soa.minimum == 0), "{response}");
     missing.into()
 }
 
@@ -258,11 +259,11 @@ async fn random_hosts_cost_few_requests_and_keep_no_known_one_from_its_answer() 
     assert_eq!(ask(&zone, "known.node.roster", A).await, "10.0.0.1");
     sleep(Duration::from_secs(60)).await;
     let names = (0..1_000).map(|number| format!("none-{number}")).chain(["known".into()]);
-    let answers =
+    let responses =
         join_all(names.map(async |it| ask(&zone, &format!("{it}.node.roster"), A).await)).await;
-    let looked_up = answers.iter().filter(|it| *it == "NXDOMAIN").count();
+    let looked_up = responses.iter().filter(|it| *it == "NXDOMAIN").count();
     assert!((1..=32).contains(&looked_up), "{looked_up} in 3 s");
-    assert_eq!(answers[1_000], "10.0.0.1");
+    assert_eq!(responses[1_000], "10.0.0.1");
 }
 
 #[apply(simulated)]
@@ -301,13 +302,13 @@ async fn a_long_answer_has_as_many_records_as_fit_and_all_by_tcp() {
         (SRV, None, Transport::Tcp, 65_535, 1_000),
     ] {
         let bytes = zone
-            .answer(&query("pay.service.roster", kind, edns), ASKER, transport)
+            .respond(&query("pay.service.roster", kind, edns), ASKER, transport)
             .await
-            .expect("an answer");
-        let answer = Message::from_vec(&bytes).expect("DNS");
+            .expect("a response");
+        let response = Message::from_vec(&bytes).expect("DNS");
         assert!(bytes.len() <= bytes_max);
         assert_eq!(
-            (data(&answer).len(), answer.metadata.truncation),
+            (data(&response).len(), response.metadata.truncation),
             (count, count < 1_000),
             "{kind} {edns:?}"
         );
@@ -320,8 +321,9 @@ async fn the_addresses_of_targets_are_left_out_before_an_answer_is_truncated() {
     let (_cluster, zone) = zone(few.chain(many(29)).collect()).await;
     for (app, count, addresses) in [("few", 3, 3), ("pay", 29, 0)] {
         let query = query(&format!("{app}.service.roster"), SRV, Some(1232));
-        let answer = send(&zone, &query, Transport::Udp).await;
-        let got = (answer.answers.len(), answer.additionals.len(), answer.metadata.truncation);
+        let response = send(&zone, &query, Transport::Udp).await;
+        let got =
+            (response.answers.len(), response.additionals.len(), response.metadata.truncation);
         assert_eq!(got, (count, addresses, false));
     }
 }
@@ -342,7 +344,7 @@ async fn an_asker_keeps_its_part_in_a_new_order_and_another_gets_another() {
     assert_ne!(first.answers, again.answers);
     assert!(data(&first).difference(&data(&later)).count() <= 1);
     let other =
-        zone.answer(&query, [127, 0, 0, 2].into(), Transport::Udp).await.expect("an answer");
+        zone.respond(&query, [127, 0, 0, 2].into(), Transport::Udp).await.expect("a response");
     assert_ne!(data(&first), data(&Message::from_vec(&other).expect("DNS")));
 }
 
@@ -350,11 +352,11 @@ async fn an_asker_keeps_its_part_in_a_new_order_and_another_gets_another() {
 async fn a_damaged_query_gets_a_valid_answer_or_none() {
     let (_cluster, zone) = zone(many(100)).await;
     let valid = query("_http._tcp.pay.service.roster", SRV, Some(1232));
-    let refusal = send(&zone, &valid[..20], Transport::Udp).await;
-    assert_eq!(refusal.metadata.response_code, ResponseCode::FormErr);
-    let answer = zone.answer(&valid, ASKER, Transport::Udp).await.expect("an answer");
+    let rejection = send(&zone, &valid[..20], Transport::Udp).await;
+    assert_eq!(rejection.metadata.response_code, ResponseCode::FormErr);
+    let response = zone.respond(&valid, ASKER, Transport::Udp).await.expect("a response");
     assert_eq!(
-        zone.answer(&answer, ASKER, Transport::Udp).await,
+        zone.respond(&response, ASKER, Transport::Udp).await,
         None,
         "two servers would never stop"
     );
@@ -366,9 +368,11 @@ async fn a_damaged_query_gets_a_valid_answer_or_none() {
         packet.extend((0..fastrand::u8(..64)).map(|_| fastrand::u8(..)));
         packet.truncate(fastrand::usize(..4 * valid.len()));
         // A query that has become one for another app would wait for the node.
-        if let Some(answer) = zone.answer(&packet, ASKER, Transport::Udp).now_or_never().flatten() {
-            assert!(answer.len() <= 1232 && answer[..2] == packet[..2], "{packet:?}");
-            assert!(Message::from_vec(&answer).is_ok(), "{packet:?}");
+        if let Some(response) =
+            zone.respond(&packet, ASKER, Transport::Udp).now_or_never().flatten()
+        {
+            assert!(response.len() <= 1232 && response[..2] == packet[..2], "{packet:?}");
+            assert!(Message::from_vec(&response).is_ok(), "{packet:?}");
         }
     }
 }

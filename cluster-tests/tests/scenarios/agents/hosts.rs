@@ -57,7 +57,7 @@ async fn a_drain_of_a_host_waits_for_all_its_apps_and_outlasts_a_reboot() {
     client.at(1).delete("/v1/hosts/host-1/drain").await.expect("resumed");
     caller.until_resolves_to(&[1]).await;
     let unknown = client.at(1).put("/v1/hosts/host-3/drain", &json!({})).await;
-    assert_eq!(unknown.expect_err("it is refused").code(), "unknown-host");
+    assert_eq!(unknown.expect_err("it is rejected").code(), "unknown-host");
 }
 
 #[apply(simulated)]
@@ -108,9 +108,9 @@ async fn silent_connections_make_room_for_others_and_leave_a_blocking_query_alon
         silent.push(connect(address).await.expect("connected"));
     }
     for mut socket in [send(path.into()).await, blocked] {
-        let mut answer = String::new();
-        socket.read_to_string(&mut answer).await.expect("an answer");
-        assert!(answer.starts_with("HTTP/1.0 200"), "{answer}");
+        let mut response = String::new();
+        socket.read_to_string(&mut response).await.expect("a response");
+        assert!(response.starts_with("HTTP/1.0 200"), "{response}");
     }
     assert!(host.metric("connections_closed_total").await > 50);
 }
@@ -125,10 +125,10 @@ async fn dns_answers_from_the_address_that_was_asked_and_beside_silent_connectio
     let served = roster_agent::dns::serve(&agent, ([0, 0, 0, 0], 0).into(), zone).await;
     let asked = std::net::SocketAddr::from(([127, 0, 0, 2], served.expect("it listens").port()));
     let query = query("roster", RecordType::SOA, None);
-    let mut answer = [0; 512];
+    let mut response = [0; 512];
     let socket = UdpSocket::bind("127.0.0.1:0").await.expect("a port");
     socket.send_to(&query, asked).await.expect("sent");
-    assert_eq!(socket.recv_from(&mut answer).await.expect("an answer").1, asked);
+    assert_eq!(socket.recv_from(&mut response).await.expect("a response").1, asked);
 
     let mut silent = Vec::new();
     for _ in 0..300 {
@@ -137,7 +137,7 @@ async fn dns_answers_from_the_address_that_was_asked_and_beside_silent_connectio
     let mut socket = connect(asked).await.expect("connected");
     socket.write_u16(query.len() as u16).await.expect("sent");
     socket.write_all(&query).await.expect("sent");
-    socket.read_u16().await.expect("an answer");
+    socket.read_u16().await.expect("a response");
     // It has not waited until the others were given up.
     let newest = silent.last().expect("a connection");
     assert!(!newest.is_closed_by_peer());

@@ -180,7 +180,7 @@ async fn a_drain_waits_for_a_caller_of_an_agent_that_follows_its_app_twice() {
 }
 
 #[apply(simulated)]
-async fn a_caller_that_returns_leaves_home_even_for_a_list_from_the_data_folder() {
+async fn a_caller_that_returns_leaves_home_even_for_a_list_from_the_data_directory() {
     let (all, _) = three_datacenters().await;
     put(&all[0], "apps/pay", json!({"failover": true})).await;
     let host = agent_of(&all, lasting(2));
@@ -207,7 +207,7 @@ async fn a_caller_that_returns_while_it_uses_a_remote_cluster_gets_only_what_tha
     sleep(A_MOMENT).await;
     host.agent.stop_for_restart().await;
 
-    // The data folder may have an instance that the caller has dropped.
+    // The data directory may have an instance that the caller has dropped.
     let cuts = [SECOND, THIRD].map(|node| between_agent_and(node, Impairment::Cut));
     let host = agent_of(&all, lasting(2));
     let mut caller = caller.returned(host.serve_xds()).await;
@@ -261,6 +261,6 @@ async fn a_wrong_token_for_a_remote_cluster_shows_before_anybody_asks() {
     let settings = Settings { remotes: vec![Remote { name: "dc2".into(), client }], ..settings(1) };
     let host = Host::with(&home.endpoints(0), None, settings, Vec::new());
     sleep(LEASE).await;
-    assert_eq!(host.metric(r#"remote_refused{datacenter="dc2"}"#).await, 1);
+    assert_eq!(host.metric(r#"remote_rejected{datacenter="dc2"}"#).await, 1);
     assert_eq!(host.dig("pay.service.dc2").await, "Server Failure");
 }

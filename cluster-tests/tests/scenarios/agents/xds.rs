@@ -79,7 +79,7 @@ impl Caller {
     /// Acknowledges the next list, and returns the last numbers of its addresses.
     pub async fn takes(&mut self) -> Vec<u8> {
         let list = self.gets().await;
-        self.answer(None);
+        self.respond(None);
         list.keys().map(last_number).collect()
     }
 
@@ -169,12 +169,12 @@ async fn each_stream_is_a_subscriber_and_a_drain_waits_for_the_last_and_a_little
     let graph = client.at(1).get("/v1/dependencies").await.expect("a graph").json();
     assert_eq!(graph["dependencies"][1], json!({"from": "shop", "to": "pay", "subscribers": 2}));
 
-    let answers = async {
+    let responses = async {
         assert_eq!(quick.takes().await, [2, 3]);
         sleep(Duration::from_millis(3_300)).await;
         assert_eq!(slow.takes().await, [2, 3]);
     };
-    let (took, ()) = tokio::join!(drain_completes(&cluster, "pay", 1), answers);
+    let (took, ()) = tokio::join!(drain_completes(&cluster, "pay", 1), responses);
     assert!((3_550..3_750).contains(&took.as_millis()), "{took:?}");
 
     // This changes no list, so there is nothing to acknowledge.
@@ -184,19 +184,19 @@ async fn each_stream_is_a_subscriber_and_a_drain_waits_for_the_last_and_a_little
 }
 
 #[apply(simulated)]
-async fn a_refusal_holds_the_drains_of_its_app_alone_and_is_shown() {
+async fn a_rejection_holds_the_drains_of_its_app_alone_and_is_shown() {
     let cluster = cluster().await;
-    let (host, port, mut refusing) = host_and_caller(&cluster, settings(1)).await;
+    let (host, port, mut rejecting) = host_and_caller(&cluster, settings(1)).await;
     let mut other = Caller::of(port, "cart").await;
     other.takes().await;
-    let refuse = async {
-        refusing.gets().await;
-        refusing.answer(Some("too\nfew"));
+    let reject = async {
+        rejecting.gets().await;
+        rejecting.respond(Some("too\nfew"));
     };
-    let ((held, _), ()) = tokio::join!(drain(&cluster, "pay", 1, 2 * STALLED_AFTER), refuse);
+    let ((held, _), ()) = tokio::join!(drain(&cluster, "pay", 1, 2 * STALLED_AFTER), reject);
     assert!(!held.complete);
     assert!(
-        held.describe().contains(" of app shop at 127.0.1.0 (refuses the list: too few)"),
+        held.describe().contains(" of app shop at 127.0.1.0 (rejects the list: too few)"),
         "{held:?}"
     );
     assert_eq!(host.metric("xds_nacks_total").await, 1);
@@ -208,7 +208,7 @@ async fn a_refusal_holds_the_drains_of_its_app_alone_and_is_shown() {
     };
     let (took, _) = tokio::join!(drain_completes(&cluster, "cart", 1), late);
     assert_eq!(took.as_secs(), 2);
-    let (took, list) = tokio::join!(drain_completes(&cluster, "pay", 2), refusing.takes());
+    let (took, list) = tokio::join!(drain_completes(&cluster, "pay", 2), rejecting.takes());
     assert!(took < A_MOMENT && list == [3], "{took:?} {list:?}");
 }
 
@@ -318,22 +318,23 @@ async fn callers_are_still_awaited_if_the_next_agent_ends_before_it_has_told_of_
 }
 
 #[apply(simulated)]
-async fn a_twin_with_a_copy_of_the_data_folder_does_not_answer_for_the_callers_of_the_first() {
+async fn a_duplicate_with_a_copy_of_the_data_directory_does_not_answer_for_the_callers_of_the_first()
+ {
     let cluster = cluster().await;
     let (_host, _, _slow) = host_and_caller(&cluster, lasting(1)).await;
-    let [original, copy] = [1, 2].map(|number| lasting(number).data_dir.expect("a folder"));
+    let [original, copy] = [1, 2].map(|number| lasting(number).data_dir.expect("a directory"));
     fs::create_dir(&copy).expect("it is new");
     for file in ["callers.msgpack", "cache.msgpack"] {
         fs::copy(original.join(file), copy.join(file)).expect(file);
     }
-    let (_twin, _, mut quick) =
+    let (_duplicate, _, mut quick) =
         host_and_caller(&cluster, Settings { data_dir: Some(copy), ..settings(1) }).await;
     sleep(CALLERS_RETURN_WITHIN).await;
-    let answer = async {
+    let response = async {
         sleep(A_MOMENT).await;
         quick.takes().await
     };
-    let ((held, _), _) = tokio::join!(drain(&cluster, "pay", 1, LEASE), answer);
+    let ((held, _), _) = tokio::join!(drain(&cluster, "pay", 1, LEASE), response);
     assert!(!held.complete, "{held:?}");
 }
 
@@ -417,7 +418,7 @@ async fn an_agent_without_nodes_takes_no_list_from_a_caller() {
     let port = again.serve_xds();
     let other = empty.serve_xds();
     assert_eq!(Caller::of(port, "pay").await.takes().await, [1, 2, 3]);
-    // What the data folder has may be older than what a caller has.
+    // What the data directory has may be older than what a caller has.
     let mut callers = [caller.returned(port).await, Caller::of(other, "pay").await];
     join_all(callers.iter_mut().map(|it| it.gets_nothing_for(4 * LEASE))).await;
     cluster.start_all();
@@ -456,7 +457,7 @@ async fn weights_rise_during_the_warm_up_and_what_xds_cannot_carry_is_left_out()
     let mut caller = Caller::of(host.serve_xds(), "pay").await;
     let mut weights = async || {
         let list = caller.gets().await;
-        caller.answer(None);
+        caller.respond(None);
         Vec::from_iter(list.values().map(|(_, weight)| *weight))
     };
     assert_eq!(weights().await, [70]);
@@ -535,7 +536,7 @@ async fn envoy_gets_the_named_clusters_and_each_other_name_an_empty_list() {
     let mut caller = Caller::at(host.serve_xds()).await;
     let mut names = async |kind, asked: &[&str]| {
         caller.ask(kind, asked);
-        let resources = &caller.response().await.expect("an answer").resources;
+        let resources = &caller.response().await.expect("a response").resources;
         // Each resource begins with its name.
         Vec::from_iter(resources.iter().map(|it| {
             messages::Node::decode(&it.value[..2 + usize::from(it.value[1])]).expect("a name").id

@@ -133,7 +133,7 @@ async fn a_victory_that_is_read_after_the_lease_is_an_error() {
     let client = Client::new(&cluster.endpoints(0)).expect("a client");
     let ttl = Duration::from_secs(2);
     let session = SessionSettings { ttl: Some(ttl), ..Default::default() };
-    // Chance decides whether the answer or the end of the lease is noticed first.
+    // Chance decides whether the response or the end of the lease is noticed first.
     for _ in 0..16 {
         let win_and_stand_still = async |_: &str| {
             advance(ttl).await;

@@ -84,7 +84,9 @@ async fn release_outdated_holds(client: Client, workers: Workers) {
         let tokens = workers.fencing_tokens(LOCK);
         let outdated = tokens[tokens.len() - fastrand::usize(2..=HANDOVERS)];
         match release(&client.at(fastrand::u64(1..=3)), LOCK, outdated).await {
-            Ok(answer) => panic!("S12: the fencing token {outdated} was accepted: {}", answer.text),
+            Ok(response) => {
+                panic!("S12: the fencing token {outdated} was accepted: {}", response.text)
+            }
             Err(failed) if failed.status().is_some_and(|status| status < 500) => {
                 assert_eq!(failed.code(), "stale-fencing-token", "{failed}");
             }

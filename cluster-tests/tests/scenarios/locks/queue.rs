@@ -47,9 +47,9 @@ async fn a_lock_survives_a_leader_crash_and_a_restart_of_all_nodes() {
         cluster.leader().await;
         for node in cluster.ids() {
             let at = client.at(node);
-            assert!(holds(&at, LOCK, fencing_token).await.expect("an answer"), "node {node}");
-            let refused = acquire(&at, LOCK, &other, "0s").await.expect_err("it is held");
-            assert_eq!(refused.code(), "lock-held", "node {node}");
+            assert!(holds(&at, LOCK, fencing_token).await.expect("a response"), "node {node}");
+            let rejected = acquire(&at, LOCK, &other, "0s").await.expect_err("it is held");
+            assert_eq!(rejected.code(), "lock-held", "node {node}");
             let again = acquire(&at, LOCK, &holder, "0s").await.expect("it is its own");
             assert_eq!(
                 again, fencing_token,
@@ -276,8 +276,8 @@ async fn many_waiters_get_the_lock_once_each_in_the_order_of_their_requests() {
     let won: Vec<_> = puts(true).collect();
     assert_eq!(queued.len(), WAITERS);
     assert_eq!(won, queued, "the lock was not granted in the order of the requests");
-    let answered: Vec<_> = served.iter().map(|(session, _)| session_number(session)).collect();
-    assert_eq!(answered, won, "the answers and the events name different holders");
+    let responded: Vec<_> = served.iter().map(|(session, _)| session_number(session)).collect();
+    assert_eq!(responded, won, "the responses and the events name different holders");
     all_nodes_agree(&cluster, &client, "lock=db").await;
 }
 

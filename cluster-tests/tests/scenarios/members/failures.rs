@@ -25,8 +25,8 @@ const ROUND_TRIP: Duration = Duration::from_millis(40);
 /// Time limit for the cluster to reach the expected members and voters after a failure has ended.
 const STABLE_WITHIN: Duration = Duration::from_secs(60);
 
-/// Time limit for one node's answer to a request for a membership change.
-const ANSWERS_WITHIN: Duration = Duration::from_secs(5);
+/// Time limit for one node's response to a request for a membership change.
+const RESPONSES_WITHIN: Duration = Duration::from_secs(5);
 
 /// An election timeout that suits [`ROUND_TRIP`].
 const ELECTION_TIMEOUT: &str = "1s";
@@ -143,7 +143,7 @@ impl Scenario {
             Change::Voters(count) => self.voters = count,
             Change::Remove(id) => drop(self.members.remove(&id)),
         }
-        let client = self.client.with_timeout(ANSWERS_WITHIN);
+        let client = self.client.with_timeout(RESPONSES_WITHIN);
         let failed = async {
             until("the change is in the log", STABLE_WITHIN, async || {
                 let newest = newest_members(&self.cluster, observer);
@@ -163,7 +163,7 @@ impl Scenario {
     /// Waits until all members are ready, and the right number of them votes.
     async fn wait_until_stable(&mut self) {
         #[derive(Deserialize)]
-        struct Answer {
+        struct ClusterView {
             nodes: Vec<Member>,
         }
         #[derive(Deserialize)]
@@ -174,8 +174,8 @@ impl Scenario {
         self.cluster.ready().await;
         let asked = self.any_member(&[]);
         until("the right nodes are members and vote", STABLE_WITHIN, async || {
-            let answer = self.client.at(asked).get("/v1/cluster").await;
-            let Answer { nodes } = answer.map_err(|e| e.to_string())?.parse();
+            let response = self.client.at(asked).get("/v1/cluster").await;
+            let ClusterView { nodes } = response.map_err(|e| e.to_string())?.parse();
             let voters = nodes.iter().filter(|node| node.votes).count();
             let ids: BTreeSet<u64> = nodes.iter().filter_map(|node| node.id.parse().ok()).collect();
             if ids == self.members && voters == self.voters {
@@ -221,9 +221,9 @@ async fn request(client: &Client, change: Change) {
     let mut asked = client.ids().into_iter().cycle();
     until(&format!("{change:?} is accepted"), STABLE_WITHIN, async || {
         match send(client.at(asked.next().expect("a node"))).await {
-            // An earlier request has removed the node, but its answer was lost.
-            Err(refused) if refused.code() == "unknown-node" => Ok(()),
-            answer => answer.map(drop),
+            // An earlier request has removed the node, but its response was lost.
+            Err(rejected) if rejected.code() == "unknown-node" => Ok(()),
+            response => response.map(drop),
         }
     })
     .await;

@@ -42,7 +42,7 @@ const LOG_KEPT: u64 = SNAPSHOT_EVERY / 5;
 const LINES_BEFORE_A_HOP: usize = 7;
 const HOPS_WITHOUT_A_LINE_FOR: Duration = Duration::from_millis(100);
 
-/// Pause after a node refused a watch.
+/// Pause after a node rejected a watch.
 const PAUSE: Duration = Duration::from_millis(5);
 
 #[apply(simulated)]
@@ -92,7 +92,7 @@ async fn every_ring_epoch_has_one_assignment_on_all_nodes_despite_failures() {
     reference.ends_at(newest).await;
     let checked = watch_history.check();
     assert!(checked.covered.1 >= newest, "{checked:?}");
-    println!("{} answers about rings compared", ring_history.answers());
+    println!("{} answers about rings compared", ring_history.responses());
 }
 
 async fn wait_for_new_epochs(ring_history: &RingHistory) {
@@ -111,9 +111,9 @@ async fn wait_for_log_truncation(cluster: &Cluster, nodes: &[u64]) {
     let client = cluster.client();
     for node in nodes {
         let now = client.at(*node).node().await.expect("it answers").applied;
-        let folder = cluster.data_dir(*node).join("snapshots");
+        let dir = cluster.data_dir(*node).join("snapshots");
         until("the node has a newer snapshot", READY_WITHIN, async || {
-            let newest = newest_snapshot(&folder);
+            let newest = newest_snapshot(&dir);
             if newest > Some(now + LOG_KEPT + SNAPSHOT_EVERY) {
                 Ok(())
             } else {

@@ -29,10 +29,10 @@ const CI_SHA256: &str = "f54cd6b210fefdd5a95eb01f232f868ec6aed89426d8179e1f3e249
 
 const WATCHES: usize = 1_000;
 
-/// Starts a secured node with this `--log` and with certificates in `folder`. Returns it with a
+/// Starts a secured node with this `--log` and with certificates in `dir`. Returns it with a
 /// client that has the token [`CI`].
-async fn secured_node(folder: &Path, log: &str) -> (Cluster, Client) {
-    let certs = folder.join("certs");
+async fn secured_node(dir: &Path, log: &str) -> (Cluster, Client) {
+    let certs = dir.join("certs");
     let mut cluster = three_nodes().nodes(1).set("--certs", certs.join("1").display()).prepare();
     cluster.create_certificates(certs.to_str().expect("UTF-8"), &[]);
     let credentials =
@@ -49,15 +49,15 @@ async fn secured_node(folder: &Path, log: &str) -> (Cluster, Client) {
 
 #[tokio::test]
 async fn a_token_and_a_key_appear_nowhere() {
-    let folder = TempDir::new().expect("a folder");
-    let (cluster, client) = secured_node(folder.path(), "debug").await;
+    let dir = TempDir::new().expect("a directory");
+    let (cluster, client) = secured_node(dir.path(), "debug").await;
     let admin = cluster.client();
     let ci = client.at(1);
     let admin = admin.at(1);
     ci.register("pay", "a", "10m").await.expect("registered");
     let machine = "?app=pay&ip=192.0.2.1&port=8719";
     let mut sources = Vec::new();
-    // Allowed and refused requests, and requests with the token in a wrong place.
+    // Allowed and rejected requests, and requests with the token in a wrong place.
     for (method, path, token) in [
         (Method::PUT, format!("{}/heartbeat", instance("pay", "a")), CI.to_owned()),
         (Method::GET, "/v1/whoami".into(), CI.into()),
@@ -72,8 +72,8 @@ async fn a_token_and_a_key_appear_nowhere() {
         (Method::POST, format!("/registry/machine/{CI}{machine}"), CI.into()),
         (Method::POST, format!("/registry/machine/{CI}-misspelt{machine}"), CI.into()),
     ] {
-        let answer = answer(&ci, method, &path, &token).await;
-        sources.push((format!("the answer to {path}"), answer));
+        let response = respond(&ci, method, &path, &token).await;
+        sources.push((format!("the response to {path}"), response));
     }
     for path in
         ["/metrics", "/v1/events", "/v1/events?kind=token", "/v1/tokens", "/v1/node/diagnostics"]
@@ -81,14 +81,14 @@ async fn a_token_and_a_key_appear_nowhere() {
         sources.push((path.into(), admin.get(path).await.expect("answered").text));
     }
     let backup = admin.begin(admin.request(Method::GET, "/v1/backup")).await.expect("it begins");
-    let file = folder.path().join("backup");
+    let file = dir.path().join("backup");
     fs::write(&file, backup.bytes().await.expect("all of it")).expect("written");
     let state = Backup::open(&file).and_then(|backup| backup.read()).expect("it is sound");
     sources.push(("the backup".into(), format!("{:?}", Vec::from_iter(state.catalog.records()))));
     sources.push(("the log".into(), cluster.last_log(1)));
     add_files(cluster.data_dir(1), &mut sources);
 
-    let key = fs::read_to_string(folder.path().join("certs/1/tls.key")).expect("a key");
+    let key = fs::read_to_string(dir.path().join("certs/1/tls.key")).expect("a key");
     let key = key.lines().nth(2).expect("a line of the private part");
     for (source, text) in sources {
         assert!(!text.contains(SECRET) && !text.contains(key), "a secret is in {source}:\n{text}");
@@ -97,8 +97,8 @@ async fn a_token_and_a_key_appear_nowhere() {
 
 #[tokio::test]
 async fn a_quiet_log_names_who_sent_forbidden_items_read_a_backup_or_asked_to_change_a_node() {
-    let folder = TempDir::new().expect("a folder");
-    let (cluster, client) = secured_node(folder.path(), "warn").await;
+    let dir = TempDir::new().expect("a directory");
+    let (cluster, client) = secured_node(dir.path(), "warn").await;
     let admin = cluster.client();
     let ci = client.at(1);
     let admin = admin.at(1);
@@ -121,16 +121,16 @@ async fn a_quiet_log_names_who_sent_forbidden_items_read_a_backup_or_asked_to_ch
     }
 }
 
-/// Returns the headers and the body of the answer to a request with this token.
-async fn answer(at: &NodeClient<'_>, method: Method, path: &str, token: &str) -> String {
-    let response = at.request(method, path).bearer_auth(token).send().await.expect("an answer");
+/// Returns the headers and the body of the response to a request with this token.
+async fn respond(at: &NodeClient<'_>, method: Method, path: &str, token: &str) -> String {
+    let response = at.request(method, path).bearer_auth(token).send().await.expect("a response");
     let headers = format!("{:?}", response.headers());
     headers + &response.text().await.expect("its body")
 }
 
-/// Adds the path and the content of each file in a folder and its subfolders.
-fn add_files(folder: &Path, sources: &mut Vec<(String, String)>) {
-    for path in files_in(folder) {
+/// Adds the path and the content of each file in a directory and its subfolders.
+fn add_files(dir: &Path, sources: &mut Vec<(String, String)>) {
+    for path in files_in(dir) {
         if path.is_dir() {
             add_files(&path, sources);
         } else if let Ok(bytes) = fs::read(&path) {
@@ -181,8 +181,8 @@ const CAMPAIGN: &str = "/v1/elections/pay/campaign";
 
 #[tokio::test]
 async fn a_revocation_ends_the_requests_that_wait_for_a_change() {
-    let folder = TempDir::new().expect("a folder");
-    let (cluster, client) = secured_node(folder.path(), "info").await;
+    let dir = TempDir::new().expect("a directory");
+    let (cluster, client) = secured_node(dir.path(), "info").await;
     let admin = cluster.client();
     let client = client.with_timeout(READY_WITHIN);
     let admin = admin.at(1);
@@ -215,8 +215,8 @@ async fn a_revocation_ends_the_requests_that_wait_for_a_change() {
 
 #[tokio::test]
 async fn a_waiter_whose_token_is_rotated_stays_in_the_queue_to_repeat_its_request() {
-    let folder = TempDir::new().expect("a folder");
-    let (cluster, client) = secured_node(folder.path(), "info").await;
+    let dir = TempDir::new().expect("a directory");
+    let (cluster, client) = secured_node(dir.path(), "info").await;
     let admin = cluster.client();
     let client = client.with_timeout(READY_WITHIN);
     let admin = admin.at(1);
@@ -231,8 +231,8 @@ async fn a_waiter_whose_token_is_rotated_stays_in_the_queue_to_repeat_its_reques
         admin.put("/v1/tokens/ci", &rotated).await.expect("rotated");
         before
     };
-    let (refused, rotated_at) = tokio::join!(wait_in_queue(&ci, ACQUIRE, &waiter), rotate);
-    assert_eq!(refused.expect_err("the secret is replaced").status(), Some(401));
+    let (rejected, rotated_at) = tokio::join!(wait_in_queue(&ci, ACQUIRE, &waiter), rotate);
+    assert_eq!(rejected.expect_err("the secret is replaced").status(), Some(401));
     until_nobody_waits(&admin, "/v1/locks/pay").await;
     assert!(rotated_at.elapsed() >= Duration::from_secs(2), "it had no time to repeat the request");
 }
@@ -287,11 +287,11 @@ async fn audit_lines_in_the_log_have_a_field_that_others_lack() {
     cluster.ready().await;
     cluster.client().at(1).get("/v1/backup").await.expect("it is sent");
     let wrong = cluster.client().with_token(Some(TOKEN.replace('A', "B")));
-    wrong.at(1).get("/v1/apps").await.expect_err("it is refused");
+    wrong.at(1).get("/v1/apps").await.expect_err("it is rejected");
 
     let log = cluster.last_log(1);
     let marked = Vec::from_iter(log.lines().filter(|line| line.contains(r#""audit":true"#)));
-    let expected = ["admitting node 2", "for a backup", "request refused"];
+    let expected = ["admitting node 2", "for a backup", "request rejected"];
     assert_eq!(marked.len(), expected.len(), "{marked:#?}");
     assert!(marked.iter().zip(expected).all(|(line, text)| line.contains(text)), "{marked:#?}");
 }

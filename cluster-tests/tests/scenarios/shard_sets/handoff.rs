@@ -1,4 +1,4 @@
-//! Shards move between workers step by step; invalid releases are refused.
+//! Shards move between workers step by step; invalid releases are rejected.
 
 use cluster_tests::client::{Client, NodeClient, instance};
 use cluster_tests::cluster::Cluster;
@@ -117,12 +117,12 @@ async fn the_app_of_a_sets_workers_cannot_be_deleted_while_the_set_is_there() {
     one_worker(&cluster, &client).await;
     let (leader, followers) = cluster.leader_and_followers().await;
     for node in [leader, followers[0]] {
-        let refused = client.at(node).delete("/v1/apps/fetchers?cascade=true").await;
-        let refused = refused.expect_err("it is in use");
-        assert_eq!((refused.status(), refused.code()), (Some(409), "app-in-use"), "{refused}");
+        let rejected = client.at(node).delete("/v1/apps/fetchers?cascade=true").await;
+        let rejected = rejected.expect_err("it is in use");
+        assert_eq!((rejected.status(), rejected.code()), (Some(409), "app-in-use"), "{rejected}");
         assert!(
-            refused.problem().detail.contains(SET),
-            "the error does not name the shard set: {refused}"
+            rejected.problem().detail.contains(SET),
+            "the error does not name the shard set: {rejected}"
         );
     }
     wait_until_assigned(&client.at(leader), SET, SHARDS, 1).await;

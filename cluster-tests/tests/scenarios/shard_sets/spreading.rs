@@ -73,8 +73,8 @@ async fn a_persistent_instance_is_no_worker() {
         at.put(&instance("workers", "later"), &persistent).await.expect("registered");
     }
     wait_until_assigned(&at, "jobs", 6, 1).await;
-    let refused = at.get("/v1/shard-sets/jobs/workers/later").await.expect_err("it has no view");
-    assert!(refused.problem().detail.contains("persistent"), "{refused}");
+    let rejected = at.get("/v1/shard-sets/jobs/workers/later").await.expect_err("it has no view");
+    assert!(rejected.problem().detail.contains("persistent"), "{rejected}");
 
     cluster.kill_all();
     cluster.start_all();

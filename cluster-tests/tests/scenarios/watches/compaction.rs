@@ -29,7 +29,7 @@ fn few_changes_kept() -> Plan {
 }
 
 #[apply(simulated)]
-async fn a_watch_from_a_compacted_revision_is_refused_or_gets_the_initial_state() {
+async fn a_watch_from_a_compacted_revision_is_rejected_or_gets_the_initial_state() {
     let cluster = few_changes_kept().start().await;
     let client = cluster.client();
     let old = register(&client, 1, "pay", "old").await;
@@ -40,11 +40,11 @@ async fn a_watch_from_a_compacted_revision_is_refused_or_gets_the_initial_state(
     cluster.converged().await;
     for node in cluster.ids() {
         let at = client.at(node);
-        let refused = Stream::open(&at, &format!("from={old}"), Form::Lines).await.err();
-        let refused = refused.expect("it is not kept");
-        assert_eq!((refused.status(), refused.code()), (Some(410), "compacted"), "{refused}");
-        let restart_from = refused.problem().body["restart_from"].as_u64().expect("a revision");
-        assert!(restart_from >= newest, "from {restart_from} on it would be refused again");
+        let rejected = Stream::open(&at, &format!("from={old}"), Form::Lines).await.err();
+        let rejected = rejected.expect("it is not kept");
+        assert_eq!((rejected.status(), rejected.code()), (Some(410), "compacted"), "{rejected}");
+        let restart_from = rejected.problem().body["restart_from"].as_u64().expect("a revision");
+        assert!(restart_from >= newest, "from {restart_from} on it would be rejected again");
 
         for form in [Form::Lines, Form::Sse] {
             let query = format!("from={old}&restart=initial-state");
@@ -138,7 +138,7 @@ async fn truncating_the_history_never_hides_events_from_a_running_watch() {
     until("the oldest revision is compacted", READY_WITHIN, async || {
         last = register(&client, writer, "pay", "more").await;
         match Stream::open(&client.at(watched), &format!("from={first}"), Form::Lines).await {
-            Err(refused) if refused.code() == "compacted" => Ok(()),
+            Err(rejected) if rejected.code() == "compacted" => Ok(()),
             Err(other) => panic!("{other}"),
             Ok(_) => Err("it is available"),
         }

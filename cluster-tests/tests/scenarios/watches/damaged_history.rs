@@ -45,15 +45,15 @@ async fn watches_resume_from_the_history_on_disk_also_after_a_restart() {
     reference.ends_at(last).await;
     cluster.converged().await;
     for node in [followers[0], writer] {
-        let refused = resume_from_each_revision(&client, node, first..=last, &watch_history).await;
-        assert_eq!(refused, 0, "node {node}");
+        let rejected = resume_from_each_revision(&client, node, first..=last, &watch_history).await;
+        assert_eq!(rejected, 0, "node {node}");
     }
     cluster.stop(followers[0]).await;
     cluster.start(followers[0], &[]);
     cluster.ready().await;
-    let refused =
+    let rejected =
         resume_from_each_revision(&client, followers[0], first..=last, &watch_history).await;
-    assert_eq!(refused, 0, "after the restart");
+    assert_eq!(rejected, 0, "after the restart");
     watch_history.check();
 }
 
@@ -83,18 +83,18 @@ async fn a_damaged_history_neither_stops_a_node_nor_hides_events() {
         do_damage(&history_of(&cluster, victim), damage, &mut seed);
         cluster.start(victim, &[]);
         cluster.ready().await;
-        let refused =
+        let rejected =
             resume_from_each_revision(&client, victim, first..=last, &watch_history).await;
-        println!("{damage}: {refused} of {} revisions refused", last - first + 1);
+        println!("{damage}: {rejected} of {} revisions rejected", last - first + 1);
         let log = cluster.last_log(victim);
         let warnings: Vec<_> = log.lines().filter(|line| warns_about_history(line)).collect();
         warnings.iter().for_each(|line| println!("  {line}"));
         match damage {
             "deleted" => assert!(
-                refused > CHANGES / 4,
-                "only {refused} requests for deleted events were refused"
+                rejected > CHANGES / 4,
+                "only {rejected} requests for deleted events were rejected"
             ),
-            _ => assert!(refused == 0 || !warnings.is_empty(), "{damage}: no warning in the log"),
+            _ => assert!(rejected == 0 || !warnings.is_empty(), "{damage}: no warning in the log"),
         }
     }
     reference.ends_at(last).await;

@@ -59,10 +59,10 @@ async fn watchers_of_a_node_that_skipped_to_a_snapshot_learn_that_they_missed_ev
         }
         watch_history.record(listener);
     }
-    // A new watch from any of these revisions must either deliver all later changes or be refused
+    // A new watch from any of these revisions must either deliver all later changes or be rejected
     // as `compacted`.
-    let refused = resume_from_each_revision(&client, asleep, before..=after, &watch_history).await;
-    println!("{refused} of {} revisions were refused", after - before + 1);
+    let rejected = resume_from_each_revision(&client, asleep, before..=after, &watch_history).await;
+    println!("{rejected} of {} revisions were rejected", after - before + 1);
     let checked = watch_history.check();
     assert!(checked.covered.1 >= after, "{checked:?}");
 }

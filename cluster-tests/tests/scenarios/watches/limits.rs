@@ -26,7 +26,7 @@ const BYTES: usize = 1_700;
 const CONCURRENT_WRITES: usize = 100;
 
 #[apply(simulated)]
-async fn watches_above_the_limit_are_refused_until_others_end() {
+async fn watches_above_the_limit_are_rejected_until_others_end() {
     let cluster = three_nodes().set("--max-watchers", 2).start().await;
     let client = cluster.client();
     let known = register(&client, 1, "pay", "a").await;
@@ -46,12 +46,12 @@ async fn watches_above_the_limit_are_refused_until_others_end() {
     })
     .await;
 
-    let refused = at.response(at.request(Method::GET, "/v1/watch")).await.expect("an answer");
-    assert_eq!(refused.status(), 503);
-    let retry_after = refused.headers().get("retry-after").expect("Retry-After");
+    let rejected = at.response(at.request(Method::GET, "/v1/watch")).await.expect("a response");
+    assert_eq!(rejected.status(), 503);
+    let retry_after = rejected.headers().get("retry-after").expect("Retry-After");
     let seconds: u64 = retry_after.to_str().expect("text").parse().expect("seconds");
     assert!((1..=60).contains(&seconds), "{seconds}");
-    let problem: serde_json::Value = refused.json().await.expect("a problem");
+    let problem: serde_json::Value = rejected.json().await.expect("a problem");
     assert_eq!((&problem["code"], &problem["outcome"]), (&json!("overloaded"), &json!("none")));
     let poll = at.get(&format!("/v1/apps/pay?index={known}&wait=1s")).await;
     assert_eq!(poll.expect_err("no room").code(), "overloaded");

@@ -23,7 +23,7 @@ fn poll(client: &Client, node: u64, path: &str, index: u64) -> JoinHandle<CallRe
     tokio::spawn(async move { client.at(node).get(&path).await })
 }
 
-async fn answer(poll: JoinHandle<CallResult>) -> CallResult {
+async fn respond(poll: JoinHandle<CallResult>) -> CallResult {
     poll.await.expect("it did not panic")
 }
 
@@ -58,7 +58,7 @@ async fn a_long_poll_returns_only_when_its_own_result_changes() {
 
         // A change of instance `b` ends the long poll on the list, but not the one on instance `a`.
         let changed = register(&client, writer, "pay", "b").await;
-        let listed = answer(listing).await.expect("listed");
+        let listed = respond(listing).await.expect("listed");
         assert!(listed.revision >= changed, "the list is of {} < {changed}", listed.revision);
         sleeps_through(&reading, async |_| {
             register(&client, writer, "pay", "b").await;
@@ -68,7 +68,7 @@ async fn a_long_poll_returns_only_when_its_own_result_changes() {
         let port = 2_000 + turn;
         let body = json!({"ip": "192.0.2.1", "port": port, "ttl": "10m"});
         client.at(writer).put(&one, &body).await.expect("updated");
-        assert_eq!(answer(reading).await.expect("read").json()["port"], port, "node {node}");
+        assert_eq!(respond(reading).await.expect("read").json()["port"], port, "node {node}");
 
         // A long poll also returns when an operator sets the state of the instance.
         let known = client.at(node).get(&one).await.expect("read").revision;
@@ -76,7 +76,7 @@ async fn a_long_poll_returns_only_when_its_own_result_changes() {
         let state = if turn == 0 { "draining" } else { "maintenance" };
         let path = format!("{one}/override");
         client.at(writer).put(&path, &json!({"state": state})).await.expect("put");
-        assert_eq!(answer(reading).await.expect("read").json()["state"], state);
+        assert_eq!(respond(reading).await.expect("read").json()["state"], state);
     }
 }
 
@@ -93,15 +93,15 @@ async fn a_long_poll_returns_when_its_object_is_deleted() {
         let listing = poll(&client, node, list, known);
         let reading = poll(&client, node, &one, known);
         deregister(&client, writer, "pay", "a").await;
-        let left = answer(listing).await.expect("listed").json();
+        let left = respond(listing).await.expect("listed").json();
         assert_eq!(left["instances"].as_array().map(Vec::len), Some(1), "node {node}: {left}");
-        let gone = answer(reading).await.expect_err("it is gone");
+        let gone = respond(reading).await.expect_err("it is gone");
         assert_eq!((gone.status(), gone.code()), (Some(404), "unknown-instance"));
     }
     let known = client.at(followers[0]).get(list).await.expect("listed").revision;
     let listing = poll(&client, followers[0], list, known);
     client.at(writer).delete("/v1/apps/pay?cascade=true").await.expect("deleted");
-    let gone = answer(listing).await.expect_err("it is gone");
+    let gone = respond(listing).await.expect_err("it is gone");
     assert_eq!((gone.status(), gone.code()), (Some(404), "unknown-app"));
 }
 
@@ -126,6 +126,6 @@ async fn a_long_poll_that_times_out_returns_the_current_result() {
     // A long poll returns immediately if its result has already changed since `index`.
     let old = register(&client, writer, "pay", "a").await;
     let new = register(&client, writer, "pay", "c").await;
-    let listed = answer(poll(&client, followers[0], "/v1/apps/pay/instances", old)).await;
+    let listed = respond(poll(&client, followers[0], "/v1/apps/pay/instances", old)).await;
     assert!(listed.expect("listed").revision >= new);
 }

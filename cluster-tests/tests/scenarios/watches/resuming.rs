@@ -211,7 +211,7 @@ impl RandomReader {
                         .fetch_add(1, Ordering::Relaxed);
                     self.listen(stream, Listener::new(who, interest, from)).await;
                 }
-                Err(failed) => self.refused(&failed, from, known).await,
+                Err(failed) => self.rejected(&failed, from, known).await,
             }
         }
     }
@@ -249,9 +249,9 @@ impl RandomReader {
         self.watch_history.record(listener);
     }
 
-    /// Counts a refusal; panics if the error is not one of the documented ones. `known` is the
+    /// Counts a rejection; panics if the error is not one of the documented ones. `known` is the
     /// newest revision that any client had seen before the request.
-    async fn refused(&self, failed: &CallError, from: Option<u64>, known: u64) {
+    async fn rejected(&self, failed: &CallError, from: Option<u64>, known: u64) {
         let from = from.unwrap_or(0);
         let problem = failed.problem();
         let number = |name: &str| problem.body[name].as_u64();

@@ -31,10 +31,10 @@ async fn a_revision_that_the_cluster_has_not_reached_is_compacted_at_once() {
     let from = now + 1_000;
     for node in cluster.ids() {
         let query = format!("from={from}&wait=10m");
-        let refused = Stream::open(&client.at(node), &query, Form::Lines).await.err();
-        let refused = refused.expect("it is not there");
-        assert_eq!((refused.status(), refused.code()), (Some(410), "compacted"), "{refused}");
-        assert!(is_current(refused.problem().body["restart_from"].as_u64()), "{refused:?}");
+        let rejected = Stream::open(&client.at(node), &query, Form::Lines).await.err();
+        let rejected = rejected.expect("it is not there");
+        assert_eq!((rejected.status(), rejected.code()), (Some(410), "compacted"), "{rejected}");
+        assert!(is_current(rejected.problem().body["restart_from"].as_u64()), "{rejected:?}");
     }
 
     // Without a majority, node 1 cannot find out whether the cluster has reached revision `from`.
@@ -42,10 +42,10 @@ async fn a_revision_that_the_cluster_has_not_reached_is_compacted_at_once() {
     cluster.kill(2);
     cluster.kill(3);
     let query = format!("from={from}&wait=200ms&consistency=stale");
-    let refused = Stream::open(&client.at(1), &query, Form::Lines).await.err();
-    let refused = refused.expect("it does not come");
-    assert_eq!((refused.status(), refused.code()), (Some(504), "timeout"), "{refused}");
-    assert!(is_current(refused.problem().body["revision"].as_u64()), "{refused:?}");
+    let rejected = Stream::open(&client.at(1), &query, Form::Lines).await.err();
+    let rejected = rejected.expect("it does not come");
+    assert_eq!((rejected.status(), rejected.code()), (Some(504), "timeout"), "{rejected}");
+    assert!(is_current(rejected.problem().body["revision"].as_u64()), "{rejected:?}");
 }
 
 #[apply(simulated)]
@@ -106,7 +106,7 @@ async fn a_node_restarted_from_a_complete_snapshot_serves_watches_at_once() {
 }
 
 #[apply(simulated)]
-async fn invalid_watch_parameters_are_refused_at_once() {
+async fn invalid_watch_parameters_are_rejected_at_once() {
     let cluster = three_nodes().nodes(1).start().await;
     let client = cluster.client();
     for (query, code) in [
@@ -117,9 +117,9 @@ async fn invalid_watch_parameters_are_refused_at_once() {
         ("restart=list", "invalid-restart"),
         ("form=1", "unknown-field"),
     ] {
-        let refused = Stream::open(&client.at(1), query, Form::Lines).await.err();
-        let refused = refused.unwrap_or_else(|| panic!("{query} was accepted"));
-        assert_eq!((refused.status(), refused.code()), (Some(400), code), "{query}: {refused}");
+        let rejected = Stream::open(&client.at(1), query, Form::Lines).await.err();
+        let rejected = rejected.unwrap_or_else(|| panic!("{query} was accepted"));
+        assert_eq!((rejected.status(), rejected.code()), (Some(400), code), "{query}: {rejected}");
     }
 }
 

@@ -22,7 +22,7 @@ use roster_client::{
     Action, Call, Client, Error, Event, Instance, Item, Revision, Watch, WatchRequest,
 };
 use roster_registry::names::{AppName, InstanceId};
-use roster_wire::app::{AppView, SpellingList};
+use roster_wire::app::{AppLookup, AppView};
 use roster_wire::query::VALUES_MAX;
 use roster_world::wall_ms;
 use tokio::task::JoinSet;
@@ -110,7 +110,7 @@ impl Follower {
             _ = all => {}
             () = stopped => {}
         }
-        if self.cache.figures().apps > 0 && self.callers.is_empty() {
+        if self.cache.stats().apps > 0 && self.callers.is_empty() {
             // Otherwise drains wait a lease for its return.
             drop(timeout(FLUSH_TIMEOUT, self.client.unsubscribe(&self.subscriber)).await);
         }
@@ -118,12 +118,12 @@ impl Follower {
 
     async fn tidy(&self) {
         let mut own_app = self.own_app();
-        let mut was_refused = false;
+        let mut was_rejected = false;
         loop {
             let until = Instant::now() + Duration::from_millis(fastrand::u64(LOOK_UP_EVERY_MS));
             while Instant::now() < until {
                 if let Some(datacenter) = &self.cache.remote {
-                    self.probe(datacenter, &mut was_refused);
+                    self.probe(datacenter, &mut was_rejected);
                 }
                 sleep(SHRINK_EVERY).await;
                 self.cache.shrink();
@@ -139,9 +139,9 @@ impl Follower {
     }
 
     /// Finds out what is wrong with a remote cluster or its token, before a failover needs them.
-    fn probe(&self, datacenter: &str, was_refused: &mut bool) {
-        let names = self.cache.figures().refused_names;
-        if !std::mem::replace(was_refused, names > 0) && names > 0 {
+    fn probe(&self, datacenter: &str, was_rejected: &mut bool) {
+        let names = self.cache.stats().rejected_names;
+        if !std::mem::replace(was_rejected, names > 0) && names > 0 {
             tracing::warn!(datacenter, names, "the token may not read all that callers ask for");
         }
         let mut state = self.cache.state.lock();
@@ -181,7 +181,7 @@ impl Follower {
                 drop(self.round(&client.stale(), &unknown, false).await);
             }
             let failure = failure.map(|why| {
-                let unknown = if is_outage { Unknown::Unreachable } else { Unknown::Refused };
+                let unknown = if is_outage { Unknown::Unreachable } else { Unknown::Rejected };
                 unknown(why.to_string())
             });
             let before = self.cache.state.lock().failure.as_ref().map(discriminant);
@@ -189,7 +189,7 @@ impl Follower {
             self.acknowledge(&mut self.cache.state.lock());
             match &failure {
                 same if same.as_ref().map(discriminant) == before => {}
-                Some(Unknown::Refused(why) | Unknown::Unreachable(why)) => {
+                Some(Unknown::Rejected(why) | Unknown::Unreachable(why)) => {
                     tracing::warn!(datacenter, "the cache gets no news, and keeps trying: {why}");
                 }
                 None => tracing::info!(datacenter, "the cache gets news again"),
@@ -209,9 +209,9 @@ impl Follower {
     /// Finds the apps of some names, and loads those that are new. `is_current` is false for a stale read.
     async fn round(&self, client: &Client, keys: &[String], is_current: bool) -> Result<(), Error> {
         let call =
-            keys.iter().fold(Call::get("/v1/spellings".into()), |it, key| it.query("app", key));
-        let answer = client.send(call).await?;
-        let SpellingList { mut names, began_after, datacenter } = answer.json()?;
+            keys.iter().fold(Call::get("/v1/app-lookup".into()), |it, key| it.query("app", key));
+        let response = client.send(call).await?;
+        let AppLookup { mut names, began_after, datacenter } = response.json()?;
         let before = self.cache.datacenter.send_replace(Ok(datacenter.clone()));
         if before.ok().as_ref() != Some(&datacenter) {
             if let Some(name) = self.cache.remote.as_ref().filter(|name| **name != datacenter) {
@@ -231,7 +231,7 @@ impl Follower {
                     |app: &&String| state.app(app).is_none_or(|it| it.stage == Stage::Kept);
                 new.extend(apps.keys().filter(is_new).cloned());
             }
-            let at_least = answer.revision.filter(|_| is_current).unwrap_or_default();
+            let at_least = response.revision.filter(|_| is_current).unwrap_or_default();
             state.loading = (!new.is_empty()).then_some(at_least);
         }
         let loaded = self.load(client, &new).await;
@@ -277,12 +277,12 @@ impl Follower {
         state.failure.clone_from(&failure);
         for key in keys {
             let Some(entry) = state.entries.get_mut(key) else { continue };
-            let unreadable = || Unknown::Refused(format!("it needs the grant \"read {key}\""));
+            let unreadable = || Unknown::Rejected(format!("it needs the grant \"read {key}\""));
             let failure = failure.clone().or_else(|| (!entry.is_readable).then(unreadable));
             match &failure {
                 None => (entry.verified, entry.wanted_at) = (number, None),
                 // Drains do not wait for an agent that may not follow the app.
-                Some(Unknown::Refused(_)) => {
+                Some(Unknown::Rejected(_)) => {
                     if !take(&mut entry.apps).is_empty() {
                         self.cache.regroup();
                     }
@@ -480,8 +480,8 @@ impl State {
     /// Applies a revision to an app of the watch, unless it has that already.
     fn change(&mut self, name: &str, revision: Revision, change: impl FnOnce(&mut App)) {
         let Some(entry) = self.entries.get_mut(&key_of(name)) else { return };
-        let lacks_it = |app: &&mut App| app.stage == Stage::Watched && app.as_of < revision;
-        let Some(app) = entry.apps.get_mut(name).filter(lacks_it) else { return };
+        let is_lagging = |app: &&mut App| app.stage == Stage::Watched && app.as_of < revision;
+        let Some(app) = entry.apps.get_mut(name).filter(is_lagging) else { return };
         change(app);
         app.as_of = revision;
         entry.touch(revision);

@@ -107,12 +107,12 @@ pub(super) struct Own {
     /// That of [`Wanted`].
     pub number: u64,
     pub session: Option<SessionId>,
-    pub is_old: bool,
+    pub is_stale: bool,
 }
 
 impl Own {
     /// A service that has failed or gone is left out at once. Anything else waits for the cluster, which
-    /// may refuse it, unless no node answers. Even then, an app gets a new service only if the cluster
+    /// may reject it, unless no node answers. Even then, an app gets a new service only if the cluster
     /// has accepted another one of it.
     pub fn apply(
         self,
@@ -123,7 +123,7 @@ impl Own {
         let is_own = |listed: &Listed| Some(listed.instance.session) == self.session;
         let may_precede = |id: &str, record: &Registration| {
             let service = service_id(id, &record.hostname).unwrap_or_default();
-            self.is_old && !progress.refused.contains(service)
+            self.is_stale && !progress.rejected.contains(service)
         };
         for (app, instances) in apps {
             let Some(accepted) = instances.values().find(|it| is_own(it)).cloned() else {

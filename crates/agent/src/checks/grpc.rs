@@ -16,7 +16,7 @@ use super::{Check, Outcome, Resolver};
 /// The length of a longer name would take more than one byte in the request.
 const SERVICE_BYTES_MAX: u8 = 127;
 
-const ANSWER_BYTES_MAX: usize = 1024;
+const RESPONSE_BYTES_MAX: usize = 1024;
 
 /// Protobuf's tags of field 1, as a text and as a number.
 const TEXT_FIELD: u8 = 0x0a;
@@ -61,8 +61,8 @@ impl Probe {
                 sender.send_request(request).await.map_err(|e| self.address.explain(&e))?;
             let (head, body) = response.into_parts();
             let body =
-                Limited::new(body, ANSWER_BYTES_MAX).collect().await.map_err(|e| explain(&*e))?;
-            // An answer without a message has its status among the headers.
+                Limited::new(body, RESPONSE_BYTES_MAX).collect().await.map_err(|e| explain(&*e))?;
+            // A response without a message has its status among the headers.
             call_status(body.trailers().unwrap_or(&head.headers))?;
             match body.to_bytes().get(5..) {
                 Some([NUMBER_FIELD, 1, ..]) => Ok("SERVING".into()),
@@ -80,7 +80,7 @@ fn call_status(trailers: &HeaderMap) -> Result<(), String> {
         Some("5") => Err("the server does not know this service".into()),
         Some("12") => Err("the server has no health service".into()),
         Some(status) => Err(format!("status {status}")),
-        None => Err("the answer is not gRPC".into()),
+        None => Err("the response is not gRPC".into()),
     }
 }
 

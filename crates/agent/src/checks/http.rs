@@ -1,4 +1,4 @@
-//! The HTTP check. Its text never has the body of the answer, or the password or the query of the
+//! The HTTP check. Its text never has the body of the response, or the password or the query of the
 //! URL, since all who may read the app see it.
 
 use std::fmt;
@@ -41,7 +41,7 @@ pub(super) struct Probe {
     check: Check,
 }
 
-enum Answer {
+enum Step {
     Passed(String),
     Redirect(Box<Probe>),
 }
@@ -66,7 +66,7 @@ impl Probe {
             Err(why) => return Err(format!("{shown:?} is not a URL: {why}")),
         };
         if let Some(status) = check.status.iter().find(|status| !(200..600).contains(*status)) {
-            return Err(format!("{status} is not the status of an answer"));
+            return Err(format!("{status} is not the status of a response"));
         }
         Self::of(url, check.clone())
     }
@@ -93,14 +93,14 @@ impl Probe {
                 .await
                 .map_err(label)?
             {
-                Answer::Passed(text) => return Ok(label(text)),
-                Answer::Redirect(next) => redirected = Some(next),
+                Step::Passed(text) => return Ok(label(text)),
+                Step::Redirect(next) => redirected = Some(next),
             }
         }
         Err(format!("more than {REDIRECTS_MAX} redirects"))
     }
 
-    async fn ask(&self, resolver: &Resolver, if_late: &mut Outcome) -> Result<Answer, String> {
+    async fn ask(&self, resolver: &Resolver, if_late: &mut Outcome) -> Result<Step, String> {
         let stream = TokioIo::new(writing_first(self.address.connect(resolver, &[]).await?));
         // Servers of a few lines mind the case of a header's name, and are careless with their own.
         let handshake = http1::Builder::new()
@@ -122,7 +122,7 @@ impl Probe {
         &self,
         response: Response<Incoming>,
         if_late: &mut Outcome,
-    ) -> Result<Answer, String> {
+    ) -> Result<Step, String> {
         let (head, incoming) = response.into_parts();
         let status = head.status;
         let is_expected = match &self.check.status[..] {
@@ -133,7 +133,7 @@ impl Probe {
             return match (status.as_u16(), head.headers.get(LOCATION)) {
                 (301..=303 | 307 | 308, Some(location)) => {
                     let next = self.redirected(status, location);
-                    Ok(Answer::Redirect(next.map_err(|why| format!("{status}, but {why}"))?.into()))
+                    Ok(Step::Redirect(next.map_err(|why| format!("{status}, but {why}"))?.into()))
                 }
                 _ => Err(status.to_string()),
             };
@@ -154,7 +154,7 @@ impl Probe {
         *if_late = Ok(status.to_string());
         // A server logs an error if its client leaves early.
         while body.next().await.is_some() {}
-        Ok(Answer::Passed(status.to_string()))
+        Ok(Step::Passed(status.to_string()))
     }
 
     /// Returns the request that follows a redirect, without the secrets that are not for its target.
@@ -243,7 +243,7 @@ fn writing_first(stream: impl AsyncRead + AsyncWrite) -> impl AsyncRead + AsyncW
     join(gate.chain(reader), InspectWriter::new(writer, move |_| drop(other_side.take())))
 }
 
-/// The body of an answer, up to [`BODY_MIB_MAX`].
+/// The body of a response, up to [`BODY_MIB_MAX`].
 struct Body {
     incoming: Incoming,
     bytes_left: usize,

@@ -1,5 +1,5 @@
 //! The look-ups of checks. Each takes a thread until the system's resolver gives up, which may be long after
-//! its check has. Without a limit, they would take the threads that write the data folder.
+//! its check has. Without a limit, they would take the threads that write the data directory.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

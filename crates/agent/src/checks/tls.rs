@@ -127,7 +127,7 @@ impl ResolvesClientCert for Identity {
     }
 }
 
-/// A server refuses the ciphers and the lack of a certificate with the same alert, or just closes.
+/// A server rejects the ciphers and the lack of a certificate with the same alert, or just closes.
 fn explain_handshake(error: &io::Error, has_asked_for_certificate: bool) -> String {
     use AlertDescription::{HandshakeFailure, InsufficientSecurity, ProtocolVersion};
     use rustls::Error::{AlertReceived, PeerIncompatible};
@@ -174,15 +174,15 @@ fn explain_certificate(fault: &CertificateError) -> String {
         ),
         CertificateError::Other(other) => match other.0.downcast_ref() {
             Some(webpki::Error::CaUsedAsEndEntity) => (
-                "is also a CA, which Roster refuses even if that is trusted".into(),
+                "is also a CA, which Roster rejects even if that is trusted".into(),
                 "issue one with basicConstraints=CA:FALSE",
             ),
             Some(webpki::Error::UnsupportedCertVersion) => {
                 ("is of X.509 version 1".into(), "issue one with a subjectAltName")
             }
-            _ => (format!("is refused: {other}"), "issue another"),
+            _ => (format!("is rejected: {other}"), "issue another"),
         },
-        other => (format!("is refused: {other}"), "issue another"),
+        other => (format!("is rejected: {other}"), "issue another"),
     };
     format!("the server's certificate {what}; {mend}, or set tls_skip_verify")
 }

@@ -48,7 +48,7 @@ impl Address {
         self.tls.is_some()
     }
 
-    /// Explains why a connection has brought no answer. With TLS 1.3, a server refuses a client only
+    /// Explains why a connection has brought no response. With TLS 1.3, a server rejects a client only
     /// after the handshake, and some do so by closing.
     pub fn explain(&self, error: &hyper::Error) -> String {
         let why = explain(error);
@@ -109,7 +109,7 @@ pub(super) fn explain(error: &(dyn Error + 'static)) -> String {
         return tls::explain(error);
     }
     if error.downcast_ref().is_some_and(hyper::Error::is_parse) {
-        return format!("the answer is not valid HTTP/1: {error}");
+        return format!("the response is not valid HTTP/1: {error}");
     }
     error.source().map_or_else(|| error.to_string(), explain)
 }

@@ -26,7 +26,7 @@ use tokio::time::sleep;
 
 use super::messages::{self, Fields};
 use super::reads::require_own;
-use super::{Refusal, bad_request, detached, failed, forbidden, identify, parameter};
+use super::{Rejection, bad_request, detached, failed, forbidden, identify, parameter};
 use crate::checks::short;
 use crate::service::validate_host;
 use crate::{Agent, Service, Settings};
@@ -102,9 +102,9 @@ async fn register(
     State(catalog): State<Arc<Catalog>>,
     uri: Uri,
     body: Bytes,
-) -> Result<Json<bool>, Refusal> {
+) -> Result<Json<bool>, Rejection> {
     let addition = Addition::parse(catalog.fields(&uri, &body).await?).map_err(bad_request)?;
-    catalog.refuse_host(&addition.node).await?;
+    catalog.reject_host(&addition.node).await?;
     catalog.change(addition.node.clone(), move |members| addition.apply(members)).await
 }
 
@@ -112,7 +112,7 @@ async fn deregister(
     State(catalog): State<Arc<Catalog>>,
     uri: Uri,
     body: Bytes,
-) -> Result<Json<bool>, Refusal> {
+) -> Result<Json<bool>, Rejection> {
     let mut fields = catalog.fields(&uri, &body).await?;
     let is_about_service = Fields::names(&body, "ServiceID");
     let parse = || {
@@ -143,7 +143,7 @@ async fn deregister(
 
 impl Catalog {
     /// Parses a body. Neither it nor the query, which Consul would ignore, may name another datacentre.
-    async fn fields(&self, uri: &Uri, body: &[u8]) -> Result<Fields, Refusal> {
+    async fn fields(&self, uri: &Uri, body: &[u8]) -> Result<Fields, Rejection> {
         let mut fields = Fields::parse(body).map_err(bad_request)?;
         let in_body = fields.take::<String>("Datacenter").map_err(bad_request)?;
         for named in [in_body, parameter(uri, "dc"), parameter(uri, "datacenter")] {
@@ -154,7 +154,7 @@ impl Catalog {
     }
 
     /// In Consul, the agent of a host would remove the service again.
-    async fn refuse_host(&self, node: &str) -> Result<(), Refusal> {
+    async fn reject_host(&self, node: &str) -> Result<(), Rejection> {
         let call = Call::get(path(&["v1", "health", "node", node]).map_err(failed)?);
         let checks = self.agent.0.client.send(call).await.and_then(|it| it.json::<Vec<Value>>());
         if checks.map_err(failed)?.iter().any(|check| check["CheckID"] == "serfHealth") {
@@ -170,8 +170,8 @@ impl Catalog {
     async fn change(
         self: Arc<Self>,
         node: String,
-        apply: impl Fn(&mut Vec<Member>) -> Result<(), Refusal> + Send + Sync + 'static,
-    ) -> Result<Json<bool>, Refusal> {
+        apply: impl Fn(&mut Vec<Member>) -> Result<(), Rejection> + Send + Sync + 'static,
+    ) -> Result<Json<bool>, Rejection> {
         let agent = self.agent.clone();
         let turn = self.turn.clone().lock_owned().await;
         let rounds = async move {
@@ -185,7 +185,7 @@ impl Catalog {
                 let planned = apply(&mut after).and_then(|()| plan(&before, &after));
                 let writes = match planned {
                     Ok(writes) if !writes.is_empty() => writes,
-                    Err(refusal) if !is_written => return Err(refusal),
+                    Err(rejection) if !is_written => return Err(rejection),
                     Ok(_) | Err(_) => return Ok(Json(true)),
                 };
                 let written = write(client, writes).await;
@@ -226,11 +226,11 @@ enum Write<'a> {
 }
 
 /// Returns the writes that lead from one list of services to the other. A new service comes first, since the
-/// cluster may refuse it.
+/// cluster may reject it.
 fn plan<'a>(
     before: &'a [(Member, Instance)],
     after: &'a [Member],
-) -> Result<Vec<Write<'a>>, Refusal> {
+) -> Result<Vec<Write<'a>>, Rejection> {
     let mut old = BTreeMap::from_iter(before.iter().map(|it| (it.0.key(), it)));
     let mut writes = Vec::new();
     for member in after.iter().rev() {
@@ -294,7 +294,7 @@ impl Addition {
         fields.end(&IGNORED).map(|()| addition)
     }
 
-    fn apply(&self, members: &mut Vec<Member>) -> Result<(), Refusal> {
+    fn apply(&self, members: &mut Vec<Member>) -> Result<(), Rejection> {
         let node = &self.node;
         let known = members.iter().find(|it| it.may_join).cloned();
         let (address, details) = match (&known, &self.address) {
@@ -328,9 +328,9 @@ impl Addition {
 }
 
 fn service(mut fields: Fields) -> Result<Service, String> {
-    fields.refuse(&["Name"], "here the name of a service is in its field Service")?;
+    fields.reject(&["Name"], "here the name of a service is in its field Service")?;
     fields
-        .refuse(&["Check", "Checks"], "here checks stand beside the service, with a ServiceID")?;
+        .reject(&["Check", "Checks"], "here checks stand beside the service, with a ServiceID")?;
     fields.ignore(&IGNORED_OF_SERVICE);
     messages::service_named_by("Service", fields)
 }
@@ -352,7 +352,7 @@ impl Check {
         Ok(Self { id, service, failure: (!passes).then_some(text) })
     }
 
-    fn apply(&self, members: &mut [&mut Member]) -> Result<(), Refusal> {
+    fn apply(&self, members: &mut [&mut Member]) -> Result<(), Rejection> {
         if let Some(id) = self.service.as_ref().filter(|id| members.iter().all(|it| it.id != **id))
         {
             return Err(bad_request(format!("the node has no service with the ServiceID {id:?}")));

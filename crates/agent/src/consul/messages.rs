@@ -1,5 +1,5 @@
 //! The bodies of Consul's agent API. As in Consul, the names of fields are matched in any case and
-//! with or without underscores, null counts as absent, and an unknown field is refused.
+//! with or without underscores, null counts as absent, and an unknown field is rejected.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -61,7 +61,7 @@ impl Fields {
     }
 
     /// Takes fields that may only have zero values, at any depth.
-    pub fn refuse(&mut self, names: &[&str], why: &str) -> Result<(), String> {
+    pub fn reject(&mut self, names: &[&str], why: &str) -> Result<(), String> {
         let mut is_given =
             |name: &str| self.0.remove(&name.to_lowercase()).is_some_and(|it| !is_blank(&it.1));
         names
@@ -109,7 +109,7 @@ pub(super) fn service(fields: Fields) -> Result<Service, String> {
 
 /// Parses a service whose name is in this field.
 pub(super) fn service_named_by(name: &str, mut fields: Fields) -> Result<Service, String> {
-    fields.refuse(&["Kind", "Connect", "Proxy"], "Roster has no service mesh")?;
+    fields.reject(&["Kind", "Connect", "Proxy"], "Roster has no service mesh")?;
     let weights = fields.take("Weights")?.map(Fields::of).map(weights).transpose()?;
     let addresses: BTreeMap<String, Map<_, _>> =
         fields.take("TaggedAddresses")?.unwrap_or_default();
@@ -171,8 +171,8 @@ fn check(fields: Fields) -> Result<Check, String> {
 /// Parses a check, and gives it a command, which only a file may have.
 pub(super) fn check_running(command: Vec<String>, mut fields: Fields) -> Result<Check, String> {
     let commands = ["Args", "ScriptArgs", "Script", "Shell", "DockerContainerID", "OSService"];
-    fields.refuse(&commands, "a check that runs a command can only be in the agent's file")?;
-    fields.refuse(
+    fields.reject(&commands, "a check that runs a command can only be in the agent's file")?;
+    fields.reject(
         &["UDP", "H2PING", "AliasNode", "AliasService"],
         "Roster has HTTP, TCP, GRPC and TTL",
     )?;

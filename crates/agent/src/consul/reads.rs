@@ -16,13 +16,13 @@ use roster_wire::consul::{
 };
 use tokio::time::Instant;
 
-use super::{Refusal, bad_request};
+use super::{Rejection, bad_request};
 use crate::Agent;
 use crate::cache::{Listing, Need, Unknown, View};
 use crate::connections::{Outbox, Turns};
 use crate::datacenters::HOME;
 
-/// An answer about more instances waits for its turn.
+/// A response about more instances waits for its turn.
 const CHEAP_INSTANCES_MAX: usize = 100;
 
 struct Reads {
@@ -46,7 +46,7 @@ pub(super) fn router(agent: &Agent, turns: Arc<Turns>, outbox: Arc<Outbox>) -> R
 }
 
 /// Parses the query of a request, and returns it with the place of the datacentre that it asks.
-pub(super) async fn query(agent: &Agent, uri: &Uri) -> Result<(Query, usize), Refusal> {
+pub(super) async fn query(agent: &Agent, uri: &Uri) -> Result<(Query, usize), Rejection> {
     let pairs = form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes());
     let query = Query::parse(pairs.into_owned()).map_err(invalid)?;
     let asked = query.datacenter.as_deref();
@@ -62,7 +62,7 @@ pub(super) async fn require_own(
     agent: &Agent,
     asked: Option<&str>,
     hint: &str,
-) -> Result<(), Refusal> {
+) -> Result<(), Rejection> {
     let Some(asked) = asked else { return Ok(()) };
     match datacenter(agent).await? {
         own if own == asked => Ok(()),
@@ -70,33 +70,34 @@ pub(super) async fn require_own(
     }
 }
 
-pub(super) async fn datacenter(agent: &Agent) -> Result<String, Refusal> {
+pub(super) async fn datacenter(agent: &Agent) -> Result<String, Rejection> {
     agent.0.cache.datacenter().await.map_err(|why| not_known("the name of the datacentre", &why))
 }
 
-fn invalid((name, why): Invalid) -> Refusal {
+fn invalid((name, why): Invalid) -> Rejection {
     bad_request(format!("{name} {why}"))
 }
 
-fn not_known(what: &str, why: &Unknown) -> Refusal {
+fn not_known(what: &str, why: &Unknown) -> Rejection {
     let status = match why {
-        Unknown::Refused(_) => StatusCode::FORBIDDEN,
+        Unknown::Rejected(_) => StatusCode::FORBIDDEN,
         Unknown::Unreachable(_) => StatusCode::INTERNAL_SERVER_ERROR,
     };
     (status, format!("{what}: {why}\n"))
 }
 
-/// Returns the answer with a list. `old_for` is set while no node confirms it.
-pub(super) fn answer(
+/// Returns the response with a list. `stale_for` is set while no node confirms it.
+pub(super) fn respond(
     outbox: &Outbox,
     body: Bytes,
     index: Option<u64>,
-    old_for: Option<Duration>,
-) -> Result<Response, Refusal> {
-    let full = "too many large answers are still unread; try again in some seconds\n";
+    stale_for: Option<Duration>,
+) -> Result<Response, Rejection> {
+    let full = "too many large responses are still unread; try again in some seconds\n";
     let body = outbox.admit(body).ok_or_else(|| (StatusCode::TOO_MANY_REQUESTS, full.into()))?;
-    let known_leader = if old_for.is_none() { "true" } else { "false" };
-    let age_ms = old_for.map_or(0, |age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX).max(1));
+    let known_leader = if stale_for.is_none() { "true" } else { "false" };
+    let age_ms =
+        stale_for.map_or(0, |age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX).max(1));
     let mut headers = HeaderMap::from_iter([
         (CONTENT_TYPE, HeaderValue::from_static("application/json")),
         (KNOWN_LEADER, HeaderValue::from_static(known_leader)),
@@ -107,7 +108,7 @@ pub(super) fn answer(
 }
 
 impl Reads {
-    async fn read(&self, name: &str, form: Form, uri: &Uri) -> Result<Response, Refusal> {
+    async fn read(&self, name: &str, form: Form, uri: &Uri) -> Result<Response, Rejection> {
         AppName::check(name).map_err(|why| bad_request(format!("the name {why}")))?;
         let (query, place) = query(&self.agent, uri).await?;
         let cache = &self.agent.0.datacenters[place].cache;
@@ -123,7 +124,7 @@ impl Reads {
             // A drain may have been acknowledged meanwhile.
             view = cache.get(name, Need::Followed).await;
         }
-        let View { listing, old_for, .. } =
+        let View { listing, stale_for, .. } =
             view.map_err(|why| not_known(&format!("service {name:?}"), &why))?;
         let datacenter = match &cache.remote {
             Some(name) => name.clone(),
@@ -133,7 +134,7 @@ impl Reads {
         let body = listing.derived(&format!("{form:?} {selection:?} {datacenter}"), || {
             encode(&listing, form, &selection, &datacenter)
         });
-        answer(&self.outbox, Bytes::clone(&body), Some(index(&listing)), old_for)
+        respond(&self.outbox, Bytes::clone(&body), Some(index(&listing)), stale_for)
     }
 }
 

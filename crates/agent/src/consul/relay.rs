@@ -1,6 +1,6 @@
 //! Reads about all services and about the cluster, which the nodes answer: the cache would have to
 //! follow every app for them. Equal queries at the same time are one to the nodes. While no node answers, a
-//! client gets the last answer to the same question.
+//! client gets the last response to the same question.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,12 +23,12 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::reads::{self, query};
-use super::{Refusal, bad_request, failed};
+use super::{Rejection, bad_request, failed};
 use crate::Agent;
 use crate::cache::Cache;
 use crate::connections::Outbox;
 use crate::datacenters::Datacenter;
-use crate::store::ANSWERS;
+use crate::store::RESPONSES;
 
 const PATHS: [&str; 5] = [
     "/v1/agent/members",
@@ -46,7 +46,7 @@ const STATE_PATHS: [&str; 4] = [
     "/v1/health/state/warning",
 ];
 
-/// Time for which the nodes are tried before an old answer is given.
+/// Time for which the nodes are tried before an old response is given.
 const RETRY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Longest wait of a blocking query, so that a dead connection is noticed. Consul's may end early,
@@ -62,7 +62,7 @@ const POLLS_MAX: usize = 32;
 /// Maximum number of last answers beyond which those about a node are not kept.
 const KEPT_MAX: usize = 64;
 
-type Asking = BoxFuture<'static, Result<Answer, Error>>;
+type Asking = BoxFuture<'static, Result<Relayed, Error>>;
 
 /// The path and the index of a blocking query, and whether it is `consistent`.
 type Question = (String, u64, bool);
@@ -77,8 +77,8 @@ struct Relays {
 struct Relay {
     client: Client,
     cache: Arc<Cache>,
-    /// The last answer for each path.
-    kept: Mutex<BTreeMap<String, Answer>>,
+    /// The last response for each path.
+    kept: Mutex<BTreeMap<String, Relayed>>,
     changed: Arc<Notify>,
     /// The blocking queries at the nodes.
     polls: Mutex<BTreeMap<Question, WeakShared<Asking>>>,
@@ -90,12 +90,12 @@ struct Relay {
 #[derive(Default)]
 struct Requests {
     begun: AtomicU64,
-    /// The number and the answer of the last one.
-    last: tokio::sync::Mutex<Option<(u64, Result<Answer, Error>)>>,
+    /// The number and the response of the last one.
+    last: tokio::sync::Mutex<Option<(u64, Result<Relayed, Error>)>>,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
-struct Answer {
+struct Relayed {
     body: Bytes,
     index: Option<u64>,
     /// The wall clock when it was current, in milliseconds since 1970.
@@ -105,7 +105,7 @@ struct Answer {
 
 pub(super) fn router(agent: &Agent, outbox: Arc<Outbox>) -> Router {
     let relay = |Datacenter { client, cache }: &Datacenter| {
-        let file = ANSWERS.of(cache.remote.as_deref());
+        let file = RESPONSES.of(cache.remote.as_deref());
         let relay = Arc::new(Relay {
             client: client.retrying_for(RETRY_TIMEOUT),
             cache: cache.clone(),
@@ -134,7 +134,7 @@ pub(super) fn router(agent: &Agent, outbox: Arc<Outbox>) -> Router {
 }
 
 /// The nodes know nothing of other datacentres.
-async fn datacenters(State(relays): State<Arc<Relays>>, uri: Uri) -> Result<Response, Refusal> {
+async fn datacenters(State(relays): State<Arc<Relays>>, uri: Uri) -> Result<Response, Rejection> {
     query(&relays.agent, &uri).await?;
     let home = reads::datacenter(&relays.agent).await?;
     let remotes =
@@ -147,7 +147,7 @@ async fn node(
     kind: &str,
     name: String,
     uri: Uri,
-) -> Result<Response, Refusal> {
+) -> Result<Response, Rejection> {
     read(relays, &path(&["v1", kind, "node", &name]).map_err(bad_request)?, uri).await
 }
 
@@ -155,48 +155,53 @@ async fn checks(
     State(relays): State<Arc<Relays>>,
     Path(state): Path<String>,
     uri: Uri,
-) -> Result<Response, Refusal> {
+) -> Result<Response, Rejection> {
     let [.., other] = STATE_PATHS;
     let wanted = format!("/v1/health/state/{}", state.to_lowercase());
     let path = STATE_PATHS.into_iter().find(|it| *it == wanted).unwrap_or(other);
     read(relays, path, uri).await
 }
 
-async fn read(relays: Arc<Relays>, path: &str, uri: Uri) -> Result<Response, Refusal> {
+async fn read(relays: Arc<Relays>, path: &str, uri: Uri) -> Result<Response, Rejection> {
     let (Query { index, wait, is_consistent, .. }, place) = query(&relays.agent, &uri).await?;
     let relay = &relays.all[place];
     let wait = if wait.is_zero() { WAIT_MAX } else { wait.min(WAIT_MAX) };
     let kept = || relay.kept.lock().get(path).cloned();
-    let answer = match relay.poll(path, index, is_consistent, wait) {
+    let response = match relay.poll(path, index, is_consistent, wait) {
         None => relay.request(path, is_consistent).await,
         Some((poll, true)) => poll.await,
         Some((mut poll, false)) => match timeout(wait, &mut poll).await {
-            Ok(answer) => answer,
+            Ok(response) => response,
             Err(_) => match kept().filter(|it| it.index == Some(index)) {
                 Some(same) => Ok(same),
                 None => poll.await,
             },
         },
     };
-    let answer = match answer {
-        Ok(answer) => answer,
-        Err(Error::Refused(problem)) if problem.status < 500 && !problem.retryable => {
+    let response = match response {
+        Ok(response) => response,
+        Err(Error::Rejected(problem)) if problem.status < 500 && !problem.retryable => {
             // What the token may no longer read is not given in an outage either.
             if relay.kept.lock().remove(path).is_some() {
                 relay.changed.notify_one();
             }
-            return Err(failed(Error::Refused(problem)));
+            return Err(failed(Error::Rejected(problem)));
         }
         Err(why) => {
             let old = kept().filter(|_| !is_consistent).ok_or_else(|| failed(why))?;
             if old.index == Some(index) {
                 sleep(wait.min(WAIT_WITHOUT_NODES)).await;
             }
-            Answer { has_leader: false, ..old }
+            Relayed { has_leader: false, ..old }
         }
     };
-    let age = Duration::from_millis(wall_ms().saturating_sub(answer.current_at_ms));
-    reads::answer(&relays.outbox, answer.body, answer.index, (!answer.has_leader).then_some(age))
+    let age = Duration::from_millis(wall_ms().saturating_sub(response.current_at_ms));
+    reads::respond(
+        &relays.outbox,
+        response.body,
+        response.index,
+        (!response.has_leader).then_some(age),
+    )
 }
 
 impl Relay {
@@ -224,8 +229,8 @@ impl Relay {
         Some((poll, true))
     }
 
-    /// Returns the answer to a request that has begun after this call, and so has all earlier writes.
-    async fn request(self: &Arc<Self>, path: &str, is_consistent: bool) -> Result<Answer, Error> {
+    /// Returns the response to a request that has begun after this call, and so has all earlier writes.
+    async fn request(self: &Arc<Self>, path: &str, is_consistent: bool) -> Result<Relayed, Error> {
         let requests = {
             let mut all = self.requests.lock();
             all.retain(|_, requests| Arc::strong_count(requests) > 1);
@@ -233,8 +238,8 @@ impl Relay {
         };
         let next = requests.begun.load(Ordering::Relaxed);
         let mut last = requests.last.lock().await;
-        if let Some((_, answer)) = last.as_ref().filter(|(number, _)| *number >= next) {
-            return answer.clone();
+        if let Some((_, response)) = last.as_ref().filter(|(number, _)| *number >= next) {
+            return response.clone();
         }
         let number = requests.begun.fetch_add(1, Ordering::Relaxed);
         last.insert((number, self.clone().ask(path.into(), None, is_consistent).await)).1.clone()
@@ -247,9 +252,9 @@ impl Relay {
         path: String,
         blocks: Option<(u64, Duration)>,
         is_consistent: bool,
-    ) -> Result<Answer, Error> {
+    ) -> Result<Relayed, Error> {
         let call = Call::get(path.clone()).query("consistent", is_consistent);
-        let answer = match blocks {
+        let response = match blocks {
             Some((index, wait)) => {
                 let until = Instant::now() + wait;
                 loop {
@@ -257,33 +262,35 @@ impl Relay {
                     let wait = format!("{}ms", left.as_millis().max(1));
                     let call = call.clone().query("index", index).query("wait", wait);
                     tokio::select! {
-                        answer = self.client.poll(call, left) => break answer?,
+                        response = self.client.poll(call, left) => break response?,
                         () = self.cache.moved.notified() => {}
                     }
                 }
             }
             None => self.client.poll(call, Duration::ZERO).await?,
         };
-        let header = |name| answer.headers.get(name).and_then(|value| value.to_str().ok());
+        let header = |name| response.headers.get(name).and_then(|value| value.to_str().ok());
         let number = |name| header(name).and_then(|text| text.parse::<u64>().ok());
-        let answer = Answer {
+        let response = Relayed {
             index: number(INDEX),
             current_at_ms: wall_ms().saturating_sub(number(LAST_CONTACT).unwrap_or(0)),
             has_leader: header(KNOWN_LEADER) != Some("false"),
-            body: answer.body.clone(),
+            body: response.body.clone(),
         };
         // Traefik waits here for any change, and then reads each service once. It would keep an old list.
         self.cache.doubt();
-        let wakes = blocks.is_some_and(|(index, _)| Some(index) != answer.index);
+        let wakes = blocks.is_some_and(|(index, _)| Some(index) != response.index);
         if wakes && !self.cache.catch_up().await {
             return Err(Error::Background("the cache has not got the change yet".into()));
         }
         let mut kept = self.kept.lock();
         let is_fixed = PATHS.contains(&path.as_str()) || STATE_PATHS.contains(&path.as_str());
         let has_room = is_fixed || kept.len() < KEPT_MAX || kept.contains_key(&path);
-        if has_room && kept.insert(path, answer.clone()).is_none_or(|old| old.body != answer.body) {
+        if has_room
+            && kept.insert(path, response.clone()).is_none_or(|old| old.body != response.body)
+        {
             self.changed.notify_one();
         }
-        Ok(answer)
+        Ok(response)
     }
 }

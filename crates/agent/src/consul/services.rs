@@ -10,7 +10,7 @@ use roster_client::{Error, Health, HealthStatus};
 use roster_registry::access::{Grants, Level};
 
 use super::messages::{self, Fields, passes};
-use super::{Refusal, bad_request, detached, forbidden, parameter, unknown};
+use super::{Rejection, bad_request, detached, forbidden, parameter, unknown};
 use crate::connections::Caller;
 use crate::host::{Host, Limits, Origin};
 use crate::store::STATE;
@@ -42,7 +42,7 @@ pub(super) fn reports(agent: &Agent) -> Router {
 }
 
 /// Returns a service that a client may change, with an id in each of its checks.
-fn changeable(host: &Host, id: &str) -> Result<Option<Service>, Refusal> {
+fn changeable(host: &Host, id: &str) -> Result<Option<Service>, Rejection> {
     let Some(entry) = host.services.get(id) else { return Ok(None) };
     if entry.origin == Origin::File {
         let why = format!(
@@ -59,7 +59,7 @@ fn with_check_ids(service: Service) -> Service {
     Service { checks: checks.collect(), ..service }
 }
 
-fn put_service(host: &mut Host, service: Service) -> Result<(), Refusal> {
+fn put_service(host: &mut Host, service: Service) -> Result<(), Rejection> {
     service.validate().map_err(bad_request)?;
     for (id, _) in service.named_checks() {
         if let Some(owner) =
@@ -85,10 +85,10 @@ fn put_service(host: &mut Host, service: Service) -> Result<(), Refusal> {
 }
 
 /// Stores a change, and waits a moment for the cluster, so that the client's next read sees it.
-async fn settle(agent: &Agent, id: &str) -> Result<Option<Error>, Refusal> {
-    let (saved, refusal) = tokio::join!(agent.save(), agent.flush(id));
+async fn settle(agent: &Agent, id: &str) -> Result<Option<Error>, Rejection> {
+    let (saved, rejection) = tokio::join!(agent.save(), agent.flush(id));
     saved.map_err(|why| (StatusCode::INTERNAL_SERVER_ERROR, format!("{why}\n")))?;
-    Ok(refusal)
+    Ok(rejection)
 }
 
 async fn register(
@@ -97,17 +97,17 @@ async fn register(
     grants: Option<Extension<Grants>>,
     uri: Uri,
     body: Bytes,
-) -> Result<(), Refusal> {
+) -> Result<(), Rejection> {
     let mut service =
         with_check_ids(Fields::parse(&body).and_then(messages::service).map_err(bad_request)?);
     service.checks.iter_mut().for_each(|check| check.avoids_loopback = !caller.0.is_loopback());
     let id = service.id().to_owned();
     let replaces_checks =
         parameter(&uri, "replace-existing-checks").is_some_and(|it| it != "false");
-    // Its checks would run before the cluster has refused it.
+    // Its checks would run before the cluster has rejected it.
     if let Some(Extension(grants)) = grants {
-        let refused = |why| forbidden(format!("the token may not register the service: {why}"));
-        grants.require(Level::Join, &service.name).map_err(refused)?;
+        let rejected = |why| forbidden(format!("the token may not register the service: {why}"));
+        grants.require(Level::Join, &service.name).map_err(rejected)?;
     }
     let turn = agent.0.changes.take(id.clone()).await;
     let before = agent.change(|host| {
@@ -126,18 +126,18 @@ async fn register(
     .await
 }
 
-/// Stores a registration, or goes back to what was `before` it if the cluster refuses it.
-async fn keep_or_undo(agent: &Agent, id: &str, before: Option<Service>) -> Result<(), Refusal> {
-    let Some(Error::Refused(problem)) = settle(agent, id).await? else { return Ok(()) };
+/// Stores a registration, or goes back to what was `before` it if the cluster rejects it.
+async fn keep_or_undo(agent: &Agent, id: &str, before: Option<Service>) -> Result<(), Rejection> {
+    let Some(Error::Rejected(problem)) = settle(agent, id).await? else { return Ok(()) };
     agent.change(|host| match before {
         Some(before) => host.put(Origin::Port, before),
         None => drop(host.services.remove(id)),
     });
     settle(agent, id).await?;
-    Err((StatusCode::FORBIDDEN, format!("the cluster refuses the service: {}\n", problem.detail)))
+    Err((StatusCode::FORBIDDEN, format!("the cluster rejects the service: {}\n", problem.detail)))
 }
 
-async fn deregister(State(agent): State<Agent>, Path(id): Path<String>) -> Result<(), Refusal> {
+async fn deregister(State(agent): State<Agent>, Path(id): Path<String>) -> Result<(), Rejection> {
     let _turn = agent.0.changes.take(id.clone()).await;
     agent.change(|host| changeable(host, &id).map(|_| drop(host.services.remove(&id))))?;
     settle(&agent, &id).await.map(drop)
@@ -147,7 +147,7 @@ async fn maintenance(
     State(agent): State<Agent>,
     Path(id): Path<String>,
     uri: Uri,
-) -> Result<(), Refusal> {
+) -> Result<(), Rejection> {
     let reason = parameter(&uri, "reason").unwrap_or_default();
     let health = match parameter(&uri, "enable").unwrap_or_default().to_lowercase().as_str() {
         "true" | "t" | "1" => Some(Health::new(HealthStatus::Maintenance, reason)),
@@ -164,7 +164,7 @@ async fn register_check(
     State(agent): State<Agent>,
     Extension(caller): Extension<Caller>,
     body: Bytes,
-) -> Result<(), Refusal> {
+) -> Result<(), Rejection> {
     let (id, check) =
         Fields::parse(&body).and_then(messages::check_of_service).map_err(bad_request)?;
     let _turn = agent.0.changes.take(id.clone()).await;
@@ -180,7 +180,7 @@ async fn register_check(
 async fn deregister_check(
     State(agent): State<Agent>,
     Path(check): Path<String>,
-) -> Result<(), Refusal> {
+) -> Result<(), Rejection> {
     let id = agent.change(|host| {
         let id =
             host.owner_of(&check).ok_or_else(|| unknown("check", &check))?.service.id().to_owned();
@@ -195,7 +195,7 @@ async fn update(
     State(agent): State<Agent>,
     Path(id): Path<String>,
     body: Bytes,
-) -> Result<(), Refusal> {
+) -> Result<(), Rejection> {
     let parse = || {
         let mut fields = Fields::parse(&body)?;
         let is_passing = passes(&fields.take::<String>("Status")?.unwrap_or_default())?;
@@ -206,7 +206,7 @@ async fn update(
 }
 
 /// Takes a report for a TTL check. Only one that changes its status waits for the cluster.
-async fn report(agent: &Agent, check: &str, passes: bool, text: &str) -> Result<(), Refusal> {
+async fn report(agent: &Agent, check: &str, passes: bool, text: &str) -> Result<(), Rejection> {
     let changed = {
         let mut host = agent.0.host.lock();
         let entry = host.owner_of(check).ok_or_else(|| unknown("check", check))?;
@@ -220,7 +220,7 @@ async fn report(agent: &Agent, check: &str, passes: bool, text: &str) -> Result<
         changed.inspect(|_| agent.pass_on(&mut host))
     };
     if let Some(id) = changed {
-        // The agent's own task tells of a data folder that cannot be written.
+        // The agent's own task tells of a data directory that cannot be written.
         let noted = async { agent.0.store.note(&STATE, || agent.state()).await };
         drop(tokio::join!(noted, agent.flush(&id)));
     }

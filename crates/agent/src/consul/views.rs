@@ -14,7 +14,7 @@ use serde_json::{Map, Value, json};
 use tokio::time::{Instant, timeout_at};
 
 use super::reads::{datacenter, query};
-use super::{Refusal, bad_request, parameter, unknown};
+use super::{Rejection, bad_request, parameter, unknown};
 use crate::host::Entry;
 use crate::{Agent, Check, Service};
 
@@ -29,14 +29,14 @@ pub(super) fn router(agent: &Agent) -> Router {
         .with_state(agent.clone())
 }
 
-async fn describe(State(agent): State<Agent>) -> Result<Response, Refusal> {
+async fn describe(State(agent): State<Agent>) -> Result<Response, Rejection> {
     let host = &agent.0.settings;
     let datacenter = datacenter(&agent).await?;
     Ok(Json(AgentSelf::new(&host.name, &host.ip, &datacenter)).into_response())
 }
 
 /// Ignoring a filter would list what the client wants left out, and perhaps then removes.
-fn refuse_filter(uri: &Uri) -> Result<(), Refusal> {
+fn reject_filter(uri: &Uri) -> Result<(), Rejection> {
     let filter = parameter(uri, "filter").filter(|filter| !filter.is_empty());
     filter.map_or(Ok(()), |_| Err(bad_request("filter is not supported")))
 }
@@ -44,8 +44,8 @@ fn refuse_filter(uri: &Uri) -> Result<(), Refusal> {
 async fn services(
     State(agent): State<Agent>,
     uri: Uri,
-) -> Result<Json<Map<String, Value>>, Refusal> {
-    refuse_filter(&uri)?;
+) -> Result<Json<Map<String, Value>>, Rejection> {
+    reject_filter(&uri)?;
     // VictoriaMetrics skips a service without the datacentre that it has from `agent/self`.
     let datacenter = agent.0.cache.datacenter_at_once();
     let entry = |(id, entry): (&String, &Entry)| {
@@ -61,7 +61,7 @@ async fn service(
     State(agent): State<Agent>,
     Path(id): Path<String>,
     uri: Uri,
-) -> Result<Response, Refusal> {
+) -> Result<Response, Rejection> {
     let known = parameter(&uri, "hash");
     let until = Instant::now() + query(&agent, &uri).await?.0.wait;
     let mut changes = agent.0.wanted.subscribe();
@@ -77,8 +77,11 @@ async fn service(
     }
 }
 
-async fn checks(State(agent): State<Agent>, uri: Uri) -> Result<Json<Map<String, Value>>, Refusal> {
-    refuse_filter(&uri)?;
+async fn checks(
+    State(agent): State<Agent>,
+    uri: Uri,
+) -> Result<Json<Map<String, Value>>, Rejection> {
+    reject_filter(&uri)?;
     let host = agent.0.host.lock();
     Ok(Json(host.services.values().flat_map(|it| check_views(it, &agent)).collect()))
 }

@@ -135,7 +135,7 @@ impl Addresses {
     async fn run(self: Arc<Self>, name: String) {
         let in_turn = async { (self.turns.acquire().await, (self.look_up)(name.clone()).await) };
         let (turn, result) = timeout(TIMEOUT, in_turn).await.ok().unzip();
-        let late = || Err(Unknown::Unreachable(format!("no answer within {TIMEOUT:?}")));
+        let late = || Err(Unknown::Unreachable(format!("no response within {TIMEOUT:?}")));
         let result = result.unwrap_or_else(late);
         let is_miss = !result.as_ref().is_ok_and(|found| !found.is_empty());
         self.end(name, result);
@@ -155,7 +155,7 @@ impl Addresses {
         let failing_since = failing_since.flatten();
         let (found, failing_since) = match (result, self.absent_after) {
             (Ok(found), _) => (Some(found), None),
-            (Err(Unknown::Refused(_)), _) => (None, None),
+            (Err(Unknown::Rejected(_)), _) => (None, None),
             (Err(Unknown::Unreachable(_)), None) => (last, None),
             (Err(Unknown::Unreachable(why)), Some(absent_after)) => {
                 let since = failing_since.unwrap_or_else(|| {
@@ -179,15 +179,15 @@ impl Addresses {
 async fn host(client: Client, settings: Arc<Settings>, name: String) -> Result<Found, Unknown> {
     let read = async {
         let call = Call::get(path(&["v1", "catalog", "node", &name])?);
-        let answer = client.poll(call, Duration::ZERO).await?;
+        let response = client.poll(call, Duration::ZERO).await?;
         Ok((
-            answer.json::<Value>()?,
-            answer.headers.get(KNOWN_LEADER).is_none_or(|it| it != "false"),
+            response.json::<Value>()?,
+            response.headers.get(KNOWN_LEADER).is_none_or(|it| it != "false"),
         ))
     };
     let (node, has_leader) = read.await.map_err(|why| match why {
-        Error::Refused(it) if it.status < 500 && !it.retryable => {
-            Unknown::Refused(it.detail.clone())
+        Error::Rejected(it) if it.status < 500 && !it.retryable => {
+            Unknown::Rejected(it.detail.clone())
         }
         why => Unknown::Unreachable(why.to_string()),
     })?;

@@ -1,5 +1,5 @@
 //! A UDP socket that answers from the address at which it was asked. On `0.0.0.0`, the system would
-//! choose by the route, and a resolver drops an answer from another address.
+//! choose by the route, and a resolver drops a response from another address.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::net::{Ipv6Addr, SocketAddr};
@@ -83,7 +83,7 @@ impl Udp {
         self.0.async_io(Interest::READABLE, receive).await
     }
 
-    /// Sends an answer if there is room for it. The asker repeats a query whose answer is lost.
+    /// Sends a response if there is room for it. The asker repeats a query whose response is lost.
     pub fn send(&self, packet: &[u8], route: Route) {
         let own = route.own.as_ref().map(|own| match own {
             Own::V4(it) => ControlMessage::Ipv4PacketInfo(it),

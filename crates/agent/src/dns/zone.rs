@@ -48,7 +48,7 @@ const ADDRESS_TTL: u32 = 24 * 60 * 60;
 /// Maximum length of a zone, so that every name in it fits.
 const ZONE_BYTES_MAX: usize = 128;
 
-/// Maximum number of CNAME records in an answer.
+/// Maximum number of CNAME records in a response.
 const ALIASES_MAX: usize = 3;
 
 /// The codes by which answers are counted. The last stands for all others.
@@ -77,18 +77,18 @@ pub struct Zone {
     /// By the place of their datacentre.
     hosts: Vec<Arc<Addresses>>,
     foreign: Arc<Addresses>,
-    answers: [Counter; CODES.len()],
+    responses: [Counter; CODES.len()],
 }
 
-/// An answer that is not sent yet.
+/// A response that is not sent yet.
 pub(super) struct Reply {
     bytes: Vec<u8>,
     code: ResponseCode,
-    /// That for lack of which the answer is SERVFAIL, or ends with a CNAME.
+    /// That for lack of which the response is SERVFAIL, or ends with a CNAME.
     pub lacks: Option<Lack>,
 }
 
-/// What an answer may have to wait for: the name of the datacentre, an app by its place and label, or the
+/// What a response may have to wait for: the name of the datacentre, an app by its place and label, or the
 /// addresses of a name.
 pub(super) enum Lack {
     Datacenter,
@@ -122,7 +122,7 @@ struct Records {
 
 struct Data {
     data: RData,
-    /// The size of the record in an answer.
+    /// The size of the record in a response.
     bytes: usize,
     hash: u64,
     /// For SRV: the address of the target, if it is in this zone.
@@ -181,7 +181,7 @@ impl Zone {
         let cache = &agent.0.cache;
         settings.apps.iter().filter(|app| !app.ends_with('*')).for_each(|app| cache.pin(app));
         let counter =
-            |(_, code)| agent.0.counters.dns_answers.get_or_create(&[("code", code)]).clone();
+            |(_, code)| agent.0.counters.dns_responses.get_or_create(&[("code", code)]).clone();
         let host = &agent.0.settings;
         let datacenters = agent.0.datacenters.iter();
         Ok(Arc::new(Self {
@@ -190,7 +190,7 @@ impl Zone {
                 .map(|it| Addresses::of_hosts(agent, &it.client, settings.clone()))
                 .collect(),
             foreign: Addresses::of_names(agent),
-            answers: CODES.map(counter),
+            responses: CODES.map(counter),
             settings,
             origin,
             salt,
@@ -198,9 +198,9 @@ impl Zone {
         }))
     }
 
-    /// Returns the answer to a packet; `None` if it is no query. Waits for up to 3 s for each app and
+    /// Returns the response to a packet; `None` if it is no query. Waits for up to 3 s for each app and
     /// address that is not known yet.
-    pub async fn answer(
+    pub async fn respond(
         &self,
         packet: &[u8],
         asker: IpAddr,
@@ -230,7 +230,7 @@ impl Zone {
         }
     }
 
-    pub(super) fn answer_at_once(
+    pub(super) fn respond_at_once(
         &self,
         packet: &[u8],
         asker: IpAddr,
@@ -239,10 +239,10 @@ impl Zone {
         self.reply(packet, asker, transport, &mut Search::default())
     }
 
-    /// Returns the bytes of an answer that is sent now.
+    /// Returns the bytes of a response that is sent now.
     pub(super) fn counted(&self, reply: Reply) -> Vec<u8> {
         let place = CODES.iter().position(|(code, _)| *code == reply.code);
-        self.answers[place.unwrap_or(CODES.len() - 1)].inc();
+        self.responses[place.unwrap_or(CODES.len() - 1)].inc();
         reply.bytes
     }
 
@@ -254,13 +254,13 @@ impl Zone {
         search: &mut Search,
     ) -> Option<Reply> {
         let header: &[u8; HEADER_BYTES] = packet.first_chunk()?;
-        let is_answer = header[2] & 0x80 != 0;
-        if is_answer {
+        let is_response = header[2] & 0x80 != 0;
+        if is_response {
             return None;
         }
         let id = u16::from_be_bytes([header[0], header[1]]);
         let op_code = OpCode::from_u8(header[2] >> 3 & 0xf);
-        let refusal = |code| {
+        let rejection = |code| {
             Some(Reply {
                 bytes: Message::error_msg(id, op_code, code).to_vec().ok()?,
                 code,
@@ -268,59 +268,59 @@ impl Zone {
             })
         };
         if op_code != OpCode::Query {
-            return refusal(ResponseCode::NotImp);
+            return rejection(ResponseCode::NotImp);
         }
         // The parser gets only what a query has: one question, and perhaps an OPT record.
         let is_plain = matches!(header[4..], [0, 1, 0, 0, 0, 0, 0, 0 | 1]);
         let Some(mut request) = is_plain.then(|| Message::from_vec(packet).ok()).flatten() else {
-            return refusal(ResponseCode::FormErr);
+            return rejection(ResponseCode::FormErr);
         };
         let query = request.queries.pop()?;
-        let mut answer = Message::response(id, op_code);
-        answer.metadata.recursion_desired = request.metadata.recursion_desired;
+        let mut response = Message::response(id, op_code);
+        response.metadata.recursion_desired = request.metadata.recursion_desired;
         let limit = match transport {
             Transport::Udp => request.max_payload().clamp(PLAIN_BYTES, EDNS_BYTES),
             Transport::Tcp => TCP_BYTES,
         };
         let mut room = usize::from(limit) - HEADER_BYTES - name_bytes(&query.name) - QUESTION_BYTES;
         if request.edns.is_some() {
-            answer.edns.insert(Edns::new()).set_max_payload(EDNS_BYTES);
+            response.edns.insert(Edns::new()).set_max_payload(EDNS_BYTES);
             room -= OPT_BYTES;
         }
         let is_ours = query.query_class == DNSClass::IN
             && !matches!(query.query_type, RecordType::AXFR | RecordType::IXFR)
             && self.origin.zone_of(&query.name);
         if request.version() > 0 {
-            answer.metadata.response_code = ResponseCode::BADVERS;
+            response.metadata.response_code = ResponseCode::BADVERS;
         } else if is_ours {
             let wanted =
                 if query.query_type == RecordType::ANY { RecordType::A } else { query.query_type };
             let asker = hash(&(self.salt, asker));
-            let exists = self.fill(&mut answer, (&query.name, wanted), room, asker, search);
-            answer.metadata.authoritative = exists.is_some();
-            answer.metadata.response_code = match exists {
+            let exists = self.fill(&mut response, (&query.name, wanted), room, asker, search);
+            response.metadata.authoritative = exists.is_some();
+            response.metadata.response_code = match exists {
                 Some(true) => ResponseCode::NoError,
                 Some(false) => ResponseCode::NXDomain,
                 None => ResponseCode::ServFail,
             };
-            if exists.is_some() && answer.answers.is_empty() && !answer.metadata.truncation {
-                answer.authorities.push(self.soa());
+            if exists.is_some() && response.answers.is_empty() && !response.metadata.truncation {
+                response.authorities.push(self.soa());
             }
-            answer.metadata.truncation &= self.settings.truncates && transport == Transport::Udp;
+            response.metadata.truncation &= self.settings.truncates && transport == Transport::Udp;
         } else {
-            answer.metadata.response_code = ResponseCode::Refused;
+            response.metadata.response_code = ResponseCode::Refused;
         }
-        answer.queries.push(query);
+        response.queries.push(query);
         let lacks = search.lacks.take();
         // The encoder gets no limit, with which it would drop a last record that fits.
-        Some(Reply { bytes: answer.to_vec().ok()?, code: answer.metadata.response_code, lacks })
+        Some(Reply { bytes: response.to_vec().ok()?, code: response.metadata.response_code, lacks })
     }
 
     /// Adds the records of a name, in at most `room` bytes. Returns whether the name exists; `None` if that
     /// cannot be known.
     fn fill(
         &self,
-        answer: &mut Message,
+        response: &mut Message,
         (name, wanted): (&Name, RecordType),
         room: usize,
         asker: u64,
@@ -329,7 +329,7 @@ impl Zone {
         use RecordType::{A, AAAA};
         let record = |ttl, data| Record::from_rdata(name.clone(), ttl, data);
         let mut only = |record: Record| {
-            answer.answers.extend(Some(record).filter(|it| it.record_type() == wanted));
+            response.answers.extend(Some(record).filter(|it| it.record_type() == wanted));
             Some(true)
         };
         let at = |found: Found| {
@@ -365,13 +365,13 @@ impl Zone {
         if let Some(Data { data: RData::CNAME(target), bytes, .. }) = alias.filter(|_| takes_alias)
         {
             let Some(room) = room.checked_sub(*bytes) else {
-                answer.metadata.truncation = true;
+                response.metadata.truncation = true;
                 return Some(true);
             };
-            answer.answers.push(record(ttl, RData::CNAME(target.clone())));
+            response.answers.push(record(ttl, RData::CNAME(target.clone())));
             // dnsmasq follows no CNAME. If the target has no address here, other resolvers may find one.
-            if wanted != RecordType::CNAME && answer.answers.len() < ALIASES_MAX {
-                self.fill(answer, (target, wanted), room, asker, search);
+            if wanted != RecordType::CNAME && response.answers.len() < ALIASES_MAX {
+                self.fill(response, (target, wanted), room, asker, search);
             }
             return Some(true);
         }
@@ -383,9 +383,9 @@ impl Zone {
         };
         let (mut chosen, room) = choose(all, room, name, asker);
         fastrand::shuffle(&mut chosen);
-        answer.answers.extend(chosen.iter().map(|it| record(ttl, it.data.clone())));
-        answer.metadata.truncation = chosen.len() < all.len();
-        answer.additionals = glue(&chosen, room);
+        response.answers.extend(chosen.iter().map(|it| record(ttl, it.data.clone())));
+        response.metadata.truncation = chosen.len() < all.len();
+        response.additionals = glue(&chosen, room);
         Some(records.exists)
     }
 
@@ -408,7 +408,7 @@ impl Zone {
         }
         let datacenters = &self.agent.0.datacenters;
         let look = |place| search.app(datacenters, place, label);
-        let View { listing, old_for, .. } =
+        let View { listing, stale_for, .. } =
             datacenters.choose(scope, |listing| self.app_in(listing, label), look)?.ok()?;
         let app = self.app_in(&listing, label);
         let own_zone_first = app.and_then(|it| listing.policy(it).own_zone_first);
@@ -431,7 +431,7 @@ impl Zone {
             }
         };
         // The app may have got instances since.
-        Some(records).filter(|it| it.exists || old_for.is_none())
+        Some(records).filter(|it| it.exists || stale_for.is_none())
     }
 
     /// Apps are never merged: the one in lower case is taken, or else the first.

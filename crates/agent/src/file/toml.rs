@@ -26,7 +26,7 @@ enum Table {
 
 pub(super) fn parse(text: &str) -> Result<Content, At<String>> {
     let file: File = toml::from_str(text).map_err(|e| explain(text, &e))?;
-    // Only keys that the data folder has, too, can still be wrong.
+    // Only keys that the data directory has, too, can still be wrong.
     let top = DeTable::parse(text).ok();
     top.and_then(|top| first_slip(Table::Top, top.get_ref())).map_or(Ok(()), Err)?;
     let services = file.service.into_iter().map(|it| (it.span().start, it.into_inner()));

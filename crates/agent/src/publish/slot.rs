@@ -1,8 +1,8 @@
 //! One instance id: what this host wants it to be, what the cluster has, and the next write.
 //!
 //! Each write has a precondition, so none replaces or removes the incarnation of another process by
-//! mistake (docs/concepts/heartbeats.md). Such a *twin* is replaced if it misses its heartbeats, and otherwise only
-//! by a healthy service: once by a newcomer, and afterwards only while the twin does not serve. So two
+//! mistake (docs/concepts/heartbeats.md). Such a *duplicate* is replaced if it misses its heartbeats, and otherwise only
+//! by a healthy service: once by a newcomer, and afterwards only while the duplicate does not serve. So two
 //! of them never take turns.
 
 use std::sync::Arc;
@@ -19,9 +19,9 @@ use crate::host::Key;
 /// Maximum number of requests for one instance in a round. More are needed only while others write.
 const STEPS_MAX: usize = 8;
 
-/// The pause before a refused record is tried again, which doubles from the first to the second.
-const REFUSED_PAUSE_MIN: Duration = Duration::from_secs(1);
-const REFUSED_PAUSE_MAX: Duration = Duration::from_secs(45);
+/// The pause before a rejected record is tried again, which doubles from the first to the second.
+const REJECTED_PAUSE_MIN: Duration = Duration::from_secs(1);
+const REJECTED_PAUSE_MAX: Duration = Duration::from_secs(45);
 
 pub(super) struct Writer<'a> {
     pub client: &'a Client,
@@ -37,14 +37,14 @@ pub(super) struct Slot {
     pub incarnation: Option<Incarnation>,
     /// The time at which it has been healthy for long enough; `None` while it is not healthy.
     proven_at: Option<Instant>,
-    /// Whether a check calls its address, and whether this newcomer has seen a twin that answers there.
+    /// Whether a check calls its address, and whether this newcomer has seen a duplicate that answers there.
     is_probed: bool,
     has_shared_address: bool,
-    /// A write without an answer may still arrive, until another one has changed the revision.
+    /// A write without a response may still arrive, until another one has changed the revision.
     is_in_doubt: bool,
-    refused: Option<Refused>,
+    rejected: Option<Rejected>,
     /// Keeps the log from repeating itself.
-    has_reported_twin: bool,
+    has_reported_duplicate: bool,
 }
 
 /// What the cluster has under the id.
@@ -55,7 +55,7 @@ enum Seen {
     Unknown,
     Absent,
     Own(Live),
-    Twin(Live),
+    Duplicate(Live),
 }
 
 struct Live {
@@ -67,13 +67,13 @@ struct Live {
 }
 
 impl Live {
-    fn may_answer(&self) -> bool {
+    fn may_respond(&self) -> bool {
         let status = self.record.health.status;
         !self.is_silent && matches!(status, HealthStatus::Healthy | HealthStatus::Draining)
     }
 }
 
-struct Refused {
+struct Rejected {
     record: Arc<Registration>,
     why: Error,
     /// The time at which it is tried again, and the pause that ends then.
@@ -98,7 +98,7 @@ impl Slot {
         let is_healthy = wanted.is_some_and(|it| it.health.status == HealthStatus::Healthy);
         self.proven_at =
             is_healthy.then(|| self.proven_at.unwrap_or_else(|| Instant::now() + probation));
-        self.refused.take_if(|it| wanted.is_none_or(|wanted| !are_alike(wanted, &it.record)));
+        self.rejected.take_if(|it| wanted.is_none_or(|wanted| !are_alike(wanted, &it.record)));
         (self.wanted, self.is_probed) = (wanted.cloned(), is_probed);
     }
 
@@ -110,30 +110,32 @@ impl Slot {
         self.next_step().is_some()
     }
 
-    pub fn refusal(&self) -> Option<&Error> {
-        self.refused.as_ref().map(|it| &it.why)
+    pub fn rejection(&self) -> Option<&Error> {
+        self.rejected.as_ref().map(|it| &it.why)
     }
 
-    /// Returns the time at which a refused record is due again.
+    /// Returns the time at which a rejected record is due again.
     pub fn retry_at(&self) -> Option<Instant> {
-        Some(self.refused.as_ref()?.retry_at).filter(|at| Instant::now() < *at || self.is_due())
+        Some(self.rejected.as_ref()?.retry_at).filter(|at| Instant::now() < *at || self.is_due())
     }
 
-    /// Returns the revision at which a twin was seen to have the id.
-    pub fn twin_read_at(&self) -> Option<Revision> {
-        if let Seen::Twin(twin) = &self.seen { Some(twin.read_at) } else { None }
+    /// Returns the revision at which a duplicate was seen to have the id.
+    pub fn duplicate_read_at(&self) -> Option<Revision> {
+        if let Seen::Duplicate(duplicate) = &self.seen { Some(duplicate.read_at) } else { None }
     }
 
-    /// Returns the time from which a newcomer may replace its twin.
+    /// Returns the time from which a newcomer may replace its duplicate.
     pub fn probation_ends(&self) -> Option<Instant> {
-        self.twin_read_at().and(self.proven_at).filter(|at| Instant::now() < *at || self.is_due())
+        self.duplicate_read_at()
+            .and(self.proven_at)
+            .filter(|at| Instant::now() < *at || self.is_due())
     }
 
-    /// Returns true, once, if the twin whose answers its checks may have got has stopped answering.
+    /// Returns true, once, if the duplicate whose responses its checks may have got has stopped answering.
     pub fn take_need_of_probe(&mut self) -> bool {
         let has_stopped = match &self.seen {
             Seen::Absent => true,
-            Seen::Twin(twin) => !twin.may_answer() && !twin.is_silent,
+            Seen::Duplicate(duplicate) => !duplicate.may_respond() && !duplicate.is_silent,
             Seen::Unknown | Seen::Own(_) => false,
         };
         has_stopped && std::mem::take(&mut self.has_shared_address)
@@ -143,22 +145,22 @@ impl Slot {
         self.seen = Seen::Unknown;
     }
 
-    pub fn doubt_twin(&mut self) {
-        if self.twin_read_at().is_some() {
+    pub fn doubt_duplicate(&mut self) {
+        if self.duplicate_read_at().is_some() {
             self.doubt();
         }
     }
 
     /// Takes the news that the session has ended with its instances.
     pub fn forget(&mut self) {
-        (self.seen, self.refused) = (Seen::Unknown, None);
+        (self.seen, self.rejected) = (Seen::Unknown, None);
     }
 
     /// Takes the news that the session had the instance with this revision, or lacked it, `as_of` another.
     pub fn audit(&mut self, as_of: Revision, listed: Option<Revision>) {
         let differs = match &self.seen {
             Seen::Own(own) => own.revision <= as_of && listed != Some(own.revision),
-            Seen::Absent | Seen::Unknown | Seen::Twin(_) => listed.is_some(),
+            Seen::Absent | Seen::Unknown | Seen::Duplicate(_) => listed.is_some(),
         };
         if differs {
             self.doubt();
@@ -166,13 +168,13 @@ impl Slot {
     }
 
     fn next_step(&self) -> Option<Step> {
-        let is_refused = self.refused.as_ref().is_some_and(|it| Instant::now() < it.retry_at);
+        let is_rejected = self.rejected.as_ref().is_some_and(|it| Instant::now() < it.retry_at);
         let put =
             |record: &Registration, revision| Some(Step::Put(record.clone().into(), revision));
         match (&self.seen, self.wanted.as_deref()) {
             (Seen::Unknown, _) => Some(Step::Read),
             (Seen::Own(own), None) => Some(Step::Delete(own.incarnation)),
-            (Seen::Own(own), Some(wanted)) if is_refused => {
+            (Seen::Own(own), Some(wanted)) if is_rejected => {
                 let record = with_health_of(wanted, &own.record);
                 put(&record, Some(own.revision))
                     .filter(|_| self.is_in_doubt || record != own.record)
@@ -180,24 +182,27 @@ impl Slot {
             (Seen::Own(own), Some(wanted)) if self.is_in_doubt || *wanted != own.record => {
                 put(wanted, Some(own.revision))
             }
-            (Seen::Absent, Some(wanted)) if !is_refused && !self.has_shared_address => {
+            (Seen::Absent, Some(wanted)) if !is_rejected && !self.has_shared_address => {
                 put(wanted, None)
             }
-            (Seen::Twin(twin), Some(wanted)) if !is_refused && self.may_replace(twin, wanted) => {
-                put(wanted, Some(twin.revision))
+            (Seen::Duplicate(duplicate), Some(wanted))
+                if !is_rejected && self.may_replace(duplicate, wanted) =>
+            {
+                put(wanted, Some(duplicate.revision))
             }
-            (Seen::Absent | Seen::Own(_) | Seen::Twin(_), _) => None,
+            (Seen::Absent | Seen::Own(_) | Seen::Duplicate(_), _) => None,
         }
     }
 
-    fn may_replace(&self, twin: &Live, wanted: &Registration) -> bool {
-        let Some(proven_at) = self.proven_at else { return twin.is_silent };
-        let serves = twin.record.health.status == HealthStatus::Healthy && !twin.is_silent;
-        let is_proven = !have_one_address(&twin.record, wanted) || proven_at <= Instant::now();
+    fn may_replace(&self, duplicate: &Live, wanted: &Registration) -> bool {
+        let Some(proven_at) = self.proven_at else { return duplicate.is_silent };
+        let serves =
+            duplicate.record.health.status == HealthStatus::Healthy && !duplicate.is_silent;
+        let is_proven = !have_one_address(&duplicate.record, wanted) || proven_at <= Instant::now();
         if serves {
             self.incarnation.is_none() && is_proven
         } else {
-            twin.is_silent || !self.has_shared_address
+            duplicate.is_silent || !self.has_shared_address
         }
     }
 
@@ -205,7 +210,7 @@ impl Slot {
     pub async fn settle(&mut self, writer: &Writer<'_>, key: &Key) -> Result<(), Error> {
         for _ in 0..STEPS_MAX {
             let Some(step) = self.next_step() else {
-                self.report_twin(key);
+                self.report_duplicate(key);
                 return Ok(());
             };
             // Whatever becomes of a call, the cluster may have changed.
@@ -218,13 +223,13 @@ impl Slot {
                 Step::Delete(own) => {
                     match writer.client.deregister(&key.0, &key.1, Some(own)).await {
                         Err(why) if may_pass(&why) => return Err(why),
-                        // A refusal means that the instance is gone, or another process's by now.
+                        // A rejection means that the instance is gone, or another process's by now.
                         Ok(()) | Err(_) => Seen::Absent,
                     }
                 }
             };
         }
-        Err(Error::NoAnswer {
+        Err(Error::NoResponse {
             endpoint: format!("instance {}/{}", key.0, key.1),
             detail: "somebody else keeps changing it".into(),
             is_closed: false,
@@ -233,19 +238,19 @@ impl Slot {
     }
 
     async fn read(&mut self, writer: &Writer<'_>, (app, id): &Key) -> Result<Seen, Error> {
-        let answer = match writer.client.send(get(app, id)?).await {
+        let response = match writer.client.send(get(app, id)?).await {
             Err(why) if may_pass(&why) => return Err(why),
             // If the token may not read the app, a write will say so.
             Err(_) => return Ok(Seen::Absent),
-            Ok(answer) => answer,
+            Ok(response) => response,
         };
-        let instance: Instance = answer.json()?;
+        let instance: Instance = response.json()?;
         let is_own = instance.session.to_string() == session_number(writer.session);
         let mut live = Live {
             record: Registration::default(),
             incarnation: instance.incarnation,
             revision: instance.revision,
-            read_at: answer.revision.unwrap_or(instance.revision),
+            read_at: response.revision.unwrap_or(instance.revision),
             is_silent: instance.state == "suspect",
         };
         live.record.update(instance);
@@ -253,8 +258,8 @@ impl Slot {
         if !is_own {
             let is_here = self.wanted.as_ref().is_some_and(|it| have_one_address(it, &live.record));
             self.has_shared_address |=
-                self.incarnation.is_none() && self.is_probed && is_here && live.may_answer();
-            return Ok(Seen::Twin(live));
+                self.incarnation.is_none() && self.is_probed && is_here && live.may_respond();
+            return Ok(Seen::Duplicate(live));
         }
         self.incarnation = Some(live.incarnation);
         Ok(Seen::Own(live))
@@ -278,11 +283,11 @@ impl Slot {
         self.is_in_doubt = true;
         // With its precondition, the request can be repeated. No health must wait while a quota is full.
         match writer.client.send(call.idempotent().not_retried_after(Code::RateLimited)).await {
-            Ok(answer) => {
-                let Registered { incarnation, revision, .. } = answer.json()?;
+            Ok(response) => {
+                let Registered { incarnation, revision, .. } = response.json()?;
                 (self.incarnation, self.is_in_doubt) = (Some(incarnation), false);
                 self.has_shared_address = false;
-                self.refused.take_if(|_| is_whole);
+                self.rejected.take_if(|_| is_whole);
                 Ok(Seen::Own(Live {
                     record,
                     incarnation,
@@ -297,23 +302,27 @@ impl Slot {
             }
             Err(why) if may_pass(&why) || why.is(Code::UnknownSession) || !is_whole => Err(why),
             Err(why) => {
-                if self.refused.is_none() {
-                    tracing::error!(app, id, "the cluster refuses the instance: {why}");
+                if self.rejected.is_none() {
+                    tracing::error!(app, id, "the cluster rejects the instance: {why}");
                 }
                 self.is_in_doubt = false;
-                let longer = self.refused.as_ref().map(|it| REFUSED_PAUSE_MAX.min(it.pause * 2));
-                let pause = longer.unwrap_or(REFUSED_PAUSE_MIN);
+                let longer = self.rejected.as_ref().map(|it| REJECTED_PAUSE_MAX.min(it.pause * 2));
+                let pause = longer.unwrap_or(REJECTED_PAUSE_MIN);
                 let retry_at = Instant::now() + pause;
-                self.refused = Some(Refused { record: record.into(), why, retry_at, pause });
+                self.rejected = Some(Rejected { record: record.into(), why, retry_at, pause });
                 Ok(before)
             }
         }
     }
 
-    fn report_twin(&mut self, (app, id): &Key) {
-        let twin = if let Seen::Twin(twin) = &self.seen { Some(&twin.record) } else { None };
-        let was_reported = std::mem::replace(&mut self.has_reported_twin, twin.is_some());
-        match twin.map(|it| format!("{}:{}", it.ip, it.port)) {
+    fn report_duplicate(&mut self, (app, id): &Key) {
+        let duplicate = if let Seen::Duplicate(duplicate) = &self.seen {
+            Some(&duplicate.record)
+        } else {
+            None
+        };
+        let was_reported = std::mem::replace(&mut self.has_reported_duplicate, duplicate.is_some());
+        match duplicate.map(|it| format!("{}:{}", it.ip, it.port)) {
             _ if !self.is_wanted() => {}
             None if was_reported => tracing::info!(app, id, "this agent has the id now"),
             Some(at) if !was_reported && self.incarnation.is_none() => tracing::info!(
@@ -341,13 +350,13 @@ fn have_one_address(one: &Registration, other: &Registration) -> bool {
     (&one.ip, one.port) == (&other.ip, other.port)
 }
 
-/// Returns the record that the cluster has `accepted`, with the health of the one that it refuses. No
+/// Returns the record that the cluster has `accepted`, with the health of the one that it rejects. No
 /// quota keeps a health out.
 fn with_health_of(wanted: &Registration, accepted: &Registration) -> Registration {
     let health = if have_one_address(wanted, accepted) {
         wanted.health.clone()
     } else {
-        Health::new(HealthStatus::Unhealthy, "it has moved, and the cluster refuses its new record")
+        Health::new(HealthStatus::Unhealthy, "it has moved, and the cluster rejects its new record")
     };
     Registration { health, ..accepted.clone() }
 }
@@ -363,7 +372,7 @@ pub(super) fn is_absent(error: &Error) -> bool {
 /// Returns whether a failure is of the cluster or the token, and not of the one instance.
 fn may_pass(error: &Error) -> bool {
     match error {
-        Error::Refused(problem) => problem.status == 401 || problem.status >= 500,
+        Error::Rejected(problem) => problem.status == 401 || problem.status >= 500,
         Error::Invalid(_) => false,
         _ => true,
     }

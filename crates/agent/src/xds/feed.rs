@@ -58,7 +58,7 @@ pub(super) struct Offer {
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Standing {
     Confirmed,
-    /// It is from the data folder or a node without a leader, so a client may have a newer one from an earlier
+    /// It is from the data directory or a node without a leader, so a client may have a newer one from an earlier
     /// agent.
     Unconfirmed,
     /// The same for the list of a remote datacentre, while it is confirmed that home has no instance.
@@ -70,13 +70,13 @@ pub(super) enum Standing {
 pub(super) struct List {
     pub version: u64,
     content: Content,
-    /// The answers, by the zone that comes first.
+    /// The responses, by the zone that comes first.
     encoded: Mutex<BTreeMap<Option<String>, Resources>>,
 }
 
 #[derive(Default, PartialEq)]
 struct Content {
-    /// gRPC refuses a list that has an address twice.
+    /// gRPC rejects a list that has an address twice.
     endpoints: BTreeMap<SocketAddr, Endpoint>,
     own_zone_first: Option<u16>,
 }
@@ -159,7 +159,7 @@ impl Maker {
                 continue;
             }
             fetched.clear();
-            // The first answer of the nodes has brought the name of their datacentre.
+            // The first response of the nodes has brought the name of their datacentre.
             if self.parse(name).0 != app {
                 continue;
             }
@@ -178,7 +178,7 @@ impl Maker {
                     let marks = seen.iter().map(mark).collect();
                     self.make(app, view.listing, standing, marks);
                 }
-                Some(Err(Unknown::Refused(_))) => self.withhold(),
+                Some(Err(Unknown::Rejected(_))) => self.withhold(),
                 Some(Err(Unknown::Unreachable(_))) | None => {}
             }
             let news = async {
@@ -284,7 +284,7 @@ fn app_in<'a>(listing: &'a Listing, app: &str) -> Option<&'a AppName> {
 }
 
 impl Content {
-    /// Returns `None` for an instance that xDS cannot carry. One host name would make gRPC refuse the list.
+    /// Returns `None` for an instance that xDS cannot carry. One host name would make gRPC reject the list.
     fn add(&mut self, Listed { instance, state, .. }: &Listed, warmth: u32) -> Option<()> {
         let profile = &instance.profile;
         let ip = profile.ip().parse::<IpAddr>().ok()?.to_canonical();
@@ -312,8 +312,8 @@ impl Content {
 }
 
 impl List {
-    /// Returns the answer for a client in `zone` that has asked for `name`.
-    pub fn answer(&self, name: &str, zone: &str, is_java: bool) -> Resources {
+    /// Returns the response for a client in `zone` that has asked for `name`.
+    pub fn respond(&self, name: &str, zone: &str, is_java: bool) -> Resources {
         let Content { endpoints, own_zone_first } = &self.content;
         // gRPC for Java acknowledges an empty list, and goes on calling the instances that it had.
         let drops_all = is_java && endpoints.is_empty();

@@ -42,7 +42,7 @@ fn framed_before(fields: &impl Message, more: usize) -> Bytes {
 
 #[derive(Message)]
 pub struct DiscoveryRequest {
-    /// That of the last answer of this type that the client has accepted, perhaps on an earlier stream.
+    /// That of the last response of this type that the client has accepted, perhaps on an earlier stream.
     #[prost(string, tag = "1")]
     pub version_info: String,
     #[prost(message, optional, tag = "2")]
@@ -53,7 +53,7 @@ pub struct DiscoveryRequest {
     pub type_url: String,
     #[prost(string, tag = "5")]
     pub response_nonce: String,
-    /// Set if the client refuses the answer with that nonce.
+    /// Set if the client rejects the response with that nonce.
     #[prost(message, optional, tag = "6")]
     pub error_detail: Option<Status>,
 }

@@ -1,5 +1,5 @@
 //! One call of `StreamAggregatedResources`. Listeners and clusters follow from their names alone, and are
-//! answered at once. Assignments are sent one at a time, each after the answer to the one before: a refusal
+//! answered at once. Assignments are sent one at a time, each after the response to the one before: a rejection
 //! names no resource, and a client that is behind answers only the last that it got.
 //!
 //! Each version begins with the caller's id. A client names its last one when it connects again, and is
@@ -46,7 +46,7 @@ const NAMES_MAX: usize = 1_000;
 const NAMES_BYTES_MAX: usize = 64 * 1024;
 
 /// Time after which a stream is ended that has not answered an assignment.
-const ANSWERS_WITHIN: Duration = Duration::from_secs(60);
+const RESPONSES_WITHIN: Duration = Duration::from_secs(60);
 
 /// The characters that gRPC wants escaped in the text of a status.
 const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
@@ -75,7 +75,7 @@ enum End {
     Lost,
     /// The client takes no more data, and so no status either.
     Unread,
-    Refused(Code, String),
+    Rejected(Code, String),
 }
 
 impl From<h2::Error> for End {
@@ -98,7 +98,7 @@ pub(super) async fn serve(
     let end = match server.0.streams.try_acquire() {
         _ if request.uri.path() != METHOD => {
             let why = format!("Roster's agent serves only {METHOD}; in Envoy, set api_type: GRPC");
-            End::Refused(Code::Unimplemented, why)
+            End::Rejected(Code::Unimplemented, why)
         }
         Ok(_place) => converse(server, peer, &mut call).await,
         Err(_) => too_many(server.0.streams_max, "streams"),
@@ -107,18 +107,18 @@ pub(super) async fn serve(
         End::Left => drop(call.output.send_trailers(status(0, ""))),
         End::Lost => {}
         End::Unread => {
-            counters.xds_streams_refused.inc();
+            counters.xds_streams_rejected.inc();
             call.output.send_reset(Reason::ENHANCE_YOUR_CALM);
         }
-        End::Refused(code, why) => {
-            counters.xds_streams_refused.inc();
+        End::Rejected(code, why) => {
+            counters.xds_streams_rejected.inc();
             drop(call.output.send_trailers(status(code as u16, &why)));
         }
     }
 }
 
 fn too_many(limit: usize, what: &str) -> End {
-    End::Refused(Code::ResourceExhausted, format!("Roster's agent serves at most {limit} {what}"))
+    End::Rejected(Code::ResourceExhausted, format!("Roster's agent serves at most {limit} {what}"))
 }
 
 fn status(code: u16, text: &str) -> HeaderMap {
@@ -135,7 +135,7 @@ async fn converse(server: &Server, peer: &Peer, call: &mut Call) -> End {
         Ok(Ok(request)) => request,
         Ok(Err(end)) => return end,
         Err(_) => {
-            return End::Refused(
+            return End::Rejected(
                 Code::DeadlineExceeded,
                 format!("no request within {BEGINS_WITHIN:?}"),
             );
@@ -159,7 +159,7 @@ async fn converse(server: &Server, peer: &Peer, call: &mut Call) -> End {
         clusters: None,
         assignments: None,
         unanswered: None,
-        answers: 0,
+        responses: 0,
     };
     let Err(end) = stream.run(call, first).await;
     if matches!(end, End::Left) {
@@ -183,7 +183,7 @@ impl Call {
             {
                 let length = u32::from_be_bytes([a, b, c, d]) as usize;
                 if is_compressed != 0 {
-                    return Err(End::Refused(
+                    return Err(End::Rejected(
                         Code::Unimplemented,
                         "requests must not be compressed".into(),
                     ));
@@ -204,7 +204,7 @@ impl Call {
                     }
                     let invalid = |why| format!("not a DiscoveryRequest: {why}");
                     return request
-                        .map_err(|why| End::Refused(Code::InvalidArgument, invalid(why)));
+                        .map_err(|why| End::Rejected(Code::InvalidArgument, invalid(why)));
                 }
             }
             let data = self.input.data().await.ok_or(End::Left)??;
@@ -250,7 +250,7 @@ struct Stream<'a> {
     assignments: Option<BTreeMap<String, Subscription>>,
     unanswered: Option<Sent>,
     /// The number of answers so far.
-    answers: u64,
+    responses: u64,
 }
 
 struct Subscription {
@@ -291,8 +291,8 @@ impl Stream<'_> {
         let mut request = Some(first);
         let turns = &self.peer.turns;
         loop {
-            if let Some(answer) = request.take().map(|it| self.take(it)).transpose()?.flatten() {
-                call.send(answer.framed(&self.next_version())).await?;
+            if let Some(response) = request.take().map(|it| self.take(it)).transpose()?.flatten() {
+                call.send(response.framed(&self.next_version())).await?;
             }
             if let Some(assignment) = self.next_assignment() {
                 call.send(assignment).await?;
@@ -306,16 +306,17 @@ impl Stream<'_> {
     }
 
     fn next_version(&mut self) -> String {
-        self.answers += 1;
-        format!("{}/{}", self.presence.id, self.answers)
+        self.responses += 1;
+        format!("{}/{}", self.presence.id, self.responses)
     }
 
     /// Waits until there may be something to send.
     async fn news(&mut self) -> Result<(), End> {
         if let Some(Sent { name, at, .. }) = &self.unanswered {
-            sleep_until(*at + ANSWERS_WITHIN).await;
-            let why = format!("the assignment {name:?} was not answered within {ANSWERS_WITHIN:?}");
-            return Err(End::Refused(Code::DeadlineExceeded, why));
+            sleep_until(*at + RESPONSES_WITHIN).await;
+            let why =
+                format!("the assignment {name:?} was not answered within {RESPONSES_WITHIN:?}");
+            return Err(End::Rejected(Code::DeadlineExceeded, why));
         }
         let Some(all) = self.assignments.as_mut().filter(|it| !it.is_empty()) else {
             return pending().await;
@@ -324,7 +325,7 @@ impl Stream<'_> {
         select_all(changes).await.0.map_err(|_| End::Lost)
     }
 
-    /// Takes a request, and returns the answer that is due at once.
+    /// Takes a request, and returns the response that is due at once.
     fn take(&mut self, mut request: DiscoveryRequest) -> Result<Option<Resources>, End> {
         if request.resource_names.len() > NAMES_MAX {
             return Err(too_many(NAMES_MAX, "names in a request"));
@@ -337,7 +338,7 @@ impl Stream<'_> {
         let mut names = BTreeSet::from_iter(std::mem::take(&mut request.resource_names));
         let server = self.server;
         let kind = request.type_url.as_str();
-        let refusal = request.error_detail.as_ref().map(|it| short(&it.message));
+        let rejection = request.error_detail.as_ref().map(|it| short(&it.message));
         Ok(match kind {
             LISTENER | CLUSTER => {
                 let known = if kind == LISTENER { &mut self.listeners } else { &mut self.clusters };
@@ -346,7 +347,7 @@ impl Stream<'_> {
                     names.insert("*".into());
                 }
                 if known.replace(names.clone()).as_ref() == Some(&names) {
-                    self.note(kind, refusal.as_deref());
+                    self.note(kind, rejection.as_deref());
                     return Ok(None);
                 }
                 let wants_all = names.remove("*");
@@ -365,13 +366,13 @@ impl Stream<'_> {
                 Some(Resources::new(kind, clusters))
             }
             ASSIGNMENT => {
-                let is_answer = |sent: &mut Sent| {
+                let is_response = |sent: &mut Sent| {
                     request.response_nonce == sent.version
-                        && (refusal.is_some() || request.version_info == sent.version)
+                        && (rejection.is_some() || request.version_info == sent.version)
                 };
-                if let Some(Sent { name, .. }) = self.unanswered.take_if(is_answer) {
-                    self.note(&name, refusal.as_deref());
-                    self.presence.answers(&name, refusal);
+                if let Some(Sent { name, .. }) = self.unanswered.take_if(is_response) {
+                    self.note(&name, rejection.as_deref());
+                    self.presence.responses(&name, rejection);
                 }
                 self.subscribe(names, &request.version_info)?;
                 None
@@ -381,16 +382,16 @@ impl Stream<'_> {
         })
     }
 
-    fn note(&self, resource: &str, refusal: Option<&str>) {
-        let Some(why) = refusal else { return };
-        let before = self.server.0.agent.0.counters.xds_refusals.inc();
+    fn note(&self, resource: &str, rejection: Option<&str>) {
+        let Some(why) = rejection else { return };
+        let before = self.server.0.agent.0.counters.xds_rejections.inc();
         // A client may repeat it without end.
         if before < 100 || before.is_power_of_two() {
             tracing::warn!(
                 caller = self.presence.id,
                 resource,
                 why,
-                "a client of xDS refuses an answer"
+                "a client of xDS rejects a response"
             );
         }
     }
@@ -404,7 +405,7 @@ impl Stream<'_> {
             self.presence.unfollow(&name);
             // Clients do not answer what they no longer want.
             if self.unanswered.take_if(|sent| sent.name == name).is_some() {
-                self.presence.answers(&name, None);
+                self.presence.responses(&name, None);
             }
         }
         for name in names {
@@ -435,9 +436,9 @@ impl Stream<'_> {
             .iter_mut()
             .filter_map(|(name, it)| Some((it.due(|| self.presence.is_at_home(name))?, name, it)));
         let (offer, name, subscription) = due.min_by_key(|(.., it)| it.sent_as)?;
-        (subscription.sent, subscription.sent_as) = (Some(offer.list.version), self.answers + 1);
+        (subscription.sent, subscription.sent_as) = (Some(offer.list.version), self.responses + 1);
         self.presence.gets(name, offer.basis);
-        let resources = offer.list.answer(name, &self.zone, self.is_java);
+        let resources = offer.list.respond(name, &self.zone, self.is_java);
         let name = name.clone();
         let sent = Sent { name, version: self.next_version(), at: Instant::now() };
         Some(resources.framed(&self.unanswered.insert(sent).version))

@@ -26,16 +26,19 @@ const OK: &str = "HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nUP";
 const FAILING: &str = "HTTP/1.1 503 Service Unavailable\r\ncontent-length: 6\r\n\r\nsecret";
 const LOOPING: &str = "HTTP/1.1 302 Found\r\nlocation: /\r\n\r\n";
 
-/// Starts a server that sends `answer`, and then `again` without end. It closes no connection.
-fn server(answer: impl Fn() -> &'static str + Send + 'static, again: &'static [u8]) -> SocketAddr {
+/// Starts a server that sends `response`, and then `again` without end. It closes no connection.
+fn server(
+    response: impl Fn() -> &'static str + Send + 'static,
+    again: &'static [u8],
+) -> SocketAddr {
     let listener = roster_world::listen(any_port()).expect("it listens");
     let address = listener.local_addr().expect("an address");
     tokio::spawn(async move {
         while let Ok((mut socket, _)) = listener.accept().await {
-            let answer = answer();
+            let response = response();
             tokio::spawn(async move {
                 let _ = socket.read(&mut [0; 1024]).await?;
-                socket.write_all(answer.as_bytes()).await?;
+                socket.write_all(response.as_bytes()).await?;
                 while !again.is_empty() {
                     socket.write_all(again).await?;
                 }
@@ -61,14 +64,14 @@ fn recording_server() -> (SocketAddr, Requests) {
             socket.read_buf(&mut request).await.expect("a request");
             let request = String::from_utf8(request).expect("a text").replace("\r\n", "|");
             let target = request.split(' ').nth(1).expect("a target");
-            let answer = match target[1..].split_once('?') {
+            let response = match target[1..].split_once('?') {
                 Some((status, to)) if status.starts_with('3') => {
                     format!("HTTP/1.1 {status} Moved\r\nlocation: {to}\r\n\r\n")
                 }
                 _ => OK.into(),
             };
             of_server.lock().push(request);
-            socket.write_all(answer.as_bytes()).await.expect("sent");
+            socket.write_all(response.as_bytes()).await.expect("sent");
         }
     });
     (address, requests)
@@ -105,7 +108,7 @@ async fn an_http_check_judges_the_status_and_what_it_searches_and_delays_no_othe
         (LOOPING, b"", json!({}), "critical 302 Found, but follow_redirects is off"),
         (LOOPING, b"", json!({"follow_redirects": true}), "critical more than 10 redirects"),
         (LOOPING, b"", json!({"follow_redirects": true, "status": [302]}), "passing 302 Found"),
-        ("", b"", json!({}), "critical no answer within 2s"),
+        ("", b"", json!({}), "critical no response within 2s"),
         (stalling, b"", json!({}), "passing 200 OK"),
         (
             stalling,
@@ -129,10 +132,10 @@ async fn an_http_check_judges_the_status_and_what_it_searches_and_delays_no_othe
             "SSH-2.0\r\n",
             b"",
             json!({}),
-            "critical the answer is not valid HTTP/1: invalid HTTP version parsed",
+            "critical the response is not valid HTTP/1: invalid HTTP version parsed",
         ),
     ];
-    let addresses = cases.each_ref().map(|&(answer, again, ..)| server(move || answer, again));
+    let addresses = cases.each_ref().map(|&(response, again, ..)| server(move || response, again));
     let local = start(cases.iter().zip(addresses).map(|((.., options, _), address)| {
         let mut check = options.clone();
         check["http"] = format!("http://me:secret@{address}/health?key=secret").into();
@@ -260,8 +263,8 @@ async fn a_server_may_answer_before_it_is_asked() {
 
 #[apply(simulated)]
 async fn only_results_in_a_row_change_the_health() {
-    let answer = Arc::new(Mutex::new(FAILING));
-    let of_server = answer.clone();
+    let response = Arc::new(Mutex::new(FAILING));
+    let of_server = response.clone();
     let address = server(move || *of_server.lock(), b"");
     let local = start([json!({
         "http": format!("http://{address}"), "interval": "1s", "jitter": "0s", "healthy_after": 2, "unhealthy_after": 3,
@@ -269,7 +272,7 @@ async fn only_results_in_a_row_change_the_health() {
     let mut between_runs = Instant::now() + Duration::from_millis(500);
     let mut seen = String::new();
     for result in "-+-++--+---+-++".chars() {
-        *answer.lock() = if result == '+' { OK } else { FAILING };
+        *response.lock() = if result == '+' { OK } else { FAILING };
         sleep_until(between_runs).await;
         between_runs += Duration::from_secs(1);
         seen.push(if local.check("service:pay").await.starts_with("passing") { '+' } else { '-' });
@@ -284,7 +287,7 @@ async fn a_tcp_check_needs_an_open_port() {
         start([open, SocketAddr::new(open.ip(), 2)].map(|it| json!({"tcp": it.to_string()})));
     assert_eq!(local.first_result("service:pay:1").await, format!("passing TCP {open}: connected"));
     let closed = local.first_result("service:pay:2").await;
-    assert!(closed.starts_with("critical") && closed.contains("refused"), "{closed}");
+    assert!(closed.starts_with("critical") && closed.contains("rejected"), "{closed}");
 }
 
 #[tokio::test]
@@ -303,7 +306,10 @@ async fn a_command_passes_by_its_exit_code_and_leaves_no_process_behind() {
     assert!(
         local.first_result("service:pay:3").await.starts_with("critical /nowhere: cannot run it")
     );
-    assert_eq!(local.first_result("service:pay:4").await, "critical sleep: no answer within 10ms");
+    assert_eq!(
+        local.first_result("service:pay:4").await,
+        "critical sleep: no response within 10ms"
+    );
 }
 
 #[tokio::test]
@@ -332,33 +338,33 @@ async fn https_needs_a_trusted_certificate_but_no_orderly_end() {
     assert!(untrusted.starts_with("critical") && untrusted.contains("certificate"), "{untrusted}");
 }
 
-/// A folder with `NAME.pem` and `NAME.key`, for servers of OpenSSL and their checks.
+/// A directory with `NAME.pem` and `NAME.key`, for servers of OpenSSL and their checks.
 struct Certificates(TempDir);
 
 impl Certificates {
     /// `ca` and `stranger` are CAs, and `ca` has issued `server` and `client`. All are for `localhost`.
     fn new() -> Self {
-        let folder = Self(tempfile::tempdir().expect("a folder"));
+        let dir = Self(tempfile::tempdir().expect("a directory"));
         let new = |name: &str, is_ca| {
             let mut params = CertificateParams::new(["localhost".to_owned()]).expect("a name");
             params.distinguished_name.push(DnType::CommonName, name);
             params.is_ca = is_ca;
             let key = KeyPair::generate().expect("a key");
-            fs::write(folder.path(name, "key"), key.serialize_pem()).expect("written");
+            fs::write(dir.path(name, "key"), key.serialize_pem()).expect("written");
             (params, key)
         };
         let [ca, _] = ["ca", "stranger"].map(|name| {
             let (params, key) = new(name, IsCa::Ca(BasicConstraints::Unconstrained));
             let pem = params.self_signed(&key).expect("signed").pem();
-            fs::write(folder.path(name, "pem"), pem).expect("written");
+            fs::write(dir.path(name, "pem"), pem).expect("written");
             Issuer::new(params, key)
         });
         for name in ["server", "client"] {
             let (params, key) = new(name, IsCa::NoCa);
             let pem = params.signed_by(&key, &ca).expect("signed").pem();
-            fs::write(folder.path(name, "pem"), pem).expect("written");
+            fs::write(dir.path(name, "pem"), pem).expect("written");
         }
-        folder
+        dir
     }
 
     fn path(&self, name: &str, extension: &str) -> PathBuf {

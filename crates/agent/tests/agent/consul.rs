@@ -67,7 +67,7 @@ async fn checks_stay_until_they_are_removed_and_an_id_may_have_a_slash() {
 }
 
 #[apply(simulated)]
-async fn wrong_requests_are_refused_with_their_reason_and_change_nothing() {
+async fn wrong_requests_are_rejected_with_their_reason_and_change_nothing() {
     let local = Local::start();
     local.agent.set_services(vec![service(json!({"name": "filed"}))]);
     let register = "PUT /v1/agent/service/register";
@@ -108,8 +108,8 @@ async fn wrong_requests_are_refused_with_their_reason_and_change_nothing() {
         ("GET /v1/tokens", "", 500, "does not serve this"),
         ("GET /v1/health/service/pay", "", 500, "no node of Roster answers"),
     ] {
-        let answer = local.call(line, body).await;
-        assert!(answer.0 == status && answer.1.contains(text), "{line} {body}: {answer:?}");
+        let response = local.call(line, body).await;
+        assert!(response.0 == status && response.1.contains(text), "{line} {body}: {response:?}");
     }
     assert_eq!(local.get("services").await.as_object().map(|all| all.len()), Some(1));
 }
@@ -149,7 +149,7 @@ async fn the_port_is_for_programs_on_this_host() {
 
 #[apply(simulated)]
 async fn registrations_and_their_maintenance_outlast_a_restart() {
-    let settings = Settings { data_dir: Some(simulator::folder().join("agent")), ..settings() };
+    let settings = Settings { data_dir: Some(simulator::dir().join("agent")), ..settings() };
     let local = Local::with(settings.clone(), Vec::new());
     local.put("service/register", r#"{"Name":"pay","Tags":["blue"],"Check":{"TTL":"1m"}}"#).await;
     local.put("service/maintenance/pay?enable=true&reason=disk", "").await;
@@ -160,7 +160,7 @@ async fn registrations_and_their_maintenance_outlast_a_restart() {
 }
 
 fn with_data_dir() -> Settings {
-    Settings { data_dir: Some(simulator::folder().join("agent")), ..settings() }
+    Settings { data_dir: Some(simulator::dir().join("agent")), ..settings() }
 }
 
 #[apply(simulated)]
@@ -199,16 +199,16 @@ async fn a_service_that_registers_again_gets_the_whole_time_before_its_removal()
 }
 
 #[apply(simulated)]
-async fn the_data_folder_serves_one_agent_and_gives_it_no_commands_or_files() {
-    let folder = with_data_dir().data_dir.expect("a folder");
-    std::fs::create_dir_all(&folder).expect("created");
+async fn the_data_directory_serves_one_agent_and_gives_it_no_commands_or_files() {
+    let dir = with_data_dir().data_dir.expect("a directory");
+    std::fs::create_dir_all(&dir).expect("created");
     let stored = json!([
         {"service": {"name": "planted", "check": [{"command": ["true"]}]}},
         {"service": {"name": "reading", "check": [{"http": "https://db", "ca_file": "/a"}]}},
         {"service": {"name": "pay"}},
     ]);
-    std::fs::write(folder.join("services.json"), stored.to_string()).expect("written");
-    std::fs::write(folder.join("cache.msgpack"), "damaged").expect("written");
+    std::fs::write(dir.join("services.json"), stored.to_string()).expect("written");
+    std::fs::write(dir.join("cache.msgpack"), "damaged").expect("written");
     let local = Local::with(with_data_dir(), Vec::new());
     let services = local.get("services").await;
     assert_eq!(Vec::from_iter(services.as_object().expect("a map").keys()), ["pay"]);

@@ -11,24 +11,24 @@ use tempfile::TempDir;
 
 use crate::{Local, settings};
 
-fn folder(files: &[(&str, &str)]) -> TempDir {
-    let folder = tempfile::tempdir().expect("a folder");
+fn dir(files: &[(&str, &str)]) -> TempDir {
+    let dir = tempfile::tempdir().expect("a directory");
     for (name, text) in files {
-        fs::write(folder.path().join(name), text).expect("it is written");
+        fs::write(dir.path().join(name), text).expect("it is written");
     }
-    folder
+    dir
 }
 
-/// Reads a folder, and leaves its path out of all texts.
-fn read_folder(folder: &TempDir) -> Result<Definitions, String> {
-    let short = |text: &str| text.replace(&format!("{}/", folder.path().display()), "");
-    let mut read = read(&[folder.path()]).map_err(|e| short(&e.to_string()))?;
+/// Reads a directory, and leaves its path out of all texts.
+fn read_dir(dir: &TempDir) -> Result<Definitions, String> {
+    let short = |text: &str| text.replace(&format!("{}/", dir.path().display()), "");
+    let mut read = read(&[dir.path()]).map_err(|e| short(&e.to_string()))?;
     read.without_effect.iter_mut().for_each(|line| *line = short(line));
     Ok(read)
 }
 
 fn error_of(name: &str, text: &str) -> String {
-    read_folder(&folder(&[(name, text)])).expect_err(text)
+    read_dir(&dir(&[(name, text)])).expect_err(text)
 }
 
 /// Each text, as the file `name`, must fail with an error that begins with `name:EXPECTED`.
@@ -41,8 +41,8 @@ fn assert_errors(name: &str, cases: &[(&str, &str)]) {
 
 #[test]
 fn a_wrong_file_names_the_line() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let path = folder.path().join("agent.toml");
+    let dir = tempfile::tempdir().expect("a directory");
+    let path = dir.path().join("agent.toml");
     let good = "[[service]]\nname = 'pay'\n[[service.check]]\nttl = '5s'\n";
     for (more, expected) in [
         ("interval = 5", "5: `interval` needs a unit and quotes"),
@@ -69,8 +69,8 @@ fn several_paths_add_up_and_consuls_own_settings_may_have_any_form() {
         "dns_config {\n service_ttl { \"*\" = \"5s\" }\n}\nenable_script_checks = true\n";
     let service =
         "service {\n name = \"a\"\n enable_tag_override = true\n weights { warning = 1 }\n}";
-    let one = folder(&[("consul.hcl", settings), ("a.hcl", service)]);
-    let other = folder(&[("b", "[[service]]\nname = 'b'")]);
+    let one = dir(&[("consul.hcl", settings), ("a.hcl", service)]);
+    let other = dir(&[("b", "[[service]]\nname = 'b'")]);
     let read = read(&[one.path(), &other.path().join("b")]).expect("they are valid");
     assert_eq!(Vec::from_iter(read.services.iter().map(|it| it.id())), ["a", "b"]);
     let listed = [
@@ -115,8 +115,8 @@ fn a_slip_in_toml_is_answered_with_what_to_write() {
 }
 
 #[tokio::test]
-async fn the_files_of_a_folder_add_up() {
-    let folder = folder(&[
+async fn the_files_of_a_directory_add_up() {
+    let dir = dir(&[
         ("10-web.hcl", "service {\n name = \"web\"\n port = 1\n check { ttl = \"1h\" }\n}"),
         ("9-web.json", r#"{"service": {"name": "web", "port": 2, "check": {"ttl": "2h"}}}"#),
         (".db.toml", "[[service]]\nname = 'db'"),
@@ -125,8 +125,8 @@ async fn the_files_of_a_folder_add_up() {
         ("empty.json", ""),
         ("web.hcl.old", "not read"),
     ]);
-    fs::create_dir(folder.path().join("folder.json")).expect("a folder");
-    let Definitions { services, without_effect } = read_folder(&folder).expect("it is valid");
+    fs::create_dir(dir.path().join("directory.json")).expect("a directory");
+    let Definitions { services, without_effect } = read_dir(&dir).expect("it is valid");
     let replaced =
         "10-web.hcl:1: the service \"web\" has no effect: the one at 9-web.json:1 has the same id";
     assert_eq!(without_effect, [replaced]);
@@ -137,8 +137,8 @@ async fn the_files_of_a_folder_add_up() {
     let checks = local.get("checks").await;
     assert_eq!(Vec::from_iter(checks.as_object().expect("checks").keys()), ["disk", "service:web"]);
 
-    fs::write(folder.path().join("web.toml"), "\n[[service]]\nname = 'web'").expect("written");
-    let error = read_folder(&folder).expect_err("only Consul's files replace each other");
+    fs::write(dir.path().join("web.toml"), "\n[[service]]\nname = 'web'").expect("written");
+    let error = read_dir(&dir).expect_err("only Consul's files replace each other");
     assert!(
         error.starts_with("web.toml:2: an earlier service has the id \"web\", at 9-web.json:1")
     );
@@ -155,7 +155,7 @@ fn what_has_no_effect_is_listed_without_its_value() {
          "connect": {"sidecar_service": {}}, "proxy": null},
         {"name": "gate", "kind": "mesh-gateway"}
     ]}"#;
-    let read = read_folder(&folder(&[("agent.hcl", agent), ("web.json", web)])).expect("valid");
+    let read = read_dir(&dir(&[("agent.hcl", agent), ("web.json", web)])).expect("valid");
     assert_eq!(Vec::from_iter(read.services.iter().map(|it| (it.id(), it.port))), [("web", 2)]);
     assert_eq!(
         read.without_effect,
@@ -260,35 +260,35 @@ fn no_file_is_too_deep_or_too_long_for_an_error() {
 }
 
 #[tokio::test]
-async fn a_script_runs_only_if_nobody_else_may_change_its_file_or_its_folder() {
+async fn a_script_runs_only_if_nobody_else_may_change_its_file_or_its_directory() {
     let inside = "service {\n name = \"db\"\n check { args = [\"echo\", \"${A:-%{b}}\"] }\n}";
     let outside = "service { name = \"db\" }\n\
                    check = { id = \"up\", service_id = \"db\", args = [\"true\"] }";
     let allow = |path: &Path, mode| fs::set_permissions(path, Permissions::from_mode(mode));
     for (text, line) in [(inside, 1), (outside, 2)] {
-        let own = folder(&[("db.hcl", text)]);
-        let shared = folder(&[]);
+        let own = dir(&[("db.hcl", text)]);
+        let shared = dir(&[]);
         let file = own.path().join("db.hcl");
         symlink(&file, shared.path().join("link.hcl")).expect("a link");
-        read_folder(&shared).expect("both are ours");
+        read_dir(&shared).expect("both are ours");
 
         allow(shared.path(), 0o1777).expect("it is changed");
-        let error = read_folder(&shared).expect_err("anybody may have made the link");
-        let folder = shared.path().display();
+        let error = read_dir(&shared).expect_err("anybody may have made the link");
+        let dir = shared.path().display();
         let expected = format!(
-            "link.hcl:{line}: a check runs a command or reads a file, so {folder} must belong"
+            "link.hcl:{line}: a check runs a command or reads a file, so {dir} must belong"
         );
         assert!(error.starts_with(&expected), "{error}");
 
         allow(&file, 0o666).expect("it is changed");
-        let error = read_folder(&own).expect_err("anybody may have written it");
+        let error = read_dir(&own).expect_err("anybody may have written it");
         assert!(
             error.contains("a check runs a command or reads a file, so db.hcl must belong"),
             "{error}"
         );
     }
 
-    let services = read_folder(&folder(&[("db.hcl", inside)])).expect("it is valid").services;
+    let services = read_dir(&dir(&[("db.hcl", inside)])).expect("it is valid").services;
     assert_eq!(services[0].checks[0].timeout, "30s".parse().ok());
     let result = Local::with(settings(), services).first_result("service:db").await;
     assert_eq!(result, "passing echo: exit status: 0: ${A:-%{b}}");

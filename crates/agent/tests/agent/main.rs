@@ -57,7 +57,7 @@ impl Local {
         self.call_with(line, "host: localhost:8500", body).await
     }
 
-    /// Returns the status and the body of the answer.
+    /// Returns the status and the body of the response.
     async fn call_with(&self, line: &str, headers: &str, body: &str) -> (u16, String) {
         let mut socket =
             roster_world::connect(&[self.port], Duration::MAX).await.expect("connected");
@@ -66,9 +66,9 @@ impl Local {
             "{line} HTTP/1.1\r\n{headers}\r\nconnection: close\r\ncontent-length: {length}\r\n\r\n{body}"
         );
         socket.write_all(request.as_bytes()).await.expect("sent");
-        let mut answer = String::new();
-        socket.read_to_string(&mut answer).await.expect("an answer");
-        let (head, body) = answer.split_once("\r\n\r\n").expect("a head");
+        let mut response = String::new();
+        socket.read_to_string(&mut response).await.expect("a response");
+        let (head, body) = response.split_once("\r\n\r\n").expect("a head");
         (head[9..12].parse().expect("a status"), body.into())
     }
 

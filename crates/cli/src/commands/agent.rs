@@ -28,7 +28,7 @@ const PORTS_TRIED_EVERY: Duration = Duration::from_millis(100);
 
 #[derive(Debug, clap::Args)]
 pub struct AgentCommand {
-    /// File with services and their checks, or a folder of them: *.toml, and Consul's *.json and *.hcl;
+    /// File with services and their checks, or a directory of them: *.toml, and Consul's *.json and *.hcl;
     /// read again on SIGHUP; can be repeated
     #[arg(long, value_name = "PATH")]
     file: Vec<PathBuf>,
@@ -65,10 +65,10 @@ pub struct AgentCommand {
     /// Domain of the names APP.service.ZONE; use consul to replace Consul
     #[arg(long, default_value = "roster", value_name = "ZONE", requires = "dns")]
     dns_zone: String,
-    /// Time for which resolvers may keep an answer
+    /// Time for which resolvers may keep a response
     #[arg(long, default_value = "0s", value_name = "DURATION", requires = "dns")]
     dns_ttl: Span,
-    /// Do not mark an answer that is too long for UDP as truncated, for resolvers without TCP such
+    /// Do not mark a response that is too long for UDP as truncated, for resolvers without TCP such
     /// as HAProxy's. Each then gets a part of the instances, always the same
     #[arg(long, requires = "dns")]
     dns_no_truncate: bool,
@@ -247,7 +247,7 @@ impl AgentCommand {
                 &xds::bootstrap(self.xds_for_callers(), app, &self.host.zone).to_string(),
             );
         }
-        self.refuse_same_ports()?;
+        self.reject_same_ports()?;
         if let Some(open) =
             self.xds.iter().find(|it| !it.ip().is_loopback() && self.xds_app.is_empty())
         {
@@ -306,7 +306,7 @@ impl AgentCommand {
     }
 
     /// With --wait-for-ports, the agent would wait for itself.
-    fn refuse_same_ports(&self) -> Result<(), CommandError> {
+    fn reject_same_ports(&self) -> Result<(), CommandError> {
         let all =
             [self.for_consul(), &self.dns, &self.xds, self.metrics_listen.as_slice()].concat();
         let covers = |a: &SocketAddr, b: &SocketAddr| {

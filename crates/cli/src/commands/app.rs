@@ -16,7 +16,7 @@ use crate::commands::lists::{Follow, Paging, Source, changes_of};
 use crate::commands::subscribers::Subscribers;
 use crate::commands::target::Target;
 use crate::show::escape::{escaped, escaped_json};
-use crate::show::output::{CommandError, confirm, print_answer};
+use crate::show::output::{CommandError, confirm, print_response};
 use crate::show::table::{Table, or_dash};
 
 #[derive(Debug, clap::Args)]
@@ -93,10 +93,10 @@ struct Put {
     /// 15s]
     #[arg(long, value_name = "DURATION")]
     ttl: Option<Span>,
-    /// Refuse registrations with a shorter TTL than this [default: 1s]
+    /// Reject registrations with a shorter TTL than this [default: 1s]
     #[arg(long, value_name = "DURATION")]
     ttl_min: Option<Span>,
-    /// Refuse registrations with a longer TTL than this [default: 24h]
+    /// Reject registrations with a longer TTL than this [default: 24h]
     #[arg(long, value_name = "DURATION")]
     ttl_max: Option<Span>,
     /// Delete the app after it has had no instances for this long, unless it has documents or a
@@ -382,10 +382,10 @@ impl Put {
         };
         let call = Call::put(app_path(&self.app, &[])?).json(&policy)?;
         let call = conditional(call, self.create_only, self.if_revision);
-        let answer = self.target.client()?.send(call).await?;
-        print_answer(self.target.output, &answer, &self.app, || {
-            let was = if answer.status == 201 { "created" } else { "updated" };
-            let AppView { revision, .. } = answer.json()?;
+        let response = self.target.client()?.send(call).await?;
+        print_response(self.target.output, &response, &self.app, || {
+            let was = if response.status == 201 { "created" } else { "updated" };
+            let AppView { revision, .. } = response.json()?;
             Ok(format!("app {} was {was} at revision {revision}", escaped(&self.app)))
         })
     }
@@ -402,9 +402,9 @@ impl Delete {
             let app = escaped(&self.app);
             confirm(self.yes, &format!("delete app {app} and its {instances} instances"))?;
         }
-        let answer = client.send(call).await.map_err(by_flag)?;
-        print_answer(self.target.output, &answer, &self.app, || {
-            let AppDeleted { instances, revision, .. } = answer.json()?;
+        let response = client.send(call).await.map_err(by_flag)?;
+        print_response(self.target.output, &response, &self.app, || {
+            let AppDeleted { instances, revision, .. } = response.json()?;
             let app = escaped(&self.app);
             Ok(format!("app {app} and {instances} instances were deleted at revision {revision}"))
         })
@@ -414,7 +414,7 @@ impl Delete {
 /// Rewrites `?cascade=true` in the API's error message to `--cascade`, which is what the user has
 /// to type.
 fn by_flag(mut error: Error) -> Error {
-    if let Error::Refused(problem) = &mut error {
+    if let Error::Rejected(problem) = &mut error {
         problem.detail = problem.detail.replace("?cascade=true", "--cascade");
     }
     error
@@ -459,7 +459,7 @@ impl DocumentName {
 }
 
 /// Size limit of a document. The nodes enforce the same limit; checking it here avoids sending a
-/// document that they would refuse.
+/// document that they would reject.
 const DOCUMENT_BYTES_MAX: u64 = 128 * 1024;
 
 /// Reads a document from a file, or from standard input for `-`.
@@ -487,10 +487,10 @@ impl DocumentPut {
         let author = AuthorParams { by: self.by.map(Into::into) };
         let call = Call::put(self.of.path()?).params(&author)?.json(&document)?;
         let call = conditional(call, self.create_only, self.if_revision);
-        let answer = self.of.target.client()?.send(call).await?;
-        print_answer(self.of.target.output, &answer, &self.of.name, || {
-            let was = if answer.status == 201 { "created" } else { "replaced" };
-            let DocumentChanged { revision, .. } = answer.json()?;
+        let response = self.of.target.client()?.send(call).await?;
+        print_response(self.of.target.output, &response, &self.of.name, || {
+            let was = if response.status == 201 { "created" } else { "replaced" };
+            let DocumentChanged { revision, .. } = response.json()?;
             Ok(format!("document {} was {was} at revision {revision}", escaped(&self.of.name)))
         })
     }

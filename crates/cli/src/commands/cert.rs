@@ -22,7 +22,7 @@ use time::OffsetDateTime;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::prelude::FromDer;
 
-use crate::files::{PRIVATE, create_folder, write};
+use crate::files::{PRIVATE, create_dir, write};
 use crate::show::output::{CommandError, print};
 
 /// The name that nodes expect in each other's certificates, whatever their addresses are.
@@ -55,7 +55,7 @@ pub struct Cert {
 enum CertCommand {
     /// Create a TLS certificate for each node, and a certificate authority (CA) if there is none
     ///
-    /// Writes ca.crt, ca.key and one folder per node, such as DIR/1, into DIR. Pass a node's folder
+    /// Writes ca.crt, ca.key and one directory per node, such as DIR/1, into DIR. Pass a node's directory
     /// to `roster serve --certs`. The CA is valid for 10 years, a node's certificate for 5 years.
     ///
     /// Keep ca.key where no node can read it. To create more certificates with the same CA later,
@@ -74,7 +74,7 @@ enum CertCommand {
 struct Create {
     /// Directory for the CA and the nodes' certificates; created if missing
     #[arg(value_name = "DIR")]
-    folder: PathBuf,
+    dir: PathBuf,
     /// Id of a node, and the host names or IP addresses at which clients reach it; one argument per
     /// node. The addresses that only other nodes use are not needed
     #[arg(required = true, value_name = "ID=HOST,…")]
@@ -87,8 +87,8 @@ struct Create {
 impl Cert {
     pub fn run(self) -> Result<(), CommandError> {
         match self.what {
-            CertCommand::Create(Create { folder, nodes, replace }) => {
-                create(&folder, &nodes, replace)?.iter().try_for_each(|made| print(made))
+            CertCommand::Create(Create { dir, nodes, replace }) => {
+                create(&dir, &nodes, replace)?.iter().try_for_each(|made| print(made))
             }
             CertCommand::Show(show) => show.run(),
         }
@@ -127,23 +127,19 @@ fn host(text: &str) -> Result<SanType, String> {
     }
 }
 
-/// Creates a subdirectory of `folder` for each node, with ca.crt, tls.crt and tls.key. Signs with
-/// the CA in `folder`, and creates that CA first if there is none. Returns one message for the user
+/// Creates a subdirectory of `dir` for each node, with ca.crt, tls.crt and tls.key. Signs with
+/// the CA in `dir`, and creates that CA first if there is none. Returns one message for the user
 /// per new certificate.
 ///
 /// # Errors
 /// Fails without writing anything if a node already has a certificate and `replace` is false. Also
 /// fails if the CA cannot be used or a file cannot be written.
-pub fn create(
-    folder: &Path,
-    nodes: &[NodeHosts],
-    replace: bool,
-) -> Result<Vec<String>, CommandError> {
+pub fn create(dir: &Path, nodes: &[NodeHosts], replace: bool) -> Result<Vec<String>, CommandError> {
     for (index, node) in nodes.iter().enumerate() {
         if nodes[..index].iter().any(|earlier| earlier.id == node.id) {
             return Err(format!("node {} is given twice; join its hosts by commas", node.id).into());
         }
-        let own = folder.join(node.id.to_string());
+        let own = dir.join(node.id.to_string());
         let existing = ["ca.crt", "tls.crt", "tls.key"].map(|name| own.join(name));
         if let Some(file) = existing.iter().find(|file| !replace && file.exists()) {
             let file = file.display();
@@ -152,19 +148,19 @@ pub fn create(
             );
         }
     }
-    create_folder(folder)?;
+    create_dir(dir)?;
     let mut made = Vec::new();
-    let ca = match Ca::read(folder)? {
+    let ca = match Ca::read(dir)? {
         Some(ca) => ca,
         None => {
-            let ca = Ca::create(folder)?;
-            let file = folder.join("ca.crt");
+            let ca = Ca::create(dir)?;
+            let file = dir.join("ca.crt");
             made.push(format!("{}: new CA, valid until {}", file.display(), ca.end.date()));
             ca
         }
     };
     for node in nodes {
-        made.push(ca.issue(folder, node)?);
+        made.push(ca.issue(dir, node)?);
     }
     Ok(made)
 }
@@ -179,13 +175,13 @@ struct Ca {
 
 impl Ca {
     /// Reads the CA in this directory; `None` if there is none.
-    fn read(folder: &Path) -> Result<Option<Self>, String> {
-        let [crt, key] = ["ca.crt", "ca.key"].map(|name| folder.join(name));
+    fn read(dir: &Path) -> Result<Option<Self>, String> {
+        let [crt, key] = ["ca.crt", "ca.key"].map(|name| dir.join(name));
         if !crt.exists() && !key.exists() {
             return Ok(None);
         }
-        let pem = read_ca_file(folder, &crt)?;
-        let key_pem = read_ca_file(folder, &key)?;
+        let pem = read_ca_file(dir, &crt)?;
+        let key_pem = read_ca_file(dir, &key)?;
         let crt = crt.display();
         let key_file = key.display();
         let key = KeyPair::from_pem(&key_pem).map_err(|e| format!("{key_file}: {e}"))?;
@@ -207,7 +203,7 @@ impl Ca {
         Err(format!("{key_file} fits no certificate in {crt}"))
     }
 
-    fn create(folder: &Path) -> Result<Self, CommandError> {
+    fn create(dir: &Path) -> Result<Self, CommandError> {
         // Each CA has a unique name. If names were equal, a client with the CA of another cluster
         // would report a bad signature instead of an unknown issuer.
         let name = format!("Roster CA {:08x}", fastrand::u32(..));
@@ -218,15 +214,15 @@ impl Ca {
         params.not_after = OffsetDateTime::now_utc() + CA_LIFETIME;
         let pem = params.self_signed(&key).map_err(|e| format!("cannot sign: {e}"))?.pem();
         // Write the key first. If the second write fails, no certificate without a key is left.
-        write(&folder.join("ca.key"), PRIVATE, &key.serialize_pem(), false)?;
-        write(&folder.join("ca.crt"), PUBLIC, &pem, false)?;
+        write(&dir.join("ca.key"), PRIVATE, &key.serialize_pem(), false)?;
+        write(&dir.join("ca.crt"), PUBLIC, &pem, false)?;
         let end = params.not_after;
         Ok(Self { issuer: Issuer::new(params, key), pem, end })
     }
 
     /// Issues a certificate for a node and writes it to the node's directory. Returns a message for
     /// the user.
-    fn issue(&self, folder: &Path, node: &NodeHosts) -> Result<String, CommandError> {
+    fn issue(&self, dir: &Path, node: &NodeHosts) -> Result<String, CommandError> {
         let mut params = named(&format!("Roster node {}", node.id));
         params.not_after = self.end.min(OffsetDateTime::now_utc() + NODE_LIFETIME);
         let fixed = [NODE_NAME].into_iter().chain(LOCAL_NAMES).map(host);
@@ -244,8 +240,8 @@ impl Ca {
         let signed =
             params.signed_by(&key, &self.issuer).map_err(|e| format!("cannot sign: {e}"))?;
 
-        let own = folder.join(node.id.to_string());
-        create_folder(&own)?;
+        let own = dir.join(node.id.to_string());
+        create_dir(&own)?;
         let what = if own.join("tls.crt").exists() { "replaced" } else { "new" };
         write(&own.join("ca.crt"), PUBLIC, &self.pem, true)?;
         write(&own.join("tls.key"), PRIVATE, &key.serialize_pem(), true)?;
@@ -255,19 +251,19 @@ impl Ca {
     }
 }
 
-/// Reads a file of the CA in `folder`. Refuses a file that belongs to neither this user nor root,
+/// Reads a file of the CA in `dir`. Rejects a file that belongs to neither this user nor root,
 /// since its owner may have planted it to get a CA that the nodes trust.
-fn read_ca_file(folder: &Path, path: &Path) -> Result<String, String> {
+fn read_ca_file(dir: &Path, path: &Path) -> Result<String, String> {
     let name = path.display();
-    let folder = folder.display();
+    let dir = dir.display();
     let unreadable =
-        |e: io::Error| format!("cannot read {name}, which {folder} needs to add nodes: {e}");
+        |e: io::Error| format!("cannot read {name}, which {dir} needs to add nodes: {e}");
     let file = File::open(path).map_err(unreadable)?;
     let owner = file.metadata().map_err(unreadable)?.uid();
     if owner != 0 && owner != geteuid().as_raw() {
         return Err(format!(
             "{name} belongs to another user (uid {owner}). If that is you, run the command \
-             without sudo; otherwise use another folder, or chown the file if you trust it"
+             without sudo; otherwise use another directory, or chown the file if you trust it"
         ));
     }
     io::read_to_string(file).map_err(unreadable)

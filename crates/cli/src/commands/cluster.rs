@@ -53,11 +53,11 @@ impl Cluster {
 
 async fn show(target: &Target) -> Result<(), CommandError> {
     let survey = Survey::of(&target.connection()?).await;
-    let (cluster, answer) = survey.cluster()?;
+    let (cluster, response) = survey.cluster()?;
     let writable = survey.writable();
     match target.output {
         Output::Name => cluster.nodes.iter().try_for_each(|node| print_name(&node.id))?,
-        Output::Json => print_json(&String::from_utf8_lossy(&answer.body))?,
+        Output::Json => print_json(&String::from_utf8_lossy(&response.body))?,
         Output::Table | Output::Wide => {
             let mut text = status_text(cluster, &writable, target.style());
             for difference in survey.failures().into_iter().chain(survey.differences()) {
@@ -76,8 +76,8 @@ async fn show(target: &Target) -> Result<(), CommandError> {
 async fn upgrade(target: &Target) -> Result<(), CommandError> {
     // Retrying is safe: upgrading a cluster that is already upgraded changes nothing.
     let call = Call::post("/v1/cluster/upgrade".into()).idempotent();
-    let text = |UpgradedView { level, revision }| {
-        format!("the cluster is at level {level} since revision {revision} at the latest")
+    let text = |UpgradedView { cluster_version, revision }| {
+        format!("the cluster is at level {cluster_version} since revision {revision} at the latest")
     };
     target.send(call, "", text).await
 }
@@ -158,7 +158,7 @@ fn headline(status: &ClusterView) -> String {
         .map(|heartbeats| format!("; {heartbeats} heartbeats per second"))
         .unwrap_or_default();
     let upgrade = if status.can_upgrade {
-        format!("\nlevel {}; `roster cluster upgrade` raises it", status.level)
+        format!("\nlevel {}; `roster cluster upgrade` raises it", status.cluster_version)
     } else {
         String::new()
     };

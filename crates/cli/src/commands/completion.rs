@@ -47,7 +47,7 @@ An object does not exist.
 Conflict: another state of the cluster prevents the change, or a lock may be lost.
 .TP
 5
-No leader, no answer in time, or overload; retrying later may help.
+No leader, no response in time, or overload; retrying later may help.
 Commands that only read then show what a running node has in its memory, which may be outdated.
 .TP
 126, 127

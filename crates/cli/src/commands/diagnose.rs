@@ -18,7 +18,7 @@ use crate::files::{self, PRIVATE};
 use crate::show::escape::escaped;
 use crate::show::output::{CommandError, print};
 
-/// The paths whose answers are collected from each node.
+/// The paths whose responses are collected from each node.
 const PATHS: [&str; 6] = [
     "/v1/node",
     "/v1/cluster",
@@ -112,10 +112,10 @@ fn text(writable: &Result<(), Error>, outage: Option<&AlarmView>, causes: &[Stri
     text
 }
 
-/// The answers of one node by their paths. Answers that are not JSON are kept as text.
+/// The responses of one node by their paths. Answers that are not JSON are kept as text.
 struct Collected {
     endpoint: String,
-    answers: BTreeMap<&'static str, Result<Value, Error>>,
+    responses: BTreeMap<&'static str, Result<Value, Error>>,
     /// Seconds by which the node's clock is ahead of this machine's, and the maximum error of this
     /// number.
     clock: Option<(f64, f64)>,
@@ -125,43 +125,43 @@ impl Collected {
     async fn of(report: &Report) -> Self {
         let endpoint = report.at.endpoints.clone();
         let Ok(client) = client(&report.at) else {
-            return Self { endpoint, answers: BTreeMap::new(), clock: None };
+            return Self { endpoint, responses: BTreeMap::new(), clock: None };
         };
-        // Send this request before the others. Its answer contains the node's time, and concurrent
+        // Send this request before the others. Its response contains the node's time, and concurrent
         // requests would delay it and make the estimate of the clock offset less precise.
         let begin = SystemTime::now();
         let diagnostics = get(&client, DIAGNOSTICS).await;
         let took = begin.elapsed().unwrap_or_default();
-        let clock = diagnostics.as_ref().ok().and_then(|answer| {
-            let time = DiagnosticsView::deserialize(answer).ok()?.time.time();
+        let clock = diagnostics.as_ref().ok().and_then(|response| {
+            let time = DiagnosticsView::deserialize(response).ok()?.time.time();
             Some((seconds(time) - seconds(begin + took / 2), took.as_secs_f64() / 2.0))
         });
         let others = PATHS.into_iter().filter(|path| *path != DIAGNOSTICS);
         let others = others.map(async |path| (path, get(&client, path).await));
-        let mut answers: BTreeMap<_, _> = join_all(others).await.into_iter().collect();
-        answers.insert(DIAGNOSTICS, diagnostics);
-        Self { endpoint, answers, clock }
+        let mut responses: BTreeMap<_, _> = join_all(others).await.into_iter().collect();
+        responses.insert(DIAGNOSTICS, diagnostics);
+        Self { endpoint, responses, clock }
     }
 
     fn json(&self) -> Value {
-        let answer = |answer: &Result<Value, Error>| match answer {
+        let response = |response: &Result<Value, Error>| match response {
             Ok(value) => value.clone(),
             Err(e) => json!({ "error": e.to_string() }),
         };
-        let answers =
-            self.answers.iter().map(|(path, result)| ((*path).to_owned(), answer(result)));
+        let responses =
+            self.responses.iter().map(|(path, result)| ((*path).to_owned(), response(result)));
         json!({
             "endpoint": self.endpoint,
             "clock_ahead_seconds": self.clock.map(|(ahead, _)| ahead),
-            "answers": Value::Object(answers.collect()),
+            "answers": Value::Object(responses.collect()),
         })
     }
 }
 
 async fn get(client: &Client, path: &str) -> Result<Value, Error> {
-    let answer = client.send(Call::get(path.into())).await?;
-    let text = || String::from_utf8_lossy(&answer.body).into_owned();
-    Ok(answer.json().unwrap_or_else(|_| text().into()))
+    let response = client.send(Call::get(path.into())).await?;
+    let text = || String::from_utf8_lossy(&response.body).into_owned();
+    Ok(response.json().unwrap_or_else(|_| text().into()))
 }
 
 fn seconds(time: SystemTime) -> f64 {
@@ -226,7 +226,7 @@ fn causes(survey: &Survey, nodes: &[Collected], events: &[Event]) -> Vec<String>
     if cluster.can_upgrade {
         causes.push(format!(
             "The cluster is at level {}, and all nodes can use a higher one: `roster cluster upgrade`",
-            cluster.level
+            cluster.cluster_version
         ));
     }
     causes

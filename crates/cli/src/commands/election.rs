@@ -14,7 +14,7 @@ use crate::commands::lock::{force_release, release, session_settings};
 use crate::commands::target::Target;
 use crate::show::escape::escaped;
 use crate::show::output::{
-    CONFLICT, CommandError, Output, note, print, print_answer, print_json, print_name,
+    CONFLICT, CommandError, Output, note, print, print_json, print_name, print_response,
 };
 use crate::show::table::{Table, or_dash};
 use crate::supervise::program::check_command;
@@ -171,9 +171,9 @@ impl Get {
         let elections = vec![name.clone()];
         let request = WatchRequest { elections, ..WatchRequest::default() };
         let call = Call::get(path(&["v1", "elections", &name])?);
-        show_and_watch(&target, follow, request, call, &|answer| {
-            print_answer(target.output, answer, &name, || {
-                Ok(election_text(&target, &answer.json()?))
+        show_and_watch(&target, follow, request, call, &|response| {
+            print_response(target.output, response, &name, || {
+                Ok(election_text(&target, &response.json()?))
             })
         })
         .await

@@ -32,16 +32,16 @@ impl Health {
         let stale = self.stale.then(|| "true".into());
         let check = check.params(&ReadinessParams { stale, verbose: None })?;
         let asked = endpoints.iter().map(|node| ask(connection.at(node.clone()), check.clone()));
-        let answers = join_all(asked).await;
+        let responses = join_all(asked).await;
         let mut table = self.target.table(&["NODE", "HEALTH"]);
-        for (endpoint, answer) in endpoints.iter().zip(&answers) {
-            let health = answer.as_ref().map_or_else(ToString::to_string, |()| "ok".into());
+        for (endpoint, response) in endpoints.iter().zip(&responses) {
+            let health = response.as_ref().map_or_else(ToString::to_string, |()| "ok".into());
             match self.target.output {
                 Output::Table | Output::Wide => table.row(&[endpoint, &health]),
                 Output::Name => print(endpoint)?,
                 Output::Json => {
                     print_json(
-                        &json!({ "endpoint": endpoint, "ok": answer.is_ok(), "detail": health })
+                        &json!({ "endpoint": endpoint, "ok": response.is_ok(), "detail": health })
                             .to_string(),
                     )?;
                 }
@@ -50,6 +50,6 @@ impl Health {
         if self.target.output.is_table() {
             print_next(&mut table)?;
         }
-        answers.into_iter().collect::<Result<(), Error>>().map_err(CommandError::AlreadyPrinted)
+        responses.into_iter().collect::<Result<(), Error>>().map_err(CommandError::AlreadyPrinted)
     }
 }

@@ -10,7 +10,7 @@ use crate::commands::instance::{require_complete, who_knows};
 use crate::commands::lists::{List, Source, changes_of};
 use crate::commands::target::Target;
 use crate::show::escape::escaped;
-use crate::show::output::{CommandError, note, print_answer};
+use crate::show::output::{CommandError, note, print_response};
 use crate::show::table::{Table, dash_if_empty};
 
 const COLUMNS: &[&str] = &["HOST", "STATE", "ADDRESS", "ZONE", "VERSION", "+>AGENTS", "INSTANCES"];
@@ -94,12 +94,12 @@ impl Drain {
         let body = HostDrainBody { reason: Some(self.reason.into()) };
         let call = Call::put(self.which.path(&["drain"])?).json(&body)?;
         let client = self.which.target.client()?;
-        let answer = match self.wait {
+        let response = match self.wait {
             Some(Span(wait)) => client.send_drain(call, wait).await?,
             None => client.send(call).await?,
         };
-        let HostChanged { host, revision, drain } = answer.json()?;
-        print_answer(self.which.target.output, &answer, &host, || {
+        let HostChanged { host, revision, drain } = response.json()?;
+        print_response(self.which.target.output, &response, &host, || {
             let known = who_knows(drain.as_ref());
             Ok(format!("host {} is draining as of revision {revision}{known}", escaped(&host)))
         })?;

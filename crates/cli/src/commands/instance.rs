@@ -29,7 +29,7 @@ use crate::commands::target::Target;
 use crate::show::escape::escaped;
 use crate::show::event_lines::cause;
 use crate::show::output::{
-    CommandError, Output, note, output_closed, print, print_answer, print_json, print_name,
+    CommandError, Output, note, output_closed, print, print_json, print_name, print_response,
     qualified,
 };
 use crate::show::table::{Table, address, dash_if_empty, or_dash};
@@ -61,7 +61,7 @@ enum InstanceCommand {
     /// The file for --file has one JSON object per line, such as
     /// {"app":"pay","id":"a","ip":"10.0.0.1","port":8080,"ttl":"30s"}. Only app and id are
     /// required. Further fields are hostname, version, zone, weight, metadata, tags and session. If lines
-    /// are refused, their line numbers are reported and the exit code is 4; the other lines are
+    /// are rejected, their line numbers are reported and the exit code is 4; the other lines are
     /// still registered.
     #[command(
         after_help = "Example: roster instance register pay a --ip 10.0.0.1 --port 8080 --keep-alive\n\
@@ -625,12 +625,12 @@ impl Override {
             OutOfServiceState::Maintenance => "in maintenance",
         };
         let client = self.target.client()?;
-        let answer = match self.wait {
+        let response = match self.wait {
             Some(Span(wait)) => client.send_drain(call, wait).await?,
             None => client.send(call).await?,
         };
-        let OverrideChanged { revision, drain, .. } = answer.json()?;
-        print_answer(self.target.output, &answer, &name, || {
+        let OverrideChanged { revision, drain, .. } = response.json()?;
+        print_response(self.target.output, &response, &name, || {
             let known = who_knows(drain.as_ref());
             Ok(format!("instance {} is {state} as of revision {revision}{known}", escaped(&name)))
         })?;

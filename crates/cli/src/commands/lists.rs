@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
 
-use roster_client::{Answer, Call, Client, Code, Error, Item, Revision, Watch, WatchRequest};
+use roster_client::{ApiResponse, Call, Client, Code, Error, Item, Revision, Watch, WatchRequest};
 use roster_wire::list::Page;
 use roster_wire::query::PageParams;
 use serde::Serialize;
@@ -85,8 +85,8 @@ impl<T: Serialize + DeserializeOwned> Source<'_, T> {
         paging: Paging,
         request: WatchRequest,
     ) -> Result<(), CommandError> {
-        let decode = |answer: &mut Answer, position: &mut Position| {
-            self.entries(&position.advance::<P>(answer, self.name)?, paging.follow)
+        let decode = |response: &mut ApiResponse, position: &mut Position| {
+            self.entries(&position.advance::<P>(response, self.name)?, paging.follow)
         };
         let Self { target, call, columns, .. } = &self;
         Listing { target, call, columns, is_paged: true, decode: &decode }
@@ -94,14 +94,15 @@ impl<T: Serialize + DeserializeOwned> Source<'_, T> {
             .await
     }
 
-    /// Like [`Self::show_list`], for an answer that is the object itself.
+    /// Like [`Self::show_list`], for a response that is the object itself.
     pub async fn show_object(
         self,
         follow: Follow,
         request: WatchRequest,
     ) -> Result<(), CommandError> {
-        let decode =
-            |answer: &mut Answer, _: &mut Position| self.entries(&[answer.json()?], follow);
+        let decode = |response: &mut ApiResponse, _: &mut Position| {
+            self.entries(&[response.json()?], follow)
+        };
         let Self { target, call, columns, .. } = &self;
         let paging = Paging { limit: None, follow };
         Listing { target, call, columns, is_paged: false, decode: &decode }
@@ -140,7 +141,7 @@ struct Listing<'a> {
     decode: &'a Decode<'a>,
 }
 
-type Decode<'a> = dyn Fn(&mut Answer, &mut Position) -> Result<Vec<Entry>, Error> + 'a;
+type Decode<'a> = dyn Fn(&mut ApiResponse, &mut Position) -> Result<Vec<Entry>, Error> + 'a;
 
 impl Listing<'_> {
     fn show(&self, paging: Paging, request: WatchRequest) -> Running<'_> {
@@ -176,9 +177,9 @@ impl Listing<'_> {
     async fn print(&self, client: &Client, limit: Option<usize>) -> Result<(), CommandError> {
         let mut table = self.target.table(self.columns);
         let mut position = Position::new(limit);
-        while let Some((answer, entries)) = self.next(client, &mut position).await? {
+        while let Some((response, entries)) = self.next(client, &mut position).await? {
             match self.target.output {
-                Output::Json => print_json(&String::from_utf8_lossy(&answer.body))?,
+                Output::Json => print_json(&String::from_utf8_lossy(&response.body))?,
                 Output::Name => entries.iter().try_for_each(|entry| print_name(&entry.name))?,
                 Output::Table | Output::Wide => {
                     entries.into_iter().for_each(|entry| table.add(entry.rows));
@@ -193,12 +194,12 @@ impl Listing<'_> {
         &self,
         client: &Client,
         position: &mut Position,
-    ) -> Result<Option<(Answer, Vec<Entry>)>, Error> {
-        let Some(mut answer) = position.fetch(client, self.call, self.is_paged).await? else {
+    ) -> Result<Option<(ApiResponse, Vec<Entry>)>, Error> {
+        let Some(mut response) = position.fetch(client, self.call, self.is_paged).await? else {
             return Ok(None);
         };
-        let entries = (self.decode)(&mut answer, position)?;
-        Ok(Some((answer, entries)))
+        let entries = (self.decode)(&mut response, position)?;
+        Ok(Some((response, entries)))
     }
 
     /// Adds a row for each object that is new, changed or deleted.
@@ -245,12 +246,12 @@ pub(super) async fn each_page<P: Page>(
     call: &Call,
     name: fn(&P::Item) -> String,
     limit: Option<usize>,
-    mut each: impl FnMut(&Answer, Vec<P::Item>),
+    mut each: impl FnMut(&ApiResponse, Vec<P::Item>),
 ) -> Result<Option<Revision>, Error> {
     let mut position = Position::new(limit);
-    while let Some(mut answer) = position.fetch(client, call, true).await? {
-        let items = position.advance::<P>(&mut answer, name)?;
-        each(&answer, items);
+    while let Some(mut response) = position.fetch(client, call, true).await? {
+        let items = position.advance::<P>(&mut response, name)?;
+        each(&response, items);
     }
     Ok(position.revision)
 }
@@ -284,7 +285,7 @@ impl Position {
         client: &Client,
         call: &Call,
         is_paged: bool,
-    ) -> Result<Option<Answer>, Error> {
+    ) -> Result<Option<ApiResponse>, Error> {
         if !std::mem::take(&mut self.has_more) {
             return Ok(None);
         }
@@ -301,26 +302,26 @@ impl Position {
                     self.restarts += 1;
                 }
                 result => {
-                    let answer = result?;
-                    self.revision = self.revision.or(answer.revision);
-                    return Ok(Some(answer));
+                    let response = result?;
+                    self.revision = self.revision.or(response.revision);
+                    return Ok(Some(response));
                 }
             }
         }
     }
 
-    /// Returns the new objects of a page, and leaves only those in `answer`.
+    /// Returns the new objects of a page, and leaves only those in `response`.
     fn advance<P: Page>(
         &mut self,
-        answer: &mut Answer,
+        response: &mut ApiResponse,
         name: fn(&P::Item) -> String,
     ) -> Result<Vec<P::Item>, Error> {
-        let mut page: P = answer.json()?;
+        let mut page: P = response.json()?;
         self.cursor = page.next_cursor().map(str::to_owned);
         page.items_mut().retain(|item| self.seen.insert(name(item)));
         page.items_mut().truncate(self.left.unwrap_or(usize::MAX));
         if self.restarts > 0 {
-            answer.body = json_line(&page)?.into();
+            response.body = json_line(&page)?.into();
         }
         let items = std::mem::take(page.items_mut());
         self.left = self.left.map(|left| left.saturating_sub(items.len()));
@@ -329,18 +330,18 @@ impl Position {
     }
 }
 
-/// Shows an answer that is not a list. With `--watch`, shows it again whenever it changes.
+/// Shows a response that is not a list. With `--watch`, shows it again whenever it changes.
 /// `request` selects the events that trigger a new read.
 pub(super) async fn show_and_watch(
     target: &Target,
     follow: Follow,
     request: WatchRequest,
     call: Call,
-    show: &dyn Fn(&Answer) -> Result<(), CommandError>,
+    show: &dyn Fn(&ApiResponse) -> Result<(), CommandError>,
 ) -> Result<(), CommandError> {
     let run = async |client: &Client| {
         if follow.watch {
-            show_each_answer(target, client, request.clone(), &call, show).await
+            show_each_response(target, client, request.clone(), &call, show).await
         } else {
             show(&client.send(call.clone()).await?)
         }
@@ -348,35 +349,35 @@ pub(super) async fn show_and_watch(
     target.read(run).await
 }
 
-/// Shows the answer to `call`, and again whenever it changes.
-async fn show_each_answer(
+/// Shows the response to `call`, and again whenever it changes.
+async fn show_each_response(
     target: &Target,
     client: &Client,
     request: WatchRequest,
     call: &Call,
-    show: &dyn Fn(&Answer) -> Result<(), CommandError>,
+    show: &dyn Fn(&ApiResponse) -> Result<(), CommandError>,
 ) -> Result<(), CommandError> {
     let read = async || {
-        let answer = client.send(call.clone()).await?;
-        let revision = answer.revision;
-        Ok((answer, revision))
+        let response = client.send(call.clone()).await?;
+        let revision = response.revision;
+        Ok((response, revision))
     };
     let mut shown: Option<Result<_, Option<Code>>> = None;
-    show_each(client, request, read, |answer: Result<Answer, Error>| {
-        let now = answer.as_ref().map(|answer| answer.body.clone());
+    show_each(client, request, read, |response: Result<ApiResponse, Error>| {
+        let now = response.as_ref().map(|response| response.body.clone());
         let now = now.map_err(|error| error.code().cloned());
         if shown.as_ref() == Some(&now) {
             return Ok(());
         }
         let is_first = shown.replace(now).is_none();
         // An error means that the object was deleted. Keep watching: it may be created again.
-        let Ok(answer) = answer.inspect_err(|error| note(&error.to_string())) else {
+        let Ok(response) = response.inspect_err(|error| note(&error.to_string())) else {
             return Ok(());
         };
         if !is_first && target.output.is_table() {
             print("")?;
         }
-        show(&answer)
+        show(&response)
     })
     .await
 }
@@ -487,18 +488,18 @@ mod tests {
     use super::*;
 
     /// Creates a client of a node that gives these answers, one to each request.
-    async fn client(answers: Vec<(u16, Value)>) -> Client {
+    async fn client(responses: Vec<(u16, Value)>) -> Client {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("its address");
         tokio::spawn(async move {
-            for (status, body) in answers {
+            for (status, body) in responses {
                 let (mut connection, _) = listener.accept().await.expect("a connection");
                 let length = connection.read(&mut [0; 4096]).await.expect("a request");
                 assert!(length > 0, "the connection was closed");
                 let body = body.to_string();
                 let head = "connection: close\r\ncontent-length:";
-                let answer = format!("HTTP/1.1 {status} \r\n{head} {}\r\n\r\n{body}", body.len());
-                connection.write_all(answer.as_bytes()).await.expect("sent");
+                let response = format!("HTTP/1.1 {status} \r\n{head} {}\r\n\r\n{body}", body.len());
+                connection.write_all(response.as_bytes()).await.expect("sent");
             }
         });
         Client::new(&address.to_string()).expect("a client")
@@ -530,8 +531,8 @@ mod tests {
         let call = Call::get("/v1/locks".into());
         let name = |lock: &LockView| lock.name.clone();
         let mut pages = Vec::new();
-        each_page::<LockList>(&client, &call, name, Some(4), |answer, locks| {
-            assert_eq!(answer.json::<LockList>().expect("a page").locks, locks);
+        each_page::<LockList>(&client, &call, name, Some(4), |response, locks| {
+            assert_eq!(response.json::<LockList>().expect("a page").locks, locks);
             pages.push(locks.iter().map(name).collect::<Vec<_>>());
         })
         .await

@@ -32,8 +32,8 @@ impl LoginCommand {
             ca_file: ca_file.clone(),
             token: Some(Token::Text(token.clone())),
         };
-        let answer = connection.client()?.send(Call::get("/v1/whoami".into())).await?;
-        let caller = answer.json()?;
+        let response = connection.client()?.send(Call::get("/v1/whoami".into())).await?;
+        let caller = response.json()?;
         Login { endpoint: endpoint.clone(), ca_file, token }.write(&path)?;
         note(&format!("commands now use {endpoint} with the token in {}", path.display()));
         print(&caller_text(&caller))

@@ -31,7 +31,7 @@ enum NodeCommand {
     /// Remove a running or dead node from the cluster permanently
     ///
     /// If the node is a voter, a standby (a non-voting node) takes its place, if there is one. The
-    /// removed node shuts down. To add it again, start it with an empty data folder and
+    /// removed node shuts down. To add it again, start it with an empty data directory and
     /// `roster serve --join`, or with `--replace-disk` if it is on its `--cluster` list.
     #[command(after_help = "Example: roster node remove 3 --yes")]
     Remove(Remove),
@@ -142,11 +142,11 @@ impl Remove {
 }
 
 async fn list(target: &Target) -> Result<(), CommandError> {
-    let answer = target.client()?.send(Call::get("/v1/cluster".into())).await?;
-    let cluster: ClusterView = answer.json()?;
+    let response = target.client()?.send(Call::get("/v1/cluster".into())).await?;
+    let cluster: ClusterView = response.json()?;
     match target.output {
         Output::Name => cluster.nodes.iter().try_for_each(|node| print_name(&node.id)),
-        Output::Json => print_json(&String::from_utf8_lossy(&answer.body)),
+        Output::Json => print_json(&String::from_utf8_lossy(&response.body)),
         Output::Table | Output::Wide => print(&table(&cluster, target.style())),
     }
 }

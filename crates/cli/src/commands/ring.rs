@@ -1,7 +1,7 @@
 //! `roster ring`: owners of keys on an app's hash ring.
 
 use roster_client::{
-    Answer, Call, Client, Code, Error, Revision, RingDescription, WatchRequest, path,
+    ApiResponse, Call, Client, Code, Error, Revision, RingDescription, WatchRequest, path,
 };
 use roster_registry::limits::RING_REPLICAS_MAX;
 use roster_registry::names::InstanceId;
@@ -15,7 +15,7 @@ use crate::commands::lists::{Follow, show_and_watch};
 use crate::commands::target::Target;
 use crate::show::escape::escaped;
 use crate::show::output::{
-    CommandError, Output, json_line, print, print_answer, print_json, print_name,
+    CommandError, Output, json_line, print, print_json, print_name, print_response,
 };
 use crate::show::table::or_dash;
 
@@ -181,8 +181,10 @@ impl Get {
         let kinds = vec!["ring".into()];
         let request = WatchRequest { apps, kinds, ..WatchRequest::default() };
         let call = Call::get(ring_path(app, &[])?);
-        show_and_watch(target, self.follow, request, call, &|answer| {
-            print_answer(target.output, answer, app, || Ok(ring_text(target, &answer.json()?)))
+        show_and_watch(target, self.follow, request, call, &|response| {
+            print_response(target.output, response, app, || {
+                Ok(ring_text(target, &response.json()?))
+            })
         })
         .await
     }
@@ -256,7 +258,7 @@ impl Lookup {
     }
 }
 
-/// Checks `--replicas` against the limit that the nodes enforce, so that `--local` refuses the same
+/// Checks `--replicas` against the limit that the nodes enforce, so that `--local` rejects the same
 /// values.
 fn replicas_within_limits(replicas: u64) -> Result<u8, Error> {
     let within = u8::try_from(replicas).ok().filter(|n| (1..=RING_REPLICAS_MAX).contains(n));
@@ -276,7 +278,7 @@ impl Simulate {
 }
 
 fn simulated_text(target: &Target, simulated: &SimulatedView) -> String {
-    let SimulatedView { epoch, keys, moved, moves, moves_left_off, workers } = simulated;
+    let SimulatedView { epoch, keys, moved, moves, moves_omitted, workers } = simulated;
     let part = percent(*moved as f64 / (*keys).max(1) as f64);
     let mut text = format!("epoch {epoch}: {moved} of {keys} keys would move ({part})\n\n");
     if *moved > 0 && workers.iter().all(|worker| worker.weight_after == 0) {
@@ -301,8 +303,8 @@ fn simulated_text(target: &Target, simulated: &SimulatedView) -> String {
         text += &format!("\n\n{}", table.text());
     }
     // Without `--key`, the API lists no individual moves, so do not mention omitted ones.
-    if !moves.is_empty() && *moves_left_off > 0 {
-        text += &format!("\n{moves_left_off} more moves are not listed");
+    if !moves.is_empty() && *moves_omitted > 0 {
+        text += &format!("\n{moves_omitted} more moves are not listed");
     }
     text
 }
@@ -312,7 +314,7 @@ impl Create {
         let client = self.target.client()?;
         loop {
             match client.send(self.put(self.seed, self.replicas)?.if_absent()).await {
-                Ok(answer) => return self.print_changed(&answer, "was created"),
+                Ok(response) => return self.print_changed(&response, "was created"),
                 Err(error) if error.is(Code::RingExists) => {}
                 Err(error) => return Err(error.into()),
             }
@@ -337,9 +339,9 @@ impl Create {
             return self.print_unchanged(&there, &ring);
         }
         let call = self.put(Some(seed), Some(replicas))?.if_unchanged_since(ring.epoch);
-        let answer = client.send(call).await?;
+        let response = client.send(call).await?;
         let before = ring.replicas;
-        self.print_changed(&answer, &format!("was changed from {before} to {replicas} replicas"))
+        self.print_changed(&response, &format!("was changed from {before} to {replicas} replicas"))
     }
 
     fn put(&self, seed: Option<u64>, replicas: Option<u64>) -> Result<Call, Error> {
@@ -347,22 +349,26 @@ impl Create {
         Call::put(ring_path(&self.app, &[])?).json(&body)
     }
 
-    fn print_changed(&self, answer: &Answer, what: &str) -> Result<(), CommandError> {
-        print_answer(self.target.output, answer, &self.app, || {
-            let RingChanged { epoch, .. } = answer.json()?;
+    fn print_changed(&self, response: &ApiResponse, what: &str) -> Result<(), CommandError> {
+        print_response(self.target.output, response, &self.app, || {
+            let RingChanged { epoch, .. } = response.json()?;
             Ok(self.text(what, epoch.unwrap_or_default()))
         })
     }
 
     /// Reports that nothing had to be changed. With `-o json`, prints the same fields as after a
     /// change, so that scripts can treat both cases alike.
-    fn print_unchanged(&self, there: &Answer, ring: &RingDescription) -> Result<(), CommandError> {
+    fn print_unchanged(
+        &self,
+        there: &ApiResponse,
+        ring: &RingDescription,
+    ) -> Result<(), CommandError> {
         let epoch = ring.epoch;
         match self.target.output {
             Output::Json => {
                 let revision = there.revision.unwrap_or(ring.epoch);
-                let answer = RingChanged { app: self.app.clone(), epoch: Some(epoch), revision };
-                print_json(&json_line(&answer)?)
+                let response = RingChanged { app: self.app.clone(), epoch: Some(epoch), revision };
+                print_json(&json_line(&response)?)
             }
             Output::Name => print_name(&self.app),
             Output::Table | Output::Wide => {

@@ -79,7 +79,7 @@ struct CheckOptions {
     /// Statuses that an HTTP check expects, separated by commas [default: 200 to 299]
     #[arg(long, value_name = "STATUSES", value_delimiter = ',', requires = "check")]
     check_status: Vec<u16>,
-    /// Text that the answer to an HTTP check must have
+    /// Text that the response to an HTTP check must have
     #[arg(long, value_name = "TEXT", requires = "check")]
     check_contains: Option<String>,
     /// Accept any certificate in a check
@@ -199,9 +199,9 @@ impl RunService {
         };
         agent.set_services(vec![service]);
         let Some(mut process) = process else {
-            // Nothing else depends on this command, so a refusal may end it.
-            if let Some(refusal) = agent.flush(id).await {
-                return Err(refusal.into());
+            // Nothing else depends on this command, so a rejection may end it.
+            if let Some(rejection) = agent.flush(id).await {
+                return Err(rejection.into());
             }
             while ![Signal::TERM, Signal::INT, Signal::QUIT, Signal::HUP]
                 .contains(&reaping(signals.next()).await)

@@ -15,7 +15,7 @@ use crate::commands::lists::{Follow, List, Source, changes_of};
 use crate::commands::target::Target;
 use crate::show::escape::escaped;
 use crate::show::output::{
-    CommandError, Output, note, print, print_answer, print_json, print_name, qualified,
+    CommandError, Output, note, print, print_json, print_name, print_response, qualified,
 };
 use crate::show::table::{Table, or_dash};
 use crate::supervise::shutdown;
@@ -136,8 +136,8 @@ fn owned_text(session: &SessionView) -> String {
     let locks = session.locks.iter().map(|lock| format!("lock {}", lock.name));
     let elections = session.elections.iter().map(|election| format!("election {}", election.name));
     let mut parts: Vec<String> = instances.chain(locks).chain(elections).collect();
-    if let Some(left_off @ 1..) = session.left_off {
-        parts.push(format!("{left_off} more"));
+    if let Some(omitted @ 1..) = session.omitted {
+        parts.push(format!("{omitted} more"));
     }
     if parts.is_empty() { "-".into() } else { parts.join(", ") }
 }
@@ -236,16 +236,16 @@ impl KeepAlive {
             let begun = Instant::now();
             let call = Call::put(session_path(session, &["heartbeat"])?);
             let next = match client.send(call).await {
-                Ok(answer) => {
+                Ok(response) => {
                     if std::mem::take(&mut is_unheard) {
                         report_heartbeats(session, HeartbeatStatus::Acknowledged);
                     }
                     if std::mem::take(&mut is_first) {
                         let id = escaped(session);
                         let text = || Ok(format!("session {id} renewed"));
-                        print_answer(self.target.output, &answer, session, text)?;
+                        print_response(self.target.output, &response, session, text)?;
                     }
-                    answer.json::<RenewedView>()?.heartbeat_interval.duration()
+                    response.json::<RenewedView>()?.heartbeat_interval.duration()
                 }
                 Err(error) if error.is_retryable() && !is_first && !self.once => {
                     note(&format!("heartbeat failed, retrying: {error}"));

@@ -23,7 +23,7 @@ use crate::commands::lists::{
 use crate::commands::ring::joiner;
 use crate::commands::target::Target;
 use crate::show::escape::escaped;
-use crate::show::output::{CommandError, Output, note, print_answer, print_json};
+use crate::show::output::{CommandError, Output, note, print_json, print_response};
 use crate::show::table::{Table, address, or_dash};
 
 #[derive(Debug, clap::Args)]
@@ -373,8 +373,8 @@ impl WatchableSet {
         let Set { set, target } = &self.of;
         let request = changes_of(&["worker", "instance"]);
         let call = Call::get(set_path(set, what)?);
-        show_and_watch(target, self.follow, request, call, &|answer| {
-            print_answer(target.output, answer, set, || Ok(text(&answer.json()?)))
+        show_and_watch(target, self.follow, request, call, &|response| {
+            print_response(target.output, response, set, || Ok(text(&response.json()?)))
         })
         .await
     }
@@ -447,11 +447,11 @@ impl Plan {
 }
 
 fn plan_text(target: &Target, plan: &PlanView) -> String {
-    let PlanView { epoch, moves, moves_left_off, voluntary, fewest, loads } = plan;
+    let PlanView { epoch, moves, moves_omitted, voluntary, fewest, loads } = plan;
     let mut text = format!(
         "epoch {epoch}: {} of the shards would move, {voluntary} of them from workers that stay \
          (the minimum is {fewest})\n\n",
-        moves.len().saturating_add(*moves_left_off),
+        moves.len().saturating_add(*moves_omitted),
     );
     if moves.iter().any(|one| one.to.is_none()) {
         text += "nobody would work on these shards, because no other worker is in service\n\n";
@@ -468,8 +468,8 @@ fn plan_text(target: &Target, plan: &PlanView) -> String {
         }
         text += &format!("\n\n{}", table.text());
     }
-    if *moves_left_off > 0 {
-        text += &format!("\n{moves_left_off} more moves are not listed");
+    if *moves_omitted > 0 {
+        text += &format!("\n{moves_omitted} more moves are not listed");
     }
     text
 }
@@ -485,15 +485,15 @@ impl Release {
             return self.print_no_results();
         }
         let body = ReleaseBody { shards };
-        let answer =
+        let response =
             client.send(Call::post(set_path(&self.set, &["release"])?).json(&body)?).await?;
-        let released: ReleaseView = answer.json()?;
-        print_answer(self.target.output, &answer, &self.set, || {
+        let released: ReleaseView = response.json()?;
+        print_response(self.target.output, &response, &self.set, || {
             Ok(released_text(&self.target, &released, &body.shards))
         })?;
         match released.results.iter().filter(|one| one.code.is_some()).count() {
             0 => Ok(()),
-            _ => Err(CommandError::PartlyRefused("some shards were not released")),
+            _ => Err(CommandError::PartlyRejected("some shards were not released")),
         }
     }
 
@@ -551,10 +551,10 @@ fn released_text(target: &Target, released: &ReleaseView, asked: &[Releasing]) -
 impl Create {
     async fn run(self) -> Result<(), CommandError> {
         let call = Call::put(set_path(&self.set, &[])?).json(&self.body())?;
-        let answer = self.target.client()?.send(call).await?;
-        print_answer(self.target.output, &answer, &self.set, || {
-            let ShardSetChanged { revision, .. } = answer.json()?;
-            let was = if answer.status == 201 { "created" } else { "updated" };
+        let response = self.target.client()?.send(call).await?;
+        print_response(self.target.output, &response, &self.set, || {
+            let ShardSetChanged { revision, .. } = response.json()?;
+            let was = if response.status == 201 { "created" } else { "updated" };
             Ok(format!("shard set {} was {was} at revision {revision}", escaped(&self.set)))
         })
     }

@@ -31,7 +31,7 @@ impl Subscribers {
             return self.target.send(call, &self.app, table).await;
         }
         let text = |list: DependencyList| {
-            warn_of(&list.unanswered_nodes);
+            warn_of(&list.unresponsive_nodes);
             let mut lines = vec![escaped(&self.app)];
             let mut shown = BTreeSet::from([self.app.as_str()]);
             branches(&list.dependencies, &self.app, &[], &mut shown, &mut lines);
@@ -42,9 +42,9 @@ impl Subscribers {
 }
 
 fn table(list: SubscriberList) -> String {
-    warn_of(&list.unanswered_nodes);
-    if list.left_off > 0 {
-        note(&format!("{} more subscribers are not shown", list.left_off));
+    warn_of(&list.unresponsive_nodes);
+    if list.omitted > 0 {
+        note(&format!("{} more subscribers are not shown", list.omitted));
     }
     let columns = ["APP", "ID", "ADDRESS", "PROTOCOL", "TOKEN", "NODE", "STATE", "CHANGES"];
     let mut table = Table::new(&columns);
@@ -73,8 +73,8 @@ fn table(list: SubscriberList) -> String {
     table.text()
 }
 
-fn warn_of(unanswered_nodes: &[String]) {
-    for node in unanswered_nodes {
+fn warn_of(unresponsive_nodes: &[String]) {
+    for node in unresponsive_nodes {
         note(&format!(
             "node {node} did not answer or has just started: subscribers may be missing"
         ));

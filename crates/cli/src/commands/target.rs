@@ -3,12 +3,12 @@
 use std::io::{self, IsTerminal};
 
 use clap::ValueEnum;
-use roster_client::{Answer, Call, Client, Error};
+use roster_client::{ApiResponse, Call, Client, Error};
 use serde::de::DeserializeOwned;
 
 use crate::connect::connection::{Connection, ConnectionOptions};
 use crate::connect::probe::is_any_alive;
-use crate::show::output::{CommandError, Output, Running, is_unavailable, note, print_answer};
+use crate::show::output::{CommandError, Output, Running, is_unavailable, note, print_response};
 use crate::show::table::{Table, TableStyle};
 
 #[derive(Debug, clap::Args)]
@@ -40,15 +40,15 @@ impl Colours {
             Self::Always => true,
             Self::Never => false,
             Self::Auto => {
-                let refused = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
+                let rejected = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
                 let dumb = std::env::var_os("TERM").is_some_and(|term| term == "dumb");
-                io::stdout().is_terminal() && !refused && !dumb
+                io::stdout().is_terminal() && !rejected && !dumb
             }
         }
     }
 }
 
-/// An answer as it is shown to people, unless it cannot be read.
+/// A response as it is shown to people, unless it cannot be read.
 type Text = Result<String, Error>;
 
 impl Target {
@@ -70,7 +70,7 @@ impl Target {
         self.connection()?.client()
     }
 
-    /// Sends a call and prints the answer: unchanged for `-o json`, only `name` for `-o name`, and
+    /// Sends a call and prints the response: unchanged for `-o json`, only `name` for `-o name`, and
     /// formatted by `text` otherwise.
     pub fn send<'a, T: DeserializeOwned>(
         &'a self,
@@ -78,17 +78,17 @@ impl Target {
         name: &'a str,
         text: impl FnOnce(T) -> String + 'a,
     ) -> Running<'a> {
-        Box::pin(self.send_boxed(call, name, Box::new(|answer| Ok(text(answer.json()?)))))
+        Box::pin(self.send_boxed(call, name, Box::new(|response| Ok(text(response.json()?)))))
     }
 
     async fn send_boxed(
         &self,
         call: Call,
         name: &str,
-        text: Box<dyn FnOnce(&Answer) -> Text + '_>,
+        text: Box<dyn FnOnce(&ApiResponse) -> Text + '_>,
     ) -> Result<(), CommandError> {
-        let answer = self.client()?.send(call).await?;
-        print_answer(self.output, &answer, name, || text(&answer))
+        let response = self.client()?.send(call).await?;
+        print_response(self.output, &response, name, || text(&response))
     }
 
     /// Like [`Self::send`], for a call that only reads. See [`Self::read`].
@@ -98,18 +98,18 @@ impl Target {
         name: &'a str,
         text: impl Fn(T) -> String + 'a,
     ) -> Running<'a> {
-        Box::pin(self.show_boxed(call, name, Box::new(move |answer| Ok(text(answer.json()?)))))
+        Box::pin(self.show_boxed(call, name, Box::new(move |response| Ok(text(response.json()?)))))
     }
 
     async fn show_boxed(
         &self,
         call: Call,
         name: &str,
-        text: Box<dyn Fn(&Answer) -> Text + '_>,
+        text: Box<dyn Fn(&ApiResponse) -> Text + '_>,
     ) -> Result<(), CommandError> {
         self.read(async |client| {
-            let answer = client.send(call.clone()).await?;
-            print_answer(self.output, &answer, name, || text(&answer))
+            let response = client.send(call.clone()).await?;
+            print_response(self.output, &response, name, || text(&response))
         })
         .await
     }

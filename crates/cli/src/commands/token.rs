@@ -20,7 +20,7 @@ use crate::commands::target::Target;
 use crate::connect::connection::ConnectionOptions;
 use crate::files::{PRIVATE, StagedFile, rename_to_old};
 use crate::show::escape::escaped;
-use crate::show::output::{CommandError, Output, note, print, print_answer, print_name};
+use crate::show::output::{CommandError, Output, note, print, print_name, print_response};
 
 #[derive(Debug, clap::Args)]
 pub struct TokenCommands {
@@ -35,7 +35,7 @@ enum TokenCommand {
     /// The token is shown only once, since the cluster stores only its hash. To use it, run
     /// `roster login`, or set ROSTER_TOKEN. Creating a token needs the grant `admin *`. For the
     /// first token, run this command on a node, as root, with ROSTER_DATA_DIR set to the node's
-    /// data folder.
+    /// data directory.
     ///
     /// A grant is a permission, written as 'LEVEL PATTERN'. The pattern is a name, a prefix
     /// (`pay-*`) or `*`; it matches apps, shard sets, locks and elections alike. Each level
@@ -70,7 +70,7 @@ enum TokenCommand {
     /// The old secret stops working at once, unless you give --overlap.
     #[command(after_help = "Example: roster token rotate ci --overlap 1h --out /etc/roster/token")]
     Rotate(Rotate),
-    /// Revoke a token; its sessions and open watches end, and further requests are refused
+    /// Revoke a token; its sessions and open watches end, and further requests are rejected
     Revoke(Named),
 }
 
@@ -188,16 +188,16 @@ fn token_path(name: &TokenName) -> Result<String, Error> {
 }
 
 async fn list(client: &Client, target: &Target) -> Result<(), CommandError> {
-    let answer = client.send(Call::get("/v1/tokens".into())).await?;
+    let response = client.send(Call::get("/v1/tokens".into())).await?;
     if target.output == Output::Name {
-        return answer
+        return response
             .json::<TokenList>()?
             .tokens
             .iter()
             .try_for_each(|token| print_name(&token.name));
     }
-    print_answer(target.output, &answer, "", || {
-        Ok(rows(target, &answer.json::<TokenList>()?.tokens))
+    print_response(target.output, &response, "", || {
+        Ok(rows(target, &response.json::<TokenList>()?.tokens))
     })
 }
 
@@ -262,7 +262,7 @@ impl Rotate {
         let expires = match known.secrets.last() {
             _ if expires.is_some() => expires.clone(),
             // A token without secrets has expired. The exception is `anonymous`, which never has
-            // one: send its request anyway, so that the cluster explains the refusal.
+            // one: send its request anyway, so that the cluster explains the rejection.
             None if !name.is_anonymous() => {
                 let why = format!(
                     "the last secret of token {name} has expired; say with --expires how long the \
@@ -357,7 +357,7 @@ impl<'a> NewToken<'a> {
         let old = old.map(|old| format!("; the replaced file is now {}", old.display()));
         note(&format!(
             "it is unknown whether the cluster has taken this token. Run `roster whoami` with it: \
-             if it is refused, the command has not changed token {name}{}",
+             if it is rejected, the command has not changed token {name}{}",
             old.unwrap_or_default()
         ));
         Ok(())
@@ -394,14 +394,14 @@ pub struct Whoami {
 
 impl Whoami {
     pub async fn run(self) -> Result<(), CommandError> {
-        let answer = self.target.client()?.send(Call::get("/v1/whoami".into())).await?;
-        let caller: WhoamiView = answer.json()?;
+        let response = self.target.client()?.send(Call::get("/v1/whoami".into())).await?;
+        let caller: WhoamiView = response.json()?;
         let name = caller.name.as_deref().unwrap_or_default();
         let usage = if caller.usage.iter().any(|usage| usage.limit.is_some()) {
             format!("\n\n{}", quotas::rows(&self.target, &caller.usage))
         } else {
             String::new()
         };
-        print_answer(self.target.output, &answer, name, || Ok(caller_text(&caller) + &usage))
+        print_response(self.target.output, &response, name, || Ok(caller_text(&caller) + &usage))
     }
 }

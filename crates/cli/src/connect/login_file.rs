@@ -40,8 +40,8 @@ impl Login {
     }
 
     pub fn write(&self, path: &Path) -> Result<(), FileError> {
-        if let Some(folder) = path.parent() {
-            files::create_folder(folder)?;
+        if let Some(dir) = path.parent() {
+            files::create_dir(dir)?;
         }
         // Quote each value as a JSON string, which is also a valid TOML string.
         let line = |key: &str, value: &str| format!("{key} = {}\n", Value::from(value));
@@ -62,8 +62,8 @@ impl Login {
 
 pub(crate) fn path() -> Option<PathBuf> {
     let home = || env::home_dir().map(|home| home.join(".config"));
-    let folder = env::var_os("XDG_CONFIG_HOME").filter(|folder| !folder.is_empty());
-    Some(folder.map(PathBuf::from).or_else(home)?.join("roster/login.toml"))
+    let dir = env::var_os("XDG_CONFIG_HOME").filter(|dir| !dir.is_empty());
+    Some(dir.map(PathBuf::from).or_else(home)?.join("roster/login.toml"))
 }
 
 /// Splits a list of addresses at its commas.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use roster_client::{Answer, Call, Client, Error, Options, Outcome};
+use roster_client::{ApiResponse, Call, Client, Error, Options, Outcome};
 use roster_wire::cluster::{ClusterView, MemberView, Role};
 
 use crate::connect::connection::Connection;
@@ -44,7 +44,7 @@ fn expensive_work_order(node: &MemberView) -> u8 {
 /// [`member_endpoints`] accepts none of them, returns `connection` unchanged.
 fn to_members(connection: &Connection, cluster: ClusterView) -> Result<Connection, Error> {
     if cluster.nodes.is_empty() && !connection.is_admin_socket() {
-        return Err(Error::NoAnswer {
+        return Err(Error::NoResponse {
             is_closed: false,
             endpoint: connection.endpoints.clone(),
             detail: "it belongs to no cluster yet".into(),
@@ -77,18 +77,18 @@ pub(crate) fn member_endpoints<'a>(
 }
 
 /// Reads `/v1/cluster`. A node that is starting or has a new disk answers with an empty list of
-/// nodes. In that case, asks each given node, and returns the empty answer only if none of them
+/// nodes. In that case, asks each given node, and returns the empty response only if none of them
 /// knows the members.
-async fn read_cluster(connection: &Connection) -> Result<Answer, Error> {
+async fn read_cluster(connection: &Connection) -> Result<ApiResponse, Error> {
     let call = || Call::get("/v1/cluster".into());
     let has_members =
-        |answer: &Answer| answer.json().is_ok_and(|c: ClusterView| !c.nodes.is_empty());
+        |response: &ApiResponse| response.json().is_ok_and(|c: ClusterView| !c.nodes.is_empty());
     let first = connection.client()?.send(call()).await?;
     if !has_members(&first) {
         for node in connection.nodes() {
             let other = client_without_retries(&connection.at(node))?.send(call()).await;
-            if let Some(answer) = other.ok().filter(has_members) {
-                return Ok(answer);
+            if let Some(response) = other.ok().filter(has_members) {
+                return Ok(response);
             }
         }
     }

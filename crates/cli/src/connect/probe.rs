@@ -7,7 +7,7 @@ use roster_client::{Call, Error, Options};
 
 use crate::connect::connection::Connection;
 
-/// The total time limit for a node's answer. It is short because health checks are repeated anyway.
+/// The total time limit for a node's response. It is short because health checks are repeated anyway.
 const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns whether the process of at least one node answers.

@@ -10,7 +10,7 @@ pub(crate) fn cluster(nodes: Vec<MemberView>) -> ClusterView {
         cluster_id: Some("01J".into()),
         leader: Some("1".into()),
         term: 7,
-        level: 1,
+        cluster_version: 1,
         can_upgrade: false,
         voters: nodes.len(),
         nodes,

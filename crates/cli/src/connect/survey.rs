@@ -1,11 +1,11 @@
-//! Asks all nodes of a cluster for its state, and finds faults by comparing their answers.
+//! Asks all nodes of a cluster for its state, and finds faults by comparing their responses.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::join_all;
-use roster_client::{Answer, Call, Error, Options};
+use roster_client::{ApiResponse, Call, Error, Options};
 use roster_wire::cluster::{AlarmView, ClusterView, MemberView, NodeView};
 use roster_wire::error::CheckName;
 use roster_wire::scalar::Hex;
@@ -29,14 +29,14 @@ fn has_majority(cluster: &ClusterView) -> bool {
     2 * voters().filter(|node| node.role.is_some()).count() > voters().count()
 }
 
-/// The answers of one node.
+/// The responses of one node.
 #[derive(Debug)]
 pub(crate) struct Report {
     /// The node's address and credentials.
     pub at: Connection,
     pub node: Result<NodeView, Error>,
-    /// The answer of `/v1/cluster`: its parsed fields and the raw response.
-    pub cluster: Result<(ClusterView, Answer), Error>,
+    /// The response of `/v1/cluster`: its parsed fields and the raw response.
+    pub cluster: Result<(ClusterView, ApiResponse), Error>,
     /// The result of `/readyz`. `Ok` means that the node serves requests, including writes.
     pub ready: Result<(), Error>,
 }
@@ -52,8 +52,13 @@ impl Report {
         let get = |path: &str| client.send(Call::get(path.into()));
         let (node, cluster, ready) =
             futures::join!(get("/v1/node"), get("/v1/cluster"), get("/readyz"));
-        let cluster = cluster.and_then(|answer| Ok((answer.json()?, answer)));
-        Self { at, node: node.and_then(|answer| answer.json()), cluster, ready: ready.map(drop) }
+        let cluster = cluster.and_then(|response| Ok((response.json()?, response)));
+        Self {
+            at,
+            node: node.and_then(|response| response.json()),
+            cluster,
+            ready: ready.map(drop),
+        }
     }
 
     fn id(&self) -> Option<&str> {
@@ -62,7 +67,7 @@ impl Report {
 
     fn failed_checks(&self) -> &[CheckName] {
         match &self.ready {
-            Err(Error::Refused(problem)) => &problem.failed_checks,
+            Err(Error::Rejected(problem)) => &problem.failed_checks,
             Ok(()) | Err(_) => &[],
         }
     }
@@ -79,7 +84,7 @@ pub(crate) fn client(node: &Connection) -> Result<roster_client::Client, Error> 
     node.client_with(options)
 }
 
-/// The answers of all nodes.
+/// The responses of all nodes.
 pub(crate) struct Survey(pub Vec<Report>);
 
 impl Survey {
@@ -88,9 +93,9 @@ impl Survey {
         let given = connection.nodes();
         let ask = |node: &String| Report::of(connection.at(node.clone()));
         let mut reports = join_all(given.iter().map(ask)).await;
-        let answered: BTreeSet<_> = reports.iter().filter_map(Report::id).collect();
+        let responded: BTreeSet<_> = reports.iter().filter_map(Report::id).collect();
         let members = reports.iter().flat_map(Report::members);
-        let others = members.filter(|member| !answered.contains(member.id.as_str()));
+        let others = members.filter(|member| !responded.contains(member.id.as_str()));
         let others: BTreeSet<_> = others.map(|member| &member.api).collect();
         // `member_endpoints` fails if an address, the CA file or the token is invalid. In that
         // case, ask no further nodes.
@@ -105,7 +110,7 @@ impl Survey {
     ///
     /// # Errors
     /// The first error, if no node answers.
-    pub fn cluster(&self) -> Result<&(ClusterView, Answer), Error> {
+    pub fn cluster(&self) -> Result<&(ClusterView, ApiResponse), Error> {
         let best = self.0.iter().rev().filter(|report| report.cluster.is_ok());
         let best = best.max_by_key(|report| (!report.members().is_empty(), report.ready.is_ok()));
         match best.or(self.0.first()) {
@@ -120,19 +125,19 @@ impl Survey {
     /// # Errors
     /// If no node accepts writes, returns the error of one of them.
     pub fn writable(&self) -> Result<(), Error> {
-        let mut refused = None;
+        let mut rejected = None;
         for report in &self.0 {
             match &report.ready {
                 Ok(()) => return Ok(()),
                 // A drained node fails `/readyz` but still accepts writes.
                 Err(_) if report.failed_checks() == [CheckName::InService] => return Ok(()),
-                // Prefer a node's explicit refusal, which explains more than a connection error
+                // Prefer a node's explicit rejection, which explains more than a connection error
                 // from another node.
-                Err(e @ Error::Refused(_)) => refused = Some(e),
-                Err(e) => refused = refused.or(Some(e)),
+                Err(e @ Error::Rejected(_)) => rejected = Some(e),
+                Err(e) => rejected = rejected.or(Some(e)),
             }
         }
-        refused.map_or(Ok(()), |e| Err(e.clone()))
+        rejected.map_or(Ok(()), |e| Err(e.clone()))
     }
 
     /// Describes nodes whose states have diverged, that belong to another cluster, or that do not
@@ -162,7 +167,7 @@ impl Survey {
         self.0.iter().find(|report| report.id() == Some(&member.id))
     }
 
-    /// Describes why the machine that runs this command got no answer from `member`. Returns `None`
+    /// Describes why the machine that runs this command got no response from `member`. Returns `None`
     /// if there is no fault to report.
     fn silent(&self, cluster: &ClusterView, member: &MemberView) -> Option<String> {
         if self.report(member).is_some() {
@@ -174,7 +179,7 @@ impl Survey {
         let why = own.and_then(|report| report.node.as_ref().err());
         match (role, why) {
             (None, why) => {
-                let why = why.map_or_else(|| "no answer to the other nodes".into(), reason);
+                let why = why.map_or_else(|| "no response to the other nodes".into(), reason);
                 // Without a majority, the alarm `no-quorum` says what to do about lost disks.
                 let advice = if has_majority(cluster) {
                     "; if its disk is lost, with `--replace-disk`"
@@ -188,7 +193,7 @@ impl Survey {
             (Some(_), Some(why)) => Some(format!(
                 "node {id} answers the other nodes, but not this machine: {}. Its --advertise-api, now \
                  {api}, must be an address that clients reach, unless they come through a load \
-                 balancer. To change it, start the node with an empty data folder and \
+                 balancer. To change it, start the node with an empty data directory and \
                  `--replace-disk`, while all other nodes work",
                 reason(why)
             )),
@@ -244,7 +249,7 @@ impl Survey {
             let other = node.cluster_id.as_ref().filter(|id| Some(*id) != cluster.cluster_id.as_ref())?;
             Some(format!(
                 "node {} at {} belongs to another cluster, {other}. The address is wrong, or its data \
-                 folder is that of the other cluster",
+                 directory is that of the other cluster",
                 node.id, report.at.endpoints
             ))
         })
@@ -264,7 +269,7 @@ impl Survey {
         let groups = differ.values().map(|ids| nodes(ids)).collect::<Vec<_>>().join(" and ");
         Some(format!(
             "the state of {groups} differs since revision {index} at the latest. This must never \
-             happen: keep copies of their data folders, and report it"
+             happen: keep copies of their data directories, and report it"
         ))
     }
 
@@ -312,8 +317,8 @@ pub(crate) fn nodes(ids: &[&str]) -> String {
 /// themselves.
 pub(crate) fn reason(error: &Error) -> String {
     match error {
-        Error::Refused(problem) => problem.detail.clone(),
-        Error::NoAnswer { detail, .. } | Error::Untrusted { detail, .. } => detail.clone(),
+        Error::Rejected(problem) => problem.detail.clone(),
+        Error::NoResponse { detail, .. } | Error::Untrusted { detail, .. } => detail.clone(),
         other => other.to_string(),
     }
 }

@@ -29,7 +29,7 @@ use crate::dev::LocalCluster;
 use crate::show::output::{CommandError, print};
 use crate::supervise::shutdown::{self, StopSignals};
 
-/// Time to wait for an answer from a `roster dev` cluster before the demo starts its own cluster.
+/// Time to wait for a response from a `roster dev` cluster before the demo starts its own cluster.
 const FIND_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Options of `roster demo`.
@@ -54,7 +54,7 @@ pub struct Demo {
     #[arg(long, default_value_t = 60, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=600))]
     rate: u16,
     /// Seed for the random changes; runs with the same seed can still differ, because the changes
-    /// also depend on the cluster's answers
+    /// also depend on the cluster's responses
     #[arg(long, value_name = "NUMBER")]
     seed: Option<u64>,
 }

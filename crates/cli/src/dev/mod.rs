@@ -138,7 +138,7 @@ pub async fn run(dev: Dev) -> Result<(), CommandError> {
 pub struct LocalCluster {
     dev: Dev,
     nodes: Vec<DevNode>,
-    folder: Folder,
+    dir: Directory,
 }
 
 impl LocalCluster {
@@ -168,18 +168,18 @@ impl LocalCluster {
             api => api.saturating_add(TO_PEER_PORT),
         });
         let asked = Ports { api: dev.api_port, peer };
-        if let Some(folder) = dev.data_dir.as_deref().filter(|folder| has_cluster(folder)) {
-            asked.must_be_given(folder)?;
+        if let Some(dir) = dev.data_dir.as_deref().filter(|dir| has_cluster(dir)) {
+            asked.must_be_given(dir)?;
         }
         let ports = Ports::choose(asked, dev.nodes)?;
         dev.api_port = ports.api;
-        let folder = Folder::new(dev.data_dir.as_deref())?;
-        let mut cluster = Self { dev, nodes: Vec::new(), folder };
+        let dir = Directory::new(dev.data_dir.as_deref())?;
+        let mut cluster = Self { dev, nodes: Vec::new(), dir };
         if cluster.dev.secure {
             cluster.create_certificates()?;
         }
         for id in 1..=cluster.dev.nodes {
-            let node = start_node(&cluster.dev, id, ports.peer, cluster.folder.path())?;
+            let node = start_node(&cluster.dev, id, ports.peer, cluster.dir.path())?;
             cluster.nodes.push(node);
         }
         Ok(cluster)
@@ -210,15 +210,15 @@ impl LocalCluster {
 
     async fn is_ready(&self) -> bool {
         for (index, node) in self.nodes.iter().enumerate() {
-            let folder = node_folder(self.folder.path(), node.id);
+            let dir = node_dir(self.dir.path(), node.id);
             // The readiness check asks the node for its id. With `--secure`, that request needs a
             // token, which may not exist yet, so use the admin socket, which needs none.
             let connection = if self.dev.secure {
-                admin_socket(&folder)
+                admin_socket(&dir)
             } else {
                 Connection::open(address(&self.dev, index))
             };
-            if !is_ready(&connection, &folder).await {
+            if !is_ready(&connection, &dir).await {
                 return false;
             }
         }
@@ -227,7 +227,7 @@ impl LocalCluster {
 
     /// Creates the certificates of nodes that have none yet.
     fn create_certificates(&self) -> Result<(), CommandError> {
-        let certs = self.folder.path().join(CERTS);
+        let certs = self.dir.path().join(CERTS);
         let ids = (1..=self.dev.nodes).filter(|id| !certs.join(id.to_string()).exists());
         let nodes =
             ids.map(|id| format!("{id}=127.0.0.1").parse()).collect::<Result<Vec<_>, _>>()?;
@@ -236,7 +236,7 @@ impl LocalCluster {
 
     /// Creates the token for users of the cluster, unless an earlier run has left one.
     async fn create_token(&self) -> Result<(), CommandError> {
-        let file = self.folder.path().join(TOKEN_FILE);
+        let file = self.dir.path().join(TOKEN_FILE);
         if file.exists() {
             return Ok(());
         }
@@ -245,7 +245,7 @@ impl LocalCluster {
         let mut body = token_body(&["admin *".into()], Quotas::new(), None);
         body.sha256 = Some(sha256(&token).into());
         let call = Call::put("/v1/tokens/dev".into()).json(&body)?;
-        admin_socket(&node_folder(self.folder.path(), 1_u16.into())).client()?.send(call).await?;
+        admin_socket(&node_dir(self.dir.path(), 1_u16.into())).client()?.send(call).await?;
         Ok(files::write(&file, PRIVATE, &format!("{token}\n"), false)?)
     }
 
@@ -253,8 +253,8 @@ impl LocalCluster {
     async fn start_agent(&self) -> Result<DevAgent, Box<dyn std::error::Error>> {
         let mut connection = self.connection();
         if self.dev.secure {
-            connection.ca_file = Some(self.folder.path().join(CERTS).join("ca.crt"));
-            connection.token = Some(Token::File(self.folder.path().join(TOKEN_FILE)));
+            connection.ca_file = Some(self.dir.path().join(CERTS).join("ca.crt"));
+            connection.token = Some(Token::File(self.dir.path().join(TOKEN_FILE)));
         }
         let has_usual_ports = self.dev.api_port == API_PORT;
         Ok(DevAgent::start(connection.client()?, self.dev.secure, has_usual_ports).await?)
@@ -275,7 +275,7 @@ impl LocalCluster {
         };
         if !was_in_time {
             kill_all(&mut self.nodes).await;
-            let remains = self.folder.remains_text();
+            let remains = self.dir.remains_text();
             note(&format!("second signal: the nodes were killed; {remains}"));
         }
         was_in_time
@@ -289,14 +289,14 @@ impl Drop for LocalCluster {
 }
 
 /// The directory for the nodes' data.
-enum Folder {
+enum Directory {
     Kept(PathBuf),
     /// A directory that is deleted on drop, and its lock file. The lock tells other `roster dev`
     /// processes that the directory is still in use.
     Temporary(TempDir, #[expect(dead_code, reason = "holds the lock")] File),
 }
 
-impl Folder {
+impl Directory {
     fn new(given: Option<&Path>) -> Result<Self, String> {
         match given {
             Some(path) => std::fs::create_dir_all(path)
@@ -310,21 +310,21 @@ impl Folder {
     }
 
     fn temporary() -> io::Result<Self> {
-        let folder = tempfile::Builder::new().prefix(TEMPORARY).tempdir()?;
+        let dir = tempfile::Builder::new().prefix(TEMPORARY).tempdir()?;
         // Lock the file under a temporary name, then rename it. If an unlocked file had the final
         // name, `delete_abandoned` in another process could delete the directory.
-        let new = folder.path().join("new-lock");
-        let named = folder.path().join(LOCK);
+        let new = dir.path().join("new-lock");
+        let named = dir.path().join(LOCK);
         let lock = File::create(&new)?;
         lock.lock()?;
         std::fs::rename(new, named)?;
-        Ok(Self::Temporary(folder, lock))
+        Ok(Self::Temporary(dir, lock))
     }
 
     fn path(&self) -> &Path {
         match self {
             Self::Kept(path) => path,
-            Self::Temporary(folder, _) => folder.path(),
+            Self::Temporary(dir, _) => dir.path(),
         }
     }
 
@@ -337,11 +337,11 @@ impl Folder {
     }
 }
 
-impl std::fmt::Display for Folder {
+impl std::fmt::Display for Directory {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Kept(path) => path.display().fmt(f),
-            Self::Temporary(folder, _) => write!(f, "{} (temporary)", folder.path().display()),
+            Self::Temporary(dir, _) => write!(f, "{} (temporary)", dir.path().display()),
         }
     }
 }
@@ -379,17 +379,17 @@ struct ClusterIdentity {
 }
 
 impl Identity {
-    /// Reads the identity in a node's folder; `None` if there is none that can be read.
-    fn read(folder: &Path) -> Option<Self> {
-        let json = std::fs::read(folder.join("identity.json")).ok()?;
+    /// Reads the identity in a node's directory; `None` if there is none that can be read.
+    fn read(dir: &Path) -> Option<Self> {
+        let json = std::fs::read(dir.join("identity.json")).ok()?;
         serde_json::from_slice(&json).ok()
     }
 }
 
 /// Returns true if the nodes in this directory have formed a cluster, and so know each other's
 /// addresses.
-fn has_cluster(folder: &Path) -> bool {
-    Identity::read(&node_folder(folder, 1)).is_some_and(|node| node.cluster.is_some())
+fn has_cluster(dir: &Path) -> bool {
+    Identity::read(&node_dir(dir, 1)).is_some_and(|node| node.cluster.is_some())
 }
 
 struct DevNode {
@@ -399,7 +399,7 @@ struct DevNode {
     command: String,
 }
 
-fn start_node(dev: &Dev, id: u16, peer_port: u16, folder: &Path) -> Result<DevNode, String> {
+fn start_node(dev: &Dev, id: u16, peer_port: u16, dir: &Path) -> Result<DevNode, String> {
     let binary = std::env::current_exe().map_err(|e| format!("cannot find this program: {e}"))?;
     let list: Vec<_> =
         (1..=dev.nodes).map(|n| format!("{n}=127.0.0.1:{}", peer_port + n - 1)).collect();
@@ -415,9 +415,9 @@ fn start_node(dev: &Dev, id: u16, peer_port: u16, folder: &Path) -> Result<DevNo
     ] {
         command.extend([flag.into(), value.into()]);
     }
-    command.extend(["--data-dir".into(), node_folder(folder, id.into()).into()]);
+    command.extend(["--data-dir".into(), node_dir(dir, id.into()).into()]);
     if dev.secure {
-        command.extend(["--certs".into(), folder.join(CERTS).join(id.to_string()).into()]);
+        command.extend(["--certs".into(), dir.join(CERTS).join(id.to_string()).into()]);
     }
     // The kernel kills the nodes when this process dies. Otherwise they would keep
     // their ports in use.
@@ -443,8 +443,8 @@ fn start_node(dev: &Dev, id: u16, peer_port: u16, folder: &Path) -> Result<DevNo
 /// Prints a node's log lines with the node's name, in colour on a terminal.
 async fn pass_on(id: u16, stream: impl AsyncRead + Unpin) {
     let mut lines = BufReader::new(stream).lines();
-    let refused = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
-    let coloured = io::stderr().is_terminal() && !refused;
+    let rejected = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
+    let coloured = io::stderr().is_terminal() && !rejected;
     while let Ok(Some(line)) = lines.next_line().await {
         let mut out = io::stderr().lock();
         let written = if coloured {
@@ -459,8 +459,8 @@ async fn pass_on(id: u16, stream: impl AsyncRead + Unpin) {
     }
 }
 
-fn node_folder(folder: &Path, id: NodeId) -> PathBuf {
-    folder.join(format!("node-{id}"))
+fn node_dir(dir: &Path, id: NodeId) -> PathBuf {
+    dir.join(format!("node-{id}"))
 }
 
 /// Returns the API address of a node, with `https://` if the cluster is secured.
@@ -470,26 +470,26 @@ fn address(dev: &Dev, index: usize) -> String {
 }
 
 /// Returns a connection to the admin socket in a node's data directory.
-fn admin_socket(folder: &Path) -> Connection {
-    Connection::open(format!("unix://{}", folder.join("admin.sock").display()))
+fn admin_socket(dir: &Path) -> Connection {
+    Connection::open(format!("unix://{}", dir.join("admin.sock").display()))
 }
 
-/// Returns true if the node at `connection` is ready and has the identity stored in `folder`. The
+/// Returns true if the node at `connection` is ready and has the identity stored in `dir`. The
 /// identity is compared because a node of another cluster may be listening at that address.
-async fn is_ready(connection: &Connection, folder: &Path) -> bool {
+async fn is_ready(connection: &Connection, dir: &Path) -> bool {
     let asked = async {
         let client = client_without_retries(connection)?;
         client.send(Call::get("/readyz".into())).await?;
         client.send(Call::get("/v1/node".into())).await?.json::<NodeView>()
     };
-    let (Ok::<_, Error>(answer), Some(own)) = (asked.await, Identity::read(folder)) else {
+    let (Ok::<_, Error>(response), Some(own)) = (asked.await, Identity::read(dir)) else {
         return false;
     };
     let cluster = own.cluster.map(|cluster| cluster.id);
-    answer.id == own.node_id.to_string() && cluster.is_some() && answer.cluster_id == cluster
+    response.id == own.node_id.to_string() && cluster.is_some() && response.cluster_id == cluster
 }
 
-fn print_welcome(LocalCluster { dev, nodes, folder }: &LocalCluster, agent: Option<&DevAgent>) {
+fn print_welcome(LocalCluster { dev, nodes, dir }: &LocalCluster, agent: Option<&DevAgent>) {
     let addresses: Vec<_> = (0..nodes.len()).map(|index| address(dev, index)).collect();
     let first = url(&addresses[0]);
     let last = url(&addresses[nodes.len() - 1]);
@@ -502,7 +502,7 @@ fn print_welcome(LocalCluster { dev, nodes, folder }: &LocalCluster, agent: Opti
     let mut text = "\nRoster is ready.\n\n".to_owned();
     let mut curl = "curl";
     if dev.secure {
-        let path = |name: &str| shell_word(&folder.path().join(name).display().to_string());
+        let path = |name: &str| shell_word(&dir.path().join(name).display().to_string());
         let ca = path(&format!("{CERTS}/ca.crt"));
         let token = path(TOKEN_FILE);
         text += &format!(
@@ -529,7 +529,7 @@ fn print_welcome(LocalCluster { dev, nodes, folder }: &LocalCluster, agent: Opti
          {curl} -X PUT {first}/v1/apps/pay/instances/a \
          -d '{{\"ip\":\"10.0.0.1\",\"port\":8080,\"ttl\":\"30s\"}}'\n  \
          {curl} {last}/v1/apps/pay/instances\n{dig}\n\
-         Data: {folder}. Stop with Ctrl-C.\n"
+         Data: {dir}. Stop with Ctrl-C.\n"
     );
     // Keep the cluster running even if standard output is closed.
     let _ = write_line(&text);
@@ -540,7 +540,7 @@ fn print_welcome(LocalCluster { dev, nodes, folder }: &LocalCluster, agent: Opti
 fn invocation(by_cargo: bool) -> String {
     let program = std::env::current_exe().ok();
     let program = program.as_deref().unwrap_or_else(|| Path::new("roster"));
-    let is_release = program.parent().is_some_and(|folder| folder.ends_with("release"));
+    let is_release = program.parent().is_some_and(|dir| dir.ends_with("release"));
     match (by_cargo, is_release) {
         (true, true) => "cargo run --release --".into(),
         (true, false) => "cargo run --".into(),

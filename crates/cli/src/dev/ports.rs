@@ -23,16 +23,16 @@ pub(super) struct Ports {
 }
 
 impl Ports {
-    /// Fails if either port is 0, which means "any free ports". Call this when `folder` has data
+    /// Fails if either port is 0, which means "any free ports". Call this when `dir` has data
     /// from an earlier run: the nodes have stored each other's addresses, so their ports must stay
     /// the same.
-    pub fn must_be_given(self, folder: &Path) -> Result<(), CommandError> {
+    pub fn must_be_given(self, dir: &Path) -> Result<(), CommandError> {
         for (flag, port) in [("--api-port", self.api), ("--peer-port", self.peer)] {
             if port == 0 {
                 let problem = format!(
                     "0 means free ports, but the nodes with data in {} know each other by their \
                      ports; give the ones they had",
-                    folder.display()
+                    dir.display()
                 );
                 return Err(wrong(flag, problem));
             }
@@ -133,7 +133,7 @@ fn free_row(count: u16) -> Result<(u16, Vec<TcpListener>), CommandError> {
 mod tests {
     use super::*;
 
-    fn refusal(api: u16, peer: u16) -> String {
+    fn rejection(api: u16, peer: u16) -> String {
         match Ports::choose(Ports { api, peer }, 3) {
             Err(CommandError::Usage(e)) => format!("setting {e}"),
             Err(CommandError::Failed(why)) => why,
@@ -152,20 +152,20 @@ mod tests {
 
     #[test]
     fn impossible_ports_are_invalid_settings() {
-        let error = refusal(65_534, 0);
+        let error = rejection(65_534, 0);
         assert!(
             error.starts_with("setting --api-port: 65534") && error.contains("65533"),
             "{error}"
         );
-        assert!(refusal(0, u16::MAX).starts_with("setting --peer-port"));
-        assert!(refusal(7_401, 7_403).contains("port 7403 is already used by --api-port"));
+        assert!(rejection(0, u16::MAX).starts_with("setting --peer-port"));
+        assert!(rejection(7_401, 7_403).contains("port 7403 is already used by --api-port"));
     }
 
     #[test]
     fn the_error_for_a_port_in_use_names_the_flag() {
         let held = TcpListener::bind("127.0.0.1:0").expect("a port");
         let port = held.local_addr().expect("its address").port();
-        let error = refusal(port, 0);
+        let error = rejection(port, 0);
         assert!(error.contains(&format!("port {port} is in use")), "{error}");
         assert!(error.contains("--api-port"), "{error}");
     }

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use clap::ValueEnum;
 use futures::future::LocalBoxFuture;
-use roster_client::{Answer, Code, Error};
+use roster_client::{ApiResponse, Code, Error};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde::Serialize;
 
@@ -45,9 +45,9 @@ pub enum CommandError {
     TimedOut(String),
     /// An invalid setting or argument; the text may have several lines.
     Usage(String),
-    /// The cluster refused some of the requested changes, or the user declined a confirmation. The
+    /// The cluster rejected some of the requested changes, or the user declined a confirmation. The
     /// text is printed, and the exit code is 4.
-    PartlyRefused(&'static str),
+    PartlyRejected(&'static str),
     Output(io::Error),
     Signals(io::Error),
     /// The exit status of a child process cannot be read.
@@ -116,7 +116,7 @@ pub fn exit(result: Result<(), CommandError>) -> ExitCode {
         // The message may span several lines, for example to quote a settings file, so keep its
         // line breaks.
         Err(CommandError::Usage(why)) => fail(USAGE, &by_line(&why)),
-        Err(CommandError::PartlyRefused(what)) => fail(CONFLICT, &what),
+        Err(CommandError::PartlyRejected(what)) => fail(CONFLICT, &what),
         Err(CommandError::Output(e)) => fail(FAILED, &format!("cannot write the output: {e}")),
         Err(CommandError::Waiting(e)) => {
             fail(FAILED, &format!("cannot read the exit status of the command: {e}"))
@@ -128,15 +128,15 @@ pub fn exit(result: Result<(), CommandError>) -> ExitCode {
 /// Returns advice on what the user can do about an error, if there is any.
 fn advice(error: &Error) -> Option<&'static str> {
     match error {
-        Error::Refused(problem) if problem.status == 401 => Some(
+        Error::Rejected(problem) if problem.status == 401 => Some(
             "set ROSTER_TOKEN_FILE to a file with a token, or run `roster login`. An administrator \
              makes tokens with `roster token create`; on the machine of a node, that needs none if \
              ROSTER_DATA_DIR names the node's data directory",
         ),
-        Error::Refused(problem) if problem.code == Code::TokenExists => Some(
+        Error::Rejected(problem) if problem.code == Code::TokenExists => Some(
             "`roster token rotate` gives a token another secret, and `roster token update` other grants",
         ),
-        Error::NoAnswer { endpoint, .. } if endpoint.contains("127.0.0.1:7401") => Some(
+        Error::NoResponse { endpoint, .. } if endpoint.contains("127.0.0.1:7401") => Some(
             "`roster dev` starts nodes there. For another cluster, give --endpoint or run `roster \
              login`; beside a running node, root may set ROSTER_DATA_DIR=/var/lib/roster instead",
         ),
@@ -172,7 +172,7 @@ const NOT_FOUND: u8 = 3;
 /// Exit code: the change conflicts with the cluster's state, or a held lock may have been lost.
 pub(crate) const CONFLICT: u8 = 4;
 
-/// Exit code: no leader, no answer in time or overload; retrying later may help.
+/// Exit code: no leader, no response in time or overload; retrying later may help.
 const UNAVAILABLE: u8 = 5;
 
 /// Returns whether the cluster cannot answer now, as without a leader, but may later.
@@ -183,13 +183,13 @@ pub(crate) fn is_unavailable(error: &Error) -> bool {
 fn code_of(error: &Error) -> u8 {
     match error {
         Error::Invalid(_) => USAGE,
-        Error::NoAnswer { .. } | Error::Unacknowledged { .. } => UNAVAILABLE,
+        Error::NoResponse { .. } | Error::Unacknowledged { .. } => UNAVAILABLE,
         Error::Background(_)
         | Error::Untrusted { .. }
         | Error::NotRoster { .. }
         | Error::Compacted { .. }
         | Error::TooLarge { .. } => FAILED,
-        Error::Refused(problem) => match problem.status {
+        Error::Rejected(problem) => match problem.status {
             400 => USAGE,
             404 => NOT_FOUND,
             409 | 412 => CONFLICT,
@@ -218,16 +218,16 @@ pub fn write_line(line: &str) -> io::Result<()> {
     out.flush()
 }
 
-/// Prints an answer: unchanged for `-o json`, only `name` for `-o name`, and the result of `text`
+/// Prints a response: unchanged for `-o json`, only `name` for `-o name`, and the result of `text`
 /// otherwise.
-pub(crate) fn print_answer(
+pub(crate) fn print_response(
     output: Output,
-    answer: &Answer,
+    response: &ApiResponse,
     name: &str,
     text: impl FnOnce() -> Result<String, Error>,
 ) -> Result<(), CommandError> {
     match output {
-        Output::Json => print_json(&String::from_utf8_lossy(&answer.body)),
+        Output::Json => print_json(&String::from_utf8_lossy(&response.body)),
         Output::Name => print_name(name),
         Output::Table | Output::Wide => print(&text()?),
     }
@@ -242,7 +242,7 @@ pub(crate) fn print_json(json: &str) -> Result<(), CommandError> {
 /// Returns a message as one line of JSON, with its fields in alphabetical order.
 pub(crate) fn json_line(message: &impl Serialize) -> Result<String, Error> {
     let value = serde_json::to_value(message).map(|value| value.to_string());
-    value.map_err(|e| Error::Invalid(format!("cannot print the answer: {e}")))
+    value.map_err(|e| Error::Invalid(format!("cannot print the response: {e}")))
 }
 
 /// Prints a name for use by other commands; on a terminal, control characters are escaped.
@@ -271,11 +271,11 @@ pub(crate) fn confirm(yes: bool, what: &str) -> Result<(), CommandError> {
         return Err(Error::Invalid(problem).into());
     }
     eprint!("{what}? [y/N] ");
-    let mut answer = String::new();
-    io::stdin().read_line(&mut answer)?;
-    match answer.trim().to_lowercase().as_str() {
+    let mut response = String::new();
+    io::stdin().read_line(&mut response)?;
+    match response.trim().to_lowercase().as_str() {
         "y" | "yes" => Ok(()),
-        _ => Err(CommandError::PartlyRefused("cancelled; nothing was changed")),
+        _ => Err(CommandError::PartlyRejected("cancelled; nothing was changed")),
     }
 }
 
@@ -304,7 +304,7 @@ mod tests {
 
     #[test]
     fn each_kind_of_failure_has_its_exit_code() {
-        let refused = |status| {
+        let rejected = |status| {
             let problem = Problem {
                 status,
                 code: Code::Other("new".into()),
@@ -317,14 +317,14 @@ mod tests {
                 failed_checks: Vec::new(),
                 retry_after: None,
             };
-            code_of(&Error::Refused(Box::new(problem)))
+            code_of(&Error::Rejected(Box::new(problem)))
         };
-        let codes = [400, 403, 404, 409, 412, 429, 500, 503, 504].map(refused);
+        let codes = [400, 403, 404, 409, 412, 429, 500, 503, 504].map(rejected);
         assert_eq!(codes, [2, 1, 3, 4, 4, 1, 1, 5, 5]);
         let endpoint = String::new();
         let detail = String::new();
         assert_eq!(
-            code_of(&Error::NoAnswer {
+            code_of(&Error::NoResponse {
                 endpoint,
                 detail,
                 is_closed: true,

@@ -24,7 +24,7 @@ use crate::supervise::program::{run_error_code, run_error_text};
 use crate::supervise::shutdown::{STOPS, for_commands};
 
 /// How long the guard may take to answer. It does not while its group is suspended.
-const ANSWER_TIME: Duration = Duration::from_secs(1);
+const RESPONSE_TIME: Duration = Duration::from_secs(1);
 
 /// Maximum number of times that `kill_and_wait` checks whether the killed processes have exited.
 /// The limit is high because a server that uses a lot of memory is slow to exit.
@@ -136,11 +136,11 @@ impl Guard {
     /// Returns whether the guard has got a stop signal since the last call. It gets those that are sent
     /// to the whole process group or control group.
     pub async fn has_got_stop(&mut self) -> bool {
-        let answer = async {
+        let response = async {
             self.process.stdin.as_mut()?.write_all(b"\n").await.ok()?;
             next_line(&mut self.process).await?.parse().ok()
         };
-        timeout(ANSWER_TIME, answer).await == Ok(Some(true))
+        timeout(RESPONSE_TIME, response).await == Ok(Some(true))
     }
 
     /// Sends a signal to the whole group.

@@ -157,8 +157,8 @@ fn stat(pid: Pid) -> Option<String> {
 fn pids() -> impl Iterator<Item = Pid> {
     let parse = |name: &OsStr| Pid::from_raw(name.to_str()?.parse().ok()?);
     let own = fs::read_link("/proc/self").ok().and_then(|link| parse(link.as_os_str()));
-    let folders = fs::read_dir("/proc").ok().filter(|_| own == Some(getpid()));
-    folders.into_iter().flatten().flatten().filter_map(move |folder| parse(&folder.file_name()))
+    let dirs = fs::read_dir("/proc").ok().filter(|_| own == Some(getpid()));
+    dirs.into_iter().flatten().flatten().filter_map(move |dir| parse(&dir.file_name()))
 }
 
 /// Returns the parent's id from the contents of `/proc/<pid>/stat`, or `None` if the process has

@@ -34,8 +34,8 @@ fn find(program: &OsStr) -> io::Result<()> {
     }
     let path = env::var_os("PATH").unwrap_or_else(|| PATH.into());
     let mut problem = io::Error::from(io::ErrorKind::NotFound);
-    for folder in env::split_paths(&path) {
-        match check(&folder.join(program)) {
+    for dir in env::split_paths(&path) {
+        match check(&dir.join(program)) {
             Ok(()) => return Ok(()),
             Err(e) if is_missing(&e) => {}
             Err(e) => problem = e,

@@ -1,6 +1,6 @@
 //! Reads of Consul's catalogue and health checks, at the paths that its clients expect.
 //!
-//! A parameter that narrows a list is honoured or refused, because ignoring it would return
+//! A parameter that narrows a list is honoured or rejected, because ignoring it would return
 //! instances that the client wants to exclude. Every list has an `X-Consul-Index` above 0, even if
 //! the request is not a blocking query, because several clients discard a list without an index.
 
@@ -17,13 +17,13 @@ use http::request::Parts;
 use http::{HeaderMap, HeaderValue, StatusCode, Uri};
 use roster_api::error::{ApiError, Invalid};
 use roster_api::http::access::Subject;
-use roster_api::http::answer::{Answer, HandlerResult};
 use roster_api::http::extract::{App, Host, LINEARIZABLE_READ, STALE_READ};
 use roster_api::http::query::{counted_query, form_pairs};
+use roster_api::http::response::{ApiResponse, HandlerResult};
 use roster_api::reads::background::YieldTimer;
 use roster_api::reads::lists::ListCache;
 use roster_api::reads::long_poll::Poll;
-use roster_api::reads::shared_answers::{Compression, Question};
+use roster_api::reads::shared_responses::{Compression, Question};
 use roster_api::route::{Routes, routes};
 use roster_api::state::{Api, ApiState};
 use roster_api::subscribers::Protocol;
@@ -45,8 +45,8 @@ use crate::discovery::{Apps, array, cached_lists, instance_count, object, push_i
 #[cfg(feature = "openapi")]
 use {
     crate::consul::parameters::{CheckStatus, ConsulPoll, Passing, WhichServices},
-    roster_api::openapi::refusals::{
-        FORBIDDEN, INVALID, NOT_READY, OVERLOADED, READ, Refused, UNAUTHENTICATED,
+    roster_api::openapi::rejections::{
+        FORBIDDEN, INVALID, NOT_READY, OVERLOADED, READ, Rejected, UNAUTHENTICATED,
     },
     roster_wire::consul::{CatalogEntry, MemberEntry, NodeEntry, NodeServices},
 };
@@ -78,7 +78,7 @@ const CONSUL_ONLY: [&str; 17] = [
 
 const PROTOCOL: Protocol = Protocol::waiting("consul", SETTLES_IN);
 
-/// Minimum duration of a blocking query over all apps. Its answer can be tens of megabytes, so a
+/// Minimum duration of a blocking query over all apps. Its response can be tens of megabytes, so a
 /// client must not get a new one after every change.
 const PAUSE: Duration = Duration::from_secs(1);
 
@@ -98,7 +98,7 @@ pub(crate) fn routes() -> Routes {
         GET "/v1/status/leader" => leader;
         GET "/v1/status/peers" => peers;
     };
-    routes.or_else(is_consul_path, refusal).reading_tokens(token)
+    routes.or_else(is_consul_path, rejection).reading_tokens(token)
 }
 
 /// Caches of each app's encoded JSON, one for each kind of Consul list.
@@ -124,7 +124,7 @@ impl ConsulLists {
     }
 }
 
-/// All that an answer is made from.
+/// All that a response is made from.
 #[derive(Clone, Copy)]
 pub(super) struct Cluster<'a> {
     pub catalog: &'a Catalog,
@@ -228,24 +228,24 @@ impl ConsulQuery {
 }
 
 /// Returns a list with the `X-Consul-Index` of the revision `changed`.
-fn indexed(version: &Version, changed: Revision, body: Body) -> Answer {
-    Answer::json_body(body).header(INDEX, Indexes::of(&version.catalog).index(changed).into())
+fn indexed(version: &Version, changed: Revision, body: Body) -> ApiResponse {
+    ApiResponse::json_body(body).header(INDEX, Indexes::of(&version.catalog).index(changed).into())
 }
 
 /// Adds the headers that tell how old a list may be. Without a leader, the last contact is taken to
 /// be the last change that this node has.
-fn dated(api: &Api, answer: Answer) -> Answer {
+fn dated(api: &Api, response: ApiResponse) -> ApiResponse {
     let has_leader = api.registry.leader().is_some();
     let known_leader = HeaderValue::from_static(if has_leader { "true" } else { "false" });
     let age_ms = || wall_ms().saturating_sub(api.registry.newest().catalog.clock().wall_ms).max(1);
     let last_contact_ms = if has_leader { 0 } else { age_ms() };
-    answer.header(KNOWN_LEADER, known_leader).header(LAST_CONTACT, last_contact_ms.into())
+    response.header(KNOWN_LEADER, known_leader).header(LAST_CONTACT, last_contact_ms.into())
 }
 
 /// Returns the apps that make up the service `name` for this caller: those with this name in any
 /// case that it may read. The usual spellings are included even if no such app exists yet.
 fn apps_of_service(api: &Api, name: &AppName) -> BTreeSet<AppName> {
-    let mut names = api.registry.newest().catalog.spellings(name);
+    let mut names = api.registry.newest().catalog.case_variants(name);
     names.retain(|name| api.registry.authorize(Subject::from(name)).is_ok());
     names
 }
@@ -289,7 +289,7 @@ async fn of_service(api: Api, name: AppName, query: ConsulQuery, form: Form) -> 
     let selection = query.params.selection.of(form);
     let count = names.iter().map(|name| instance_count(&version.catalog, name)).sum();
     let text = format!("consul {form:?} {names:?} {selection:?}");
-    let answer = move |api: Api, version: Arc<Version>| async move {
+    let response = move |api: Api, version: Arc<Version>| async move {
         let lists = encode_service(&api, &version.catalog, &names, &selection, form).await;
         // The state does not record when an app was deleted, so for a missing app, the index is
         // that of the newest revision.
@@ -298,9 +298,9 @@ async fn of_service(api: Api, name: AppName, query: ConsulQuery, form: Form) -> 
     };
     let question = Question::about(count, text, query.compression);
     let revision = version.revision();
-    let answer = api.shared_answer(question, version, answer).await?;
-    subscription.into_iter().for_each(|it| it.answered(revision));
-    Ok(dated(&api, answer))
+    let response = api.shared_response(question, version, response).await?;
+    subscription.into_iter().for_each(|it| it.responded(revision));
+    Ok(dated(&api, response))
 }
 
 async fn encode_service(
@@ -344,7 +344,7 @@ async fn encode_service(
     params(App, ConsulPoll, WhichServices, Passing),
     responses(
         (status = 200, description = "The instances.", body = Vec<ServiceEntry>),
-        Refused::<{ READ }>,
+        Rejected::<{ READ }>,
     ),
 ))]
 async fn health_service(api: Api, App(name): App, query: ConsulQuery) -> HandlerResult {
@@ -360,7 +360,7 @@ async fn health_service(api: Api, App(name): App, query: ConsulQuery) -> Handler
     params(App, ConsulPoll, WhichServices),
     responses(
         (status = 200, description = "The instances.", body = Vec<CatalogEntry>),
-        Refused::<{ READ }>,
+        Rejected::<{ READ }>,
     ),
 ))]
 async fn catalog_service(api: Api, App(name): App, query: ConsulQuery) -> HandlerResult {
@@ -376,7 +376,7 @@ async fn catalog_service(api: Api, App(name): App, query: ConsulQuery) -> Handle
     params(App, ConsulPoll),
     responses(
         (status = 200, description = "The checks.", body = Vec<CheckEntry>),
-        Refused::<{ READ }>,
+        Rejected::<{ READ }>,
     ),
 ))]
 async fn checks_of_service(api: Api, App(name): App, query: ConsulQuery) -> HandlerResult {
@@ -430,7 +430,7 @@ async fn of_all(api: Api, query: ConsulQuery, whole: Whole) -> HandlerResult {
     }
     let version = query.read(&api, apps.subject()).await?;
     let question = Question::long(format!("consul {whole:?} {apps:?}"), query.compression);
-    let answer = move |api: Api, version: Arc<Version>| async move {
+    let response = move |api: Api, version: Arc<Version>| async move {
         let cache = ConsulLists::of(&api);
         let catalog = &version.catalog;
         let cluster = Cluster::new(&api, catalog);
@@ -448,9 +448,9 @@ async fn of_all(api: Api, query: ConsulQuery, whole: Whole) -> HandlerResult {
         Ok(indexed(&version, version.revision(), body))
     };
     let revision = version.revision();
-    let answer = api.shared_answer(question, version, answer).await?;
-    subscription.into_iter().for_each(|it| it.answered(revision));
-    Ok(dated(&api, answer))
+    let response = api.shared_response(question, version, response).await?;
+    subscription.into_iter().for_each(|it| it.responded(revision));
+    Ok(dated(&api, response))
 }
 
 async fn encode_checks(cluster: Cluster<'_>, apps: &Apps, wanted: &str) -> Vec<Bytes> {
@@ -473,7 +473,7 @@ async fn encode_checks(cluster: Cluster<'_>, apps: &Apps, wanted: &str) -> Vec<B
     params(ConsulPoll),
     responses(
         (status = 200, description = "The apps.", body = BTreeMap<String, Vec<String>>),
-        Refused::<{ READ }>,
+        Rejected::<{ READ }>,
     ),
 ))]
 async fn services(api: Api, query: ConsulQuery) -> HandlerResult {
@@ -505,7 +505,7 @@ fn changes_tags(event: &Event) -> bool {
     params(CheckStatus, ConsulPoll),
     responses(
         (status = 200, description = "The checks.", body = Vec<CheckEntry>),
-        Refused::<{ READ }>,
+        Rejected::<{ READ }>,
     ),
 ))]
 async fn checks(api: Api, uri: Uri, query: ConsulQuery) -> HandlerResult {
@@ -525,7 +525,7 @@ async fn checks(api: Api, uri: Uri, query: ConsulQuery) -> HandlerResult {
     params(ConsulPoll),
     responses(
         (status = 200, description = "The nodes.", body = Vec<NodeEntry>),
-        Refused::<{ READ }>,
+        Rejected::<{ READ }>,
     ),
 ))]
 async fn nodes(api: Api, query: ConsulQuery) -> HandlerResult {
@@ -541,7 +541,7 @@ async fn nodes(api: Api, query: ConsulQuery) -> HandlerResult {
     params(Host, ConsulPoll),
     responses(
         (status = 200, description = "The node; null if it is unknown.", body = Option<NodeServices>),
-        Refused::<{ READ }>,
+        Rejected::<{ READ }>,
     ),
 ))]
 async fn node(api: Api, Host(name): Host, query: ConsulQuery) -> HandlerResult {
@@ -557,7 +557,7 @@ async fn node(api: Api, Host(name): Host, query: ConsulQuery) -> HandlerResult {
     params(Host, ConsulPoll),
     responses(
         (status = 200, description = "The checks.", body = Vec<CheckEntry>),
-        Refused::<{ READ }>,
+        Rejected::<{ READ }>,
     ),
 ))]
 async fn checks_of_node(api: Api, Host(name): Host, query: ConsulQuery) -> HandlerResult {
@@ -573,7 +573,7 @@ async fn checks_of_node(api: Api, Host(name): Host, query: ConsulQuery) -> Handl
     params(ConsulPoll),
     responses(
         (status = 200, description = "The members.", body = Vec<MemberEntry>),
-        Refused::<{ READ }>,
+        Rejected::<{ READ }>,
     ),
 ))]
 async fn members(api: Api, query: ConsulQuery) -> HandlerResult {
@@ -588,11 +588,11 @@ async fn members(api: Api, query: ConsulQuery) -> HandlerResult {
     tag = "consul",
     responses(
         (status = 200, description = "The agent.", body = AgentSelf),
-        Refused::<{ UNAUTHENTICATED | FORBIDDEN | NOT_READY | OVERLOADED }>,
+        Rejected::<{ UNAUTHENTICATED | FORBIDDEN | NOT_READY | OVERLOADED }>,
     ),
 ))]
-async fn agent(api: Api) -> Answer {
-    Answer::json(&AgentSelf::new("", "", &api.options.datacenter))
+async fn agent(api: Api) -> ApiResponse {
+    ApiResponse::json(&AgentSelf::new("", "", &api.options.datacenter))
 }
 
 /// Lists the datacentres. There is only that of the cluster.
@@ -603,11 +603,11 @@ async fn agent(api: Api) -> Answer {
     tag = "consul",
     responses(
         (status = 200, description = "The datacentres.", body = Vec<String>),
-        Refused::<{ UNAUTHENTICATED | FORBIDDEN | NOT_READY | OVERLOADED }>,
+        Rejected::<{ UNAUTHENTICATED | FORBIDDEN | NOT_READY | OVERLOADED }>,
     ),
 ))]
-async fn datacenters(api: Api) -> Answer {
-    Answer::json(&[&api.options.datacenter])
+async fn datacenters(api: Api) -> ApiResponse {
+    ApiResponse::json(&[&api.options.datacenter])
 }
 
 /// Returns the address at which other nodes reach the leader; empty if there is no leader.
@@ -618,13 +618,13 @@ async fn datacenters(api: Api) -> Answer {
     tag = "consul",
     responses(
         (status = 200, description = "The address.", body = String, content_type = "application/json"),
-        Refused::<{ UNAUTHENTICATED | FORBIDDEN | INVALID | NOT_READY | OVERLOADED }>,
+        Rejected::<{ UNAUTHENTICATED | FORBIDDEN | INVALID | NOT_READY | OVERLOADED }>,
     ),
 ))]
-async fn leader(api: Api, _: ConsulQuery) -> Answer {
+async fn leader(api: Api, _: ConsulQuery) -> ApiResponse {
     let status = api.registry.cluster().await;
     let leader = status.nodes.iter().find(|node| Some(node.id) == status.leader);
-    Answer::json(&leader.map_or("", |node| &node.peer))
+    ApiResponse::json(&leader.map_or("", |node| &node.peer))
 }
 
 /// Lists the addresses at which the voters reach each other.
@@ -635,13 +635,13 @@ async fn leader(api: Api, _: ConsulQuery) -> Answer {
     tag = "consul",
     responses(
         (status = 200, description = "The addresses.", body = Vec<String>),
-        Refused::<{ UNAUTHENTICATED | FORBIDDEN | INVALID | NOT_READY | OVERLOADED }>,
+        Rejected::<{ UNAUTHENTICATED | FORBIDDEN | INVALID | NOT_READY | OVERLOADED }>,
     ),
 ))]
-async fn peers(api: Api, _: ConsulQuery) -> Answer {
+async fn peers(api: Api, _: ConsulQuery) -> ApiResponse {
     let status = api.registry.cluster().await;
     let voters = status.nodes.iter().filter(|node| node.votes);
-    Answer::json(&voters.map(|node| &node.peer).collect::<Vec<_>>())
+    ApiResponse::json(&voters.map(|node| &node.peer).collect::<Vec<_>>())
 }
 
 /// Returns the token that a client sends in Consul's own header, unless it has the usual one, too.
@@ -656,14 +656,14 @@ fn is_consul_path(path: &str) -> bool {
     first.is_some_and(|first| CONSUL_ONLY.contains(&first))
 }
 
-/// Refuses a Consul path that Roster does not serve. The status is 500 because Consul clients log
+/// Rejects a Consul path that Roster does not serve. The status is 500 because Consul clients log
 /// the response body only for that status, and some of them retry a 404 in a tight loop.
-async fn refusal(_: Api, uri: Uri) -> Response {
+async fn rejection(_: Api, uri: Uri) -> Response {
     let text = format!(
         "This is Roster, not Consul, and has no {}. It answers reads of Consul's catalogue and \
          health checks, and `roster agent` takes registrations: see \
          /usr/share/doc/roster/docs/guides/from-consul.md.\n",
         uri.path()
     );
-    (StatusCode::INTERNAL_SERVER_ERROR, Answer::text(text)).into_response()
+    (StatusCode::INTERNAL_SERVER_ERROR, ApiResponse::text(text)).into_response()
 }

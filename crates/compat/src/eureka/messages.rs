@@ -352,7 +352,7 @@ pub(crate) fn instance(member: &Member<'_>, ttl_ms: u64, action: &str) -> Value 
     info
 }
 
-/// Parses XML into the JSON that [`write_xml`] would write as this XML. DTDs are refused.
+/// Parses XML into the JSON that [`write_xml`] would write as this XML. DTDs are rejected.
 pub(crate) fn read_xml(body: &[u8]) -> Result<Value, ApiError> {
     if body.iter().filter(|byte| **byte == b'<').count() > TAGS_MAX {
         let why = format!("the body has more than {TAGS_MAX} tags; send it as JSON");

@@ -17,12 +17,12 @@ use http::request::Parts;
 use http::{HeaderMap, Uri};
 use roster_api::error::{ApiError, Code, Invalid, decided};
 use roster_api::http::access::Subject;
-use roster_api::http::answer::Answer;
 use roster_api::http::extract::{App, Content, Id, Key, LINEARIZABLE_READ};
 use roster_api::http::query::{LenientQuery, form_pairs};
+use roster_api::http::response::ApiResponse;
 use roster_api::reads::background;
 use roster_api::reads::lists::ListCache;
-use roster_api::reads::shared_answers::{Compression, Question};
+use roster_api::reads::shared_responses::{Compression, Question};
 use roster_api::registry::{
     Consistency, Heartbeat, HeartbeatTarget, HistoryQuery, IfBusy, Renewal,
 };
@@ -33,7 +33,7 @@ use roster_probes::{limit, sometimes};
 use roster_registry::access::{Level, Readable};
 use roster_registry::catalog::{App as AppEntry, Catalog, Instance};
 use roster_registry::command::{
-    Command, Condition, Deregister, MetadataPatch, Patch, Refusal, Register,
+    Command, Condition, Deregister, MetadataPatch, Patch, Register, Rejection,
 };
 use roster_registry::events::{Event, EventFilter, InstanceState, Kind};
 use roster_registry::names::{AppName, InstanceId, InstanceKey, Revision};
@@ -59,8 +59,8 @@ use crate::sentinel::messages::is_machine;
 #[cfg(feature = "openapi")]
 use {
     crate::eureka::query::EurekaVip,
-    roster_api::openapi::refusals::{
-        BODY, READ, Refused, STALE_INCARNATION, UNKNOWN_APP, UNKNOWN_INSTANCE, UNKNOWN_ROUTE,
+    roster_api::openapi::rejections::{
+        BODY, READ, Rejected, STALE_INCARNATION, UNKNOWN_APP, UNKNOWN_INSTANCE, UNKNOWN_ROUTE,
         UNKNOWN_SESSION, WRITE,
     },
 };
@@ -97,7 +97,7 @@ const HISTORY_BYTES_MAX: u64 = 64 << 20;
 /// node's history lacks some of the recent changes.
 const NO_HASH: &str = "INCOMPLETE";
 
-/// Eureka's clients ask every 30 s, and use an answer at once.
+/// Eureka's clients ask every 30 s, and use a response at once.
 const PROTOCOL: Protocol = Protocol {
     name: "eureka",
     expected_back_within: Duration::from_secs(45),
@@ -121,8 +121,8 @@ pub(crate) fn routes() -> Routes {
         GET "/eureka/apps/{app}" => app;
         POST "/eureka/apps/{app}" => register;
         GET "/eureka/apps/{app}/{id}" => read;
-        PUT "/eureka/apps/{app}/{id}" => heartbeat [is_upkeep];
-        DELETE "/eureka/apps/{app}/{id}" => deregister [is_upkeep];
+        PUT "/eureka/apps/{app}/{id}" => heartbeat [is_priority];
+        DELETE "/eureka/apps/{app}/{id}" => deregister [is_priority];
         PUT "/eureka/apps/{app}/{id}/status" => override_status;
         DELETE "/eureka/apps/{app}/{id}/status" => clear_override;
         PUT "/eureka/apps/{app}/{id}/metadata" => put_metadata;
@@ -168,7 +168,7 @@ impl FromRequestParts<Arc<ApiState>> for Eureka {
     }
 }
 
-/// The format of an answer. XML is the default, since some clients do not ask for a format.
+/// The format of a response. XML is the default, since some clients do not ask for a format.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Format {
     Json,
@@ -190,32 +190,32 @@ impl Format {
     }
 
     /// Answers with `value` wrapped in an XML element, or in a JSON object's field, called `name`.
-    fn element(self, name: &str, value: Value) -> Answer {
+    fn element(self, name: &str, value: Value) -> ApiResponse {
         match self {
-            Self::Json => Answer::json(&json!({name: value})),
+            Self::Json => ApiResponse::json(&json!({name: value})),
             Self::Xml => {
                 let mut xml = String::new();
                 write_xml(&mut xml, name, &value);
-                Answer::xml(xml.into())
+                ApiResponse::xml(xml.into())
             }
         }
     }
 
     /// Wraps already encoded apps in Eureka's `applications` element.
-    fn applications(self, revision: Revision, hash: &str, apps: Vec<Bytes>) -> Answer {
+    fn applications(self, revision: Revision, hash: &str, apps: Vec<Bytes>) -> ApiResponse {
         match self {
             Self::Json => {
                 let open = format!(
                     r#"{{"applications":{{"versions__delta":"{revision}","apps__hashcode":"{hash}","application":["#
                 );
-                Answer::json_body(joined(open, apps, ",", "]}}"))
+                ApiResponse::json_body(joined(open, apps, ",", "]}}"))
             }
             Self::Xml => {
                 let open = format!(
                     "<applications><versions__delta>{revision}</versions__delta>\
                      <apps__hashcode>{hash}</apps__hashcode>"
                 );
-                Answer::xml(joined(open, apps, "\n", "</applications>"))
+                ApiResponse::xml(joined(open, apps, "\n", "</applications>"))
             }
         }
     }
@@ -245,10 +245,10 @@ impl Format {
     }
 
     /// Answers with one app that [`Self::application`] has encoded.
-    fn one_application(self, app: Bytes) -> Answer {
+    fn one_application(self, app: Bytes) -> ApiResponse {
         match self {
-            Self::Json => Answer::json_body(joined(r#"{"application":"#, vec![app], ",", "}")),
-            Self::Xml => Answer::xml(app.into()),
+            Self::Json => ApiResponse::json_body(joined(r#"{"application":"#, vec![app], ",", "}")),
+            Self::Xml => ApiResponse::xml(app.into()),
         }
     }
 }
@@ -260,7 +260,7 @@ struct Application<'a> {
     name: &'a AppName,
 }
 
-/// The caches for Eureka's answers, in JSON and in XML.
+/// The caches for Eureka's responses, in JSON and in XML.
 struct EurekaLists {
     json: EncodedLists,
     xml: EncodedLists,
@@ -270,7 +270,7 @@ struct EurekaLists {
     vips: ListCache,
 }
 
-/// The cached answers in one format: each app's encoded instances, and the last answer to
+/// The cached responses in one format: each app's encoded instances, and the last response to
 /// `/eureka/apps/delta`.
 struct EncodedLists {
     apps: ListCache,
@@ -301,7 +301,7 @@ impl Default for EurekaLists {
     }
 }
 
-/// A cached answer to `/eureka/apps/delta`: the instances that changed in the last [`DELTA_MS`].
+/// A cached response to `/eureka/apps/delta`: the instances that changed in the last [`DELTA_MS`].
 #[derive(Clone)]
 struct Delta {
     read_at: Instant,
@@ -393,7 +393,7 @@ fn upper_key(key: InstanceKey) -> Result<InstanceKey, Invalid> {
 
 /// A client that asks for other regions must not take the instances of this cluster for all that
 /// there are.
-fn refuse_regions(params: RegionsParams) -> Result<(), Invalid> {
+fn reject_regions(params: RegionsParams) -> Result<(), Invalid> {
     if !params.regions.is_empty() {
         let why =
             "is not supported; remove fetch-remote-regions-registry from the client's settings";
@@ -411,26 +411,26 @@ fn polled(api: &Api, apps: &Apps, revision: Revision) {
     let kinds = Kind::Instance.into();
     let interest = EventFilter { apps, kinds, readable, ..EventFilter::default() };
     if let Some(subscription) = api.subscribe(PROTOCOL, &interest, None, None) {
-        subscription.answered(revision);
+        subscription.responded(revision);
     }
 }
 
 /// Answers with a list of `apps` that requests share, and records the client as their subscriber.
-async fn shared_list<F: Future<Output = Result<Answer, ApiError>> + Send + 'static>(
+async fn shared_list<F: Future<Output = Result<ApiResponse, ApiError>> + Send + 'static>(
     api: Api,
     apps: Apps,
     question: Question,
     version: Arc<Version>,
-    answer: impl FnOnce(Api, Arc<Version>) -> F + Send + 'static,
-) -> Result<Answer, ApiError> {
+    response: impl FnOnce(Api, Arc<Version>) -> F + Send + 'static,
+) -> Result<ApiResponse, ApiError> {
     let revision = version.revision();
-    let answer = api.shared_answer(question, version, answer).await?;
+    let response = api.shared_response(question, version, response).await?;
     polled(&api, &apps, revision);
-    Ok(answer)
+    Ok(response)
 }
 
 fn unknown_instance(key: &InstanceKey) -> ApiError {
-    Refusal::UnknownInstance { app: key.app.clone(), id: key.id.clone() }.into()
+    Rejection::UnknownInstance { app: key.app.clone(), id: key.id.clone() }.into()
 }
 
 /// Lists the instances of all apps, in the format of Eureka.
@@ -442,7 +442,7 @@ fn unknown_instance(key: &InstanceKey) -> ApiError {
     params(RegionsParams),
     responses(
         (status = 200, description = "The apps.", content((Value = "application/json"), (String = "application/xml"))),
-        Refused::<{ READ | UNKNOWN_ROUTE }>,
+        Rejected::<{ READ | UNKNOWN_ROUTE }>,
     ),
 ))]
 async fn list(
@@ -450,19 +450,19 @@ async fn list(
     format: Format,
     compression: Compression,
     LenientQuery(params): LenientQuery<RegionsParams>,
-) -> Result<Answer, ApiError> {
-    refuse_regions(params)?;
+) -> Result<ApiResponse, ApiError> {
+    reject_regions(params)?;
     let apps = Apps::readable(&api)?;
     let version = api.read_even_without_leader(apps.subject()).await?;
     let question = Question::long(format!("eureka {format:?} {apps:?}"), compression);
     let followed = apps.clone();
-    let answer = move |api: Api, version: Arc<Version>| async move {
+    let response = move |api: Api, version: Arc<Version>| async move {
         let cache = api.cache::<EurekaLists>();
         let counts = cached_lists(&cache.counts, &version.catalog, &apps).await;
         let apps = cached_lists(&cache.encoded(format).apps, &version.catalog, &apps).await;
         Ok(format.applications(version.revision(), &hash(&counts), apps))
     };
-    shared_list(api, followed, question, version, answer).await
+    shared_list(api, followed, question, version, response).await
 }
 
 /// Lists the instances with this name in their `vipAddress`, in the format of Eureka.
@@ -476,7 +476,7 @@ async fn list(
     params(EurekaVip, RegionsParams),
     responses(
         (status = 200, description = "The apps.", content((Value = "application/json"), (String = "application/xml"))),
-        Refused::<{ READ | UNKNOWN_ROUTE }>,
+        Rejected::<{ READ | UNKNOWN_ROUTE }>,
     ),
 ))]
 async fn vip(
@@ -485,8 +485,8 @@ async fn vip(
     format: Format,
     compression: Compression,
     LenientQuery(params): LenientQuery<RegionsParams>,
-) -> Result<Answer, ApiError> {
-    refuse_regions(params)?;
+) -> Result<ApiResponse, ApiError> {
+    reject_regions(params)?;
     with_vip(api, format, compression, "vipAddress", name).await
 }
 
@@ -501,7 +501,7 @@ async fn vip(
     params(EurekaVip, RegionsParams),
     responses(
         (status = 200, description = "The apps.", content((Value = "application/json"), (String = "application/xml"))),
-        Refused::<{ READ | UNKNOWN_ROUTE }>,
+        Rejected::<{ READ | UNKNOWN_ROUTE }>,
     ),
 ))]
 async fn secure_vip(
@@ -510,8 +510,8 @@ async fn secure_vip(
     format: Format,
     compression: Compression,
     LenientQuery(params): LenientQuery<RegionsParams>,
-) -> Result<Answer, ApiError> {
-    refuse_regions(params)?;
+) -> Result<ApiResponse, ApiError> {
+    reject_regions(params)?;
     with_vip(api, format, compression, "secureVipAddress", name).await
 }
 
@@ -523,13 +523,13 @@ async fn with_vip(
     compression: Compression,
     field: &'static str,
     vip: AppName,
-) -> Result<Answer, ApiError> {
+) -> Result<ApiResponse, ApiError> {
     let reads_all = api.registry.authorize(Subject::Everything).is_ok();
     let apps = if reads_all { Apps::readable(&api)? } else { Apps::One(upper(vip.clone())?) };
     let version = api.read_even_without_leader(apps.subject()).await?;
     let text = format!("eureka {format:?} {field} {vip:?} {apps:?}");
     let followed = apps.clone();
-    let answer = move |api: Api, version: Arc<Version>| async move {
+    let response = move |api: Api, version: Arc<Version>| async move {
         let catalog = &version.catalog;
         let of_apps = cached_lists(&api.cache::<EurekaLists>().vips, catalog, &apps).await;
         let has_vip = |names: &[u8]| {
@@ -547,7 +547,7 @@ async fn with_vip(
         }
         Ok(format.applications(version.revision(), &hash(&counts), lists))
     };
-    shared_list(api, followed, Question::long(text, compression), version, answer).await
+    shared_list(api, followed, Question::long(text, compression), version, response).await
 }
 
 /// Lists the instances that changed in the last three minutes, in the format of Eureka.
@@ -559,15 +559,15 @@ async fn with_vip(
     params(RegionsParams),
     responses(
         (status = 200, description = "The changes.", content((Value = "application/json"), (String = "application/xml"))),
-        Refused::<{ READ | UNKNOWN_ROUTE }>,
+        Rejected::<{ READ | UNKNOWN_ROUTE }>,
     ),
 ))]
 async fn delta(
     Eureka(api): Eureka,
     format: Format,
     LenientQuery(params): LenientQuery<RegionsParams>,
-) -> Result<Answer, ApiError> {
-    refuse_regions(params)?;
+) -> Result<ApiResponse, ApiError> {
+    reject_regions(params)?;
     if !api.registry.readable()?.is_all() {
         // The delta is of all apps. This answer makes the client fetch the list of its own.
         let revision = api.registry.newest().revision();
@@ -588,8 +588,8 @@ async fn delta(
     // After an incomplete delta, the client fetches the full list.
     let known = if hash == NO_HASH { Revision(0) } else { revision };
     polled(&api, &Apps::Readable(Readable::default()), known);
-    let answer = format.applications(revision, &hash, apps);
-    Ok(answer.at(revision).read(Consistency::Stale))
+    let response = format.applications(revision, &hash, apps);
+    Ok(response.at(revision).read(Consistency::Stale))
 }
 
 async fn read_delta(api: &Api, format: Format, last: Option<&Delta>) -> Result<Delta, ApiError> {
@@ -609,7 +609,7 @@ async fn read_delta(api: &Api, format: Format, last: Option<&Delta>) -> Result<D
         let counts = cached_lists(&cache.counts, &version.catalog, &all).await;
         (hash(&counts), encode_changes(format, &version.catalog, &changed))
     };
-    let (hash, apps) = background::run(&*api.registry, encode, IfBusy::Refuse).await?;
+    let (hash, apps) = background::run(&*api.registry, encode, IfBusy::Reject).await?;
     Ok(Delta { read_at, revision, quiet_since, hash, apps })
 }
 
@@ -694,7 +694,7 @@ fn encode_changes(format: Format, catalog: &Catalog, changed: &Changed) -> Vec<B
     params(App),
     responses(
         (status = 200, description = "The app.", content((Value = "application/json"), (String = "application/xml"))),
-        Refused::<{ READ | UNKNOWN_ROUTE | UNKNOWN_APP }>,
+        Rejected::<{ READ | UNKNOWN_ROUTE | UNKNOWN_APP }>,
     ),
 ))]
 async fn app(
@@ -702,7 +702,7 @@ async fn app(
     App(name): App,
     format: Format,
     compression: Compression,
-) -> Result<Answer, ApiError> {
+) -> Result<ApiResponse, ApiError> {
     let name = upper(name)?;
     let version = api.read_even_without_leader(Subject::from(&name)).await?;
     let text = format!("eureka {format:?} app {name:?}");
@@ -714,7 +714,7 @@ async fn app(
         let found = cached_lists(&cache.encoded(format).apps, &version.catalog, &one).await;
         // In Eureka, an app exists only as long as it has instances.
         let app = found.into_iter().find(|app| !app.is_empty());
-        Ok(format.one_application(app.ok_or(Refusal::UnknownApp(name))?))
+        Ok(format.one_application(app.ok_or(Rejection::UnknownApp(name))?))
     };
     shared_list(api, followed, question, version, render).await
 }
@@ -728,10 +728,10 @@ async fn app(
     params(Key),
     responses(
         (status = 200, description = "The instance.", content((Value = "application/json"), (String = "application/xml"))),
-        Refused::<{ READ | UNKNOWN_ROUTE | UNKNOWN_APP | UNKNOWN_INSTANCE }>,
+        Rejected::<{ READ | UNKNOWN_ROUTE | UNKNOWN_APP | UNKNOWN_INSTANCE }>,
     ),
 ))]
-async fn read(Eureka(api): Eureka, Key(key): Key, format: Format) -> Result<Answer, ApiError> {
+async fn read(Eureka(api): Eureka, Key(key): Key, format: Format) -> Result<ApiResponse, ApiError> {
     let key = upper_key(key)?;
     let version = api.read_even_without_leader(Subject::from(&key)).await?;
     let live = version.catalog.instance(&key);
@@ -749,10 +749,10 @@ async fn read(Eureka(api): Eureka, Key(key): Key, format: Format) -> Result<Answ
     params(Id),
     responses(
         (status = 200, description = "The instance.", content((Value = "application/json"), (String = "application/xml"))),
-        Refused::<{ READ | UNKNOWN_ROUTE | UNKNOWN_INSTANCE }>,
+        Rejected::<{ READ | UNKNOWN_ROUTE | UNKNOWN_INSTANCE }>,
     ),
 ))]
-async fn find(Eureka(api): Eureka, Id(id): Id, format: Format) -> Result<Answer, ApiError> {
+async fn find(Eureka(api): Eureka, Id(id): Id, format: Format) -> Result<ApiResponse, ApiError> {
     let apps = Apps::readable(&api)?;
     let version = api.read_even_without_leader(apps.subject()).await?;
     let catalog = &version.catalog;
@@ -781,7 +781,7 @@ async fn change(
         let Some(command) = command else { return Ok(version.revision()) };
         let outcome = api.registry.propose(command).await?;
         match outcome.result {
-            Err(Refusal::PreconditionFailed { .. } | Refusal::InstanceExists { .. }) => {
+            Err(Rejection::PreconditionFailed { .. } | Rejection::InstanceExists { .. }) => {
                 sometimes!("a write of Eureka was overtaken, and decided again");
             }
             _ => return Ok(decided(outcome)?.0),
@@ -803,7 +803,7 @@ async fn change(
     request_body = Value,
     responses(
         (status = 204, description = "The instance is registered."),
-        Refused::<{ WRITE | BODY | UNKNOWN_ROUTE }>,
+        Rejected::<{ WRITE | BODY | UNKNOWN_ROUTE }>,
     ),
 ))]
 async fn register(
@@ -811,7 +811,7 @@ async fn register(
     App(name): App,
     headers: HeaderMap,
     content: Content,
-) -> Result<Answer, ApiError> {
+) -> Result<ApiResponse, ApiError> {
     let media_type = headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok());
     let is_xml = media_type.is_some_and(|media_type| media_type.contains("/xml"));
     content.limit_to(REGISTRATION_BYTES_MAX, "send less metadata")?;
@@ -837,7 +837,7 @@ async fn register(
     };
     let revision = change(&api, &given.key, register).await?;
     // Eureka clients treat any status but 204 as a failure and register again.
-    Ok(Answer::no_content().at(revision))
+    Ok(ApiResponse::no_content().at(revision))
 }
 
 /// Renews an instance for a client of Eureka, which registers again after a 404.
@@ -849,14 +849,14 @@ async fn register(
     params(Key, DirtyParams),
     responses(
         (status = 200, description = "The instance was renewed."),
-        Refused::<{ WRITE | UNKNOWN_ROUTE | UNKNOWN_APP | UNKNOWN_INSTANCE | UNKNOWN_SESSION | STALE_INCARNATION }>,
+        Rejected::<{ WRITE | UNKNOWN_ROUTE | UNKNOWN_APP | UNKNOWN_INSTANCE | UNKNOWN_SESSION | STALE_INCARNATION }>,
     ),
 ))]
 async fn heartbeat(
     Eureka(api): Eureka,
     Key(key): Key,
     LenientQuery(dirty): LenientQuery<DirtyParams>,
-) -> Result<Answer, ApiError> {
+) -> Result<ApiResponse, ApiError> {
     let key = upper_key(key)?;
     let sent_ms = dirty.last_dirty_timestamp;
     let target = HeartbeatTarget::Instance { key: key.clone(), incarnation: None };
@@ -876,7 +876,7 @@ async fn heartbeat(
         let why = format!("instance \"{id}\" of app \"{app}\" is outdated; register it again");
         return Err(ApiError::new(Code::UnknownInstance, why).at(revision));
     }
-    Ok(Answer::empty().at(revision))
+    Ok(ApiResponse::empty().at(revision))
 }
 
 /// Deregisters an instance for a client of Eureka.
@@ -888,10 +888,10 @@ async fn heartbeat(
     params(Key),
     responses(
         (status = 200, description = "The instance was deregistered."),
-        Refused::<{ WRITE | UNKNOWN_ROUTE | UNKNOWN_APP | UNKNOWN_INSTANCE }>,
+        Rejected::<{ WRITE | UNKNOWN_ROUTE | UNKNOWN_APP | UNKNOWN_INSTANCE }>,
     ),
 ))]
-async fn deregister(Eureka(api): Eureka, Key(key): Key) -> Result<Answer, ApiError> {
+async fn deregister(Eureka(api): Eureka, Key(key): Key) -> Result<ApiResponse, ApiError> {
     let command = Deregister {
         key: upper_key(key)?,
         incarnation: None,
@@ -900,7 +900,7 @@ async fn deregister(Eureka(api): Eureka, Key(key): Key) -> Result<Answer, ApiErr
         condition: Condition::Any,
     };
     let (revision, _) = api.propose(command).await?;
-    Ok(Answer::empty().at(revision))
+    Ok(ApiResponse::empty().at(revision))
 }
 
 /// Overrides the status of an instance for a client of Eureka.
@@ -914,14 +914,14 @@ async fn deregister(Eureka(api): Eureka, Key(key): Key) -> Result<Answer, ApiErr
     params(Key, OverrideParams, DirtyParams),
     responses(
         (status = 200, description = "The instance has this status."),
-        Refused::<{ WRITE | UNKNOWN_ROUTE | UNKNOWN_APP | UNKNOWN_INSTANCE }>,
+        Rejected::<{ WRITE | UNKNOWN_ROUTE | UNKNOWN_APP | UNKNOWN_INSTANCE }>,
     ),
 ))]
 async fn override_status(
     Eureka(api): Eureka,
     Key(key): Key,
     LenientQuery((params, dirty)): LenientQuery<(OverrideParams, DirtyParams)>,
-) -> Result<Answer, ApiError> {
+) -> Result<ApiResponse, ApiError> {
     let sent_ms = dirty.last_dirty_timestamp;
     let status = status_value(&params.value)?;
     // As in Eureka, confirming the present status sets no override.
@@ -940,14 +940,14 @@ async fn override_status(
     params(Key, EndOverrideParams, DirtyParams),
     responses(
         (status = 200, description = "The status is not overridden."),
-        Refused::<{ WRITE | UNKNOWN_ROUTE | UNKNOWN_APP | UNKNOWN_INSTANCE }>,
+        Rejected::<{ WRITE | UNKNOWN_ROUTE | UNKNOWN_APP | UNKNOWN_INSTANCE }>,
     ),
 ))]
 async fn clear_override(
     Eureka(api): Eureka,
     Key(key): Key,
     LenientQuery((params, dirty)): LenientQuery<(EndOverrideParams, DirtyParams)>,
-) -> Result<Answer, ApiError> {
+) -> Result<ApiResponse, ApiError> {
     let sent_ms = dirty.last_dirty_timestamp;
     let status = status_value(params.value.as_deref().unwrap_or("UNKNOWN"))?;
     let after = Standing { status, overridden: None };
@@ -965,7 +965,7 @@ async fn set_standing(
     key: InstanceKey,
     sent_ms: Option<u64>,
     after: impl Fn(Standing) -> Option<Standing>,
-) -> Result<Answer, ApiError> {
+) -> Result<ApiResponse, ApiError> {
     let key = upper_key(key)?;
     let patch = |catalog: &Catalog, condition| {
         let live = catalog.instance(&key).ok_or_else(|| unknown_instance(&key))?;
@@ -981,7 +981,7 @@ async fn set_standing(
             condition,
         })))
     };
-    Ok(Answer::empty().at(change(api, &key, patch).await?))
+    Ok(ApiResponse::empty().at(change(api, &key, patch).await?))
 }
 
 /// Sets entries of an instance's metadata for a client of Eureka.
@@ -995,10 +995,14 @@ async fn set_standing(
     params(Key),
     responses(
         (status = 200, description = "The entries are set."),
-        Refused::<{ WRITE | UNKNOWN_ROUTE | UNKNOWN_APP | UNKNOWN_INSTANCE }>,
+        Rejected::<{ WRITE | UNKNOWN_ROUTE | UNKNOWN_APP | UNKNOWN_INSTANCE }>,
     ),
 ))]
-async fn put_metadata(Eureka(api): Eureka, Key(key): Key, uri: Uri) -> Result<Answer, ApiError> {
+async fn put_metadata(
+    Eureka(api): Eureka,
+    Key(key): Key,
+    uri: Uri,
+) -> Result<ApiResponse, ApiError> {
     let mut metadata = MetadataPatch::default();
     for (name, value) in form_pairs(uri.query().unwrap_or_default().as_bytes()) {
         if !is_plain_key(&name) {
@@ -1018,7 +1022,7 @@ async fn put_metadata(Eureka(api): Eureka, Key(key): Key, uri: Uri) -> Result<An
         condition: Condition::Any,
     };
     let (revision, _) = api.propose(patch).await?;
-    Ok(Answer::empty().at(revision))
+    Ok(ApiResponse::empty().at(revision))
 }
 
 #[cfg(test)]

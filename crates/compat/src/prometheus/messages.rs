@@ -9,7 +9,7 @@ use serde::{Serialize, Serializer};
 
 use crate::discovery::{Endpoint, Member};
 
-/// An instance as a target for Prometheus. Prometheus refuses the whole list if an item has any
+/// An instance as a target for Prometheus. Prometheus rejects the whole list if an item has any
 /// field besides these two.
 #[derive(Serialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -29,7 +29,7 @@ impl<'a> From<Member<'a>> for TargetGroup<'a> {
     }
 }
 
-/// The labels of a target. All values must be strings, or Prometheus refuses the whole target list.
+/// The labels of a target. All values must be strings, or Prometheus rejects the whole target list.
 struct Labels<'a>(Member<'a>);
 
 impl Serialize for Labels<'_> {
@@ -67,7 +67,7 @@ impl Serialize for Labels<'_> {
 }
 
 /// Replaces all characters that Prometheus 2 does not accept in the name of a label. A single such
-/// character would make Prometheus refuse the whole list.
+/// character would make Prometheus reject the whole list.
 fn label_part(key: &str) -> Cow<'_, str> {
     let is_known = |c: char| c.is_ascii_alphanumeric() || c == '_';
     if key.chars().all(is_known) {

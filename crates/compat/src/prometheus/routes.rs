@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use roster_api::error::ApiError;
-use roster_api::http::answer::{Answer, HandlerResult};
 use roster_api::http::query::Query;
-use roster_api::reads::background::{TimeLimitExceeded, YieldTimer};
+use roster_api::http::response::{ApiResponse, HandlerResult};
+use roster_api::reads::background::{TimedOut, YieldTimer};
 use roster_api::reads::filter::Wanted;
 use roster_api::reads::lists::ListCache;
-use roster_api::reads::shared_answers::{Compression, Question};
+use roster_api::reads::shared_responses::{Compression, Question};
 use roster_api::route::{Routes, routes};
 use roster_api::state::Api;
 use roster_registry::catalog::{App, Catalog};
@@ -22,7 +22,7 @@ use crate::prometheus::messages::TargetGroup;
 
 #[cfg(feature = "openapi")]
 use {
-    roster_api::openapi::refusals::{READ, Refused},
+    roster_api::openapi::rejections::{READ, Rejected},
     roster_wire::schemas::Name,
 };
 
@@ -48,7 +48,7 @@ struct TargetsParams {
 /// Lists the instances of an app, or of all apps, as targets for Prometheus (`http_sd_configs`).
 ///
 /// The list is complete, without pages. An app that does not exist has no targets. Without a
-/// leader, the answer comes from this node's memory.
+/// leader, the response comes from this node's memory.
 #[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/prometheus/targets",
@@ -57,7 +57,7 @@ struct TargetsParams {
     params(TargetsParams),
     responses(
         (status = 200, description = "The targets.", body = Vec<TargetGroup>),
-        Refused::<{ READ }>,
+        Rejected::<{ READ }>,
     ),
 ))]
 async fn targets(
@@ -75,7 +75,7 @@ async fn targets(
         }
         Apps::One(_) | Apps::Readable(_) => Question::long(text, compression),
     };
-    let answer = move |api: Api, version: Arc<Version>| async move {
+    let response = move |api: Api, version: Arc<Version>| async move {
         let lists = if wanted.is_all() {
             cached_lists(&api.cache::<Targets>().0, &version.catalog, &apps).await
         } else {
@@ -83,9 +83,9 @@ async fn targets(
                 |_| ApiError::overloaded("the filter takes too long; ask for one app: ?app=");
             vec![matching(&version, &apps, &wanted).await.map_err(too_long)?]
         };
-        Ok(Answer::json_body(array(lists)))
+        Ok(ApiResponse::json_body(array(lists)))
     };
-    api.shared_answer(question, version, answer).await
+    api.shared_response(question, version, response).await
 }
 
 /// A cache of each app's instances, encoded as Prometheus targets.
@@ -109,11 +109,7 @@ fn encode(catalog: &Catalog, name: &AppName, app: &App) -> Bytes {
     list.into()
 }
 
-async fn matching(
-    version: &Version,
-    apps: &Apps,
-    wanted: &Wanted,
-) -> Result<Bytes, TimeLimitExceeded> {
+async fn matching(version: &Version, apps: &Apps, wanted: &Wanted) -> Result<Bytes, TimedOut> {
     let mut timer = YieldTimer::default();
     let mut list = Vec::new();
     for (name, app) in apps.of(&version.catalog) {

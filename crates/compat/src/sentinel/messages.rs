@@ -176,7 +176,7 @@ impl<'a> MachineInfo<'a> {
         }
     }
 
-    /// Sets `app_type` and `dead`, which only the answer to `briefinfos.json` includes.
+    /// Sets `app_type` and `dead`, which only the response to `briefinfos.json` includes.
     pub fn brief(mut self, instance: &Instance, kind: i32, settings: &SentinelSettings) -> Self {
         let own = instance.profile.metadata().get(APP_TYPE).and_then(|text| text.parse().ok());
         self.app_type = Some(own.unwrap_or(kind));

@@ -1,7 +1,7 @@
 //! The machine registry of Sentinel's dashboard.
 
 mod forms;
-pub(crate) mod machine_refusals;
+pub(crate) mod machine_rejections;
 pub(crate) mod messages;
 pub(crate) mod paths;
 mod rare_heartbeats;

@@ -3,7 +3,7 @@
 //! calls an instance a machine.
 //!
 //! A transport sends its heartbeats to a single server and does not follow redirects, so every node
-//! accepts them. Like the dashboard, Roster reports a refusal with status 200 and an error code in
+//! accepts them. Like the dashboard, Roster reports a rejection with status 200 and an error code in
 //! the body. A heartbeat only causes a Raft log entry if the machine is new or has changed. If
 //! several machines report the same address, as behind a NAT, the record keeps describing one of
 //! them. Otherwise they would overwrite it with every heartbeat.
@@ -21,8 +21,8 @@ use http::{StatusCode, Uri};
 use roster_api::convert::scalar::is_wildcard;
 use roster_api::error::{ApiError, decided};
 use roster_api::http::access::Subject;
-use roster_api::http::answer::Answer;
 use roster_api::http::extract::{App, Content, LINEARIZABLE_READ, Origin, STALE_READ};
+use roster_api::http::response::ApiResponse;
 use roster_api::reads::long_poll::in_app;
 use roster_api::registry::{
     Heartbeat, HeartbeatError, HeartbeatTarget, HistoryQuery, LastHeartbeat, Renewal, Sender,
@@ -33,7 +33,7 @@ use roster_probes::sometimes;
 use roster_registry::access::Readable;
 use roster_registry::catalog::{App as AppEntry, Instance};
 use roster_registry::command::{
-    Batch, BatchItem, Condition, Deregister, Displace, Outcome, Profile, Refusal, Register,
+    Batch, BatchItem, Condition, Deregister, Displace, Outcome, Profile, Register, Rejection,
 };
 use roster_registry::events::{Event, Kind, Reason};
 use roster_registry::limits::TEXT_BYTES_MAX;
@@ -44,7 +44,7 @@ use smol_str::{SmolStr, format_smolstr};
 use tokio::time::Instant;
 
 use crate::sentinel::forms::{MachineForm, RemovedForm, read_form};
-use crate::sentinel::machine_refusals::{MachineRefusal, MachineRefusals};
+use crate::sentinel::machine_rejections::{MachineRejection, MachineRejections};
 use crate::sentinel::messages::{
     APP_TYPE, AppInfo, BadRequest, Envelope, MachineInfo, PROCESS_KEYS, is_machine,
     machine_process, process,
@@ -54,10 +54,10 @@ use crate::sentinel::settings::SentinelSettings;
 
 #[cfg(feature = "openapi")]
 use {
-    crate::sentinel::shapes::{Machines, SentinelAnswer, SentinelVersion},
+    crate::sentinel::shapes::{Machines, SentinelResponse, SentinelVersion},
     roster_api::error::ProblemDocument,
-    roster_api::openapi::refusals::{
-        FORBIDDEN, INVALID, NO_LEADER, NOT_READY, OVERLOADED, READ_ONLY, Refused,
+    roster_api::openapi::rejections::{
+        FORBIDDEN, INVALID, NO_LEADER, NOT_READY, OVERLOADED, READ_ONLY, Rejected,
         STALE_INCARNATION, TIMEOUT, TOO_LARGE, UNAUTHENTICATED, UNKNOWN_SESSION,
     },
 };
@@ -74,7 +74,7 @@ const HISTORY_TIME_MAX: Duration = Duration::from_millis(500);
 #[derive(Clone)]
 pub(crate) struct Context {
     pub settings: SentinelSettings,
-    pub refusals: Arc<MachineRefusals>,
+    pub rejections: Arc<MachineRejections>,
 }
 
 impl Context {
@@ -87,7 +87,7 @@ pub(crate) fn routes() -> Routes {
     // Accept every method on the first two paths, as Sentinel's dashboard does. The OpenAPI
     // document only describes the methods that clients use.
     routes! {
-        ANY "/registry/machine" => heartbeat [is_upkeep, writes_on_get, is_frequent, takes_any_host];
+        ANY "/registry/machine" => heartbeat [is_priority, writes_on_get, is_frequent, takes_any_host];
         ANY "/app/{app}/machine/remove.json" => remove [writes_on_get];
         GET "/app/names.json" => names;
         GET "/app/briefinfos.json" => briefs;
@@ -97,11 +97,11 @@ pub(crate) fn routes() -> Routes {
 }
 
 /// The failure of a request to the Sentinel API. The variant selects the format of the response:
-/// that of Sentinel's dashboard (`SentinelAnswer`), of its web framework (`NotANumber`), or of
+/// that of Sentinel's dashboard (`SentinelResponse`), of its web framework (`NotANumber`), or of
 /// Roster (`Error`).
 enum Declined {
     /// HTTP 200 with a `code` of -1 and this `msg`.
-    SentinelAnswer(MachineRefusal, String),
+    SentinelResponse(MachineRejection, String),
     /// HTTP 400, for a value that should be a number but is not, or for a missing required
     /// parameter.
     NotANumber,
@@ -114,23 +114,23 @@ impl<E: Into<ApiError>> From<E> for Declined {
     }
 }
 
-fn answer(uri: &Uri, result: Result<Answer, Declined>) -> Response {
+fn respond(uri: &Uri, result: Result<ApiResponse, Declined>) -> Response {
     match result {
-        Ok(answer) => answer.into_response(),
-        Err(Declined::SentinelAnswer(_, msg)) => {
-            Answer::json(&Envelope::fail(-1, msg)).into_response()
+        Ok(response) => response.into_response(),
+        Err(Declined::SentinelResponse(_, msg)) => {
+            ApiResponse::json(&Envelope::fail(-1, msg)).into_response()
         }
         Err(Declined::NotANumber) => {
             let status = StatusCode::BAD_REQUEST;
             let body = BadRequest::at(uri.path(), status.as_u16());
-            (status, Answer::json(&body)).into_response()
+            (status, ApiResponse::json(&body)).into_response()
         }
         Err(Declined::Error(error)) => error.into_response(),
     }
 }
 
-fn success() -> Answer {
-    Answer::json(&Envelope::<()>::success(None))
+fn success() -> ApiResponse {
+    ApiResponse::json(&Envelope::<()>::success(None))
 }
 
 /// Parses a field that is a number. An empty one counts as missing.
@@ -161,34 +161,34 @@ fn checked(fields: &MachineForm, Origin(origin): &Origin) -> Result<MachineHeart
     let app_type: i32 = number(fields.app_type.as_deref())?.unwrap_or(0);
     let heartbeat_version: Option<i64> = number(fields.version.as_deref())?;
     let start_time: Option<u64> = number(fields.start_time.as_deref())?;
-    // Sentinel's dashboard does not validate `pid`, so an invalid value is ignored, not refused.
+    // Sentinel's dashboard does not validate `pid`, so an invalid value is ignored, not rejected.
     let pid: Option<i64> = number(fields.pid.as_deref()).ok().flatten();
     let port: Option<i32> = number(fields.port.as_deref())?;
 
     let app = fields.app.as_deref().unwrap_or_default();
     let name = AppName::new(app).ok().filter(|_| !app.trim().is_empty());
     let name = name.filter(|_| units(app) <= APP_UNITS_MAX);
-    let name = name.ok_or_else(|| refused(MachineRefusal::InvalidApp, "invalid appName"))?;
+    let name = name.ok_or_else(|| rejected(MachineRejection::InvalidApp, "invalid appName"))?;
 
     let ip = fields.ip.as_deref();
     let invalid_ip =
-        || refused(MachineRefusal::InvalidIp, format!("invalid ip: {}", ip.unwrap_or("null")));
+        || rejected(MachineRejection::InvalidIp, format!("invalid ip: {}", ip.unwrap_or("null")));
     let ip =
         ip.filter(|ip| units(ip) <= IP_UNITS_MAX && !is_wildcard(ip)).ok_or_else(invalid_ip)?;
     let address: IpAddr = ip.parse().map_err(|_| invalid_ip())?;
 
-    let invalid_port = || refused(MachineRefusal::InvalidPort, "invalid port");
+    let invalid_port = || rejected(MachineRejection::InvalidPort, "invalid port");
     let port = port.filter(|port| *port >= -1).ok_or_else(invalid_port)?;
     let hostname = fields.hostname.as_deref().unwrap_or_default();
     if units(hostname) > HOSTNAME_UNITS_MAX {
-        return Err(refused(MachineRefusal::TooLong, "hostname too long"));
+        return Err(rejected(MachineRejection::TooLong, "hostname too long"));
     }
     let port = u32::try_from(port)
-        .map_err(|_| refused(MachineRefusal::PortNotSet, "your port not set yet"))?;
+        .map_err(|_| rejected(MachineRejection::PortNotSet, "your port not set yet"))?;
 
     let version = fields.v.as_deref().filter(|v| !v.trim().is_empty()).unwrap_or("unknown");
     if version.len() > TEXT_BYTES_MAX {
-        return Err(refused(MachineRefusal::TooLong, "version too long"));
+        return Err(rejected(MachineRejection::TooLong, "version too long"));
     }
     let id = match address {
         IpAddr::V4(_) => format_smolstr!("{ip}:{port}"),
@@ -212,8 +212,8 @@ fn checked(fields: &MachineForm, Origin(origin): &Origin) -> Result<MachineHeart
     })
 }
 
-fn refused(why: MachineRefusal, msg: impl Into<String>) -> Declined {
-    Declined::SentinelAnswer(why, msg.into())
+fn rejected(why: MachineRejection, msg: impl Into<String>) -> Declined {
+    Declined::SentinelResponse(why, msg.into())
 }
 
 fn units(text: &str) -> usize {
@@ -236,10 +236,10 @@ fn units(text: &str) -> usize {
         (
             status = 200,
             description = "`code` 0 on success; otherwise the reason is in `msg`.",
-            body = SentinelAnswer,
+            body = SentinelResponse,
         ),
         (status = 400, description = "A value that should be a number is not one.", body = BadRequest),
-        Refused::<{
+        Rejected::<{
             UNAUTHENTICATED | FORBIDDEN | NO_LEADER | NOT_READY | OVERLOADED | READ_ONLY | TIMEOUT | TOO_LARGE | UNKNOWN_SESSION | STALE_INCARNATION
         }>,
     ),
@@ -248,18 +248,18 @@ async fn heartbeat(api: Api, uri: Uri, origin: Origin, content: Content) -> Resp
     let fields = read_form(&uri, &content);
     let result = take_heartbeat(&api, &fields, &origin).await;
     let why = match &result {
-        Err(Declined::SentinelAnswer(why, msg)) => Some((*why, msg.as_str())),
-        Err(Declined::NotANumber) => Some((MachineRefusal::NotANumber, "not a number")),
+        Err(Declined::SentinelResponse(why, msg)) => Some((*why, msg.as_str())),
+        Err(Declined::NotANumber) => Some((MachineRejection::NotANumber, "not a number")),
         Ok(_) | Err(Declined::Error(_)) => None,
     };
     if let Some((why, detail)) = why {
         let machine = sender_of(&fields, &origin);
-        Context::of(&api).refusals.record(why, machine, detail);
+        Context::of(&api).rejections.record(why, machine, detail);
     }
-    answer(&uri, result)
+    respond(&uri, result)
 }
 
-/// Describes the sender of a refused heartbeat for the log, with the values that it sent.
+/// Describes the sender of a rejected heartbeat for the log, with the values that it sent.
 fn sender_of(fields: &MachineForm, Origin(origin): &Origin) -> SmolStr {
     /// Maximum number of characters that are shown of each value.
     const SHOWN: usize = 64;
@@ -274,19 +274,19 @@ async fn take_heartbeat(
     api: &Api,
     fields: &MachineForm,
     origin: &Origin,
-) -> Result<Answer, Declined> {
+) -> Result<ApiResponse, Declined> {
     let mut machine = checked(fields, origin)?;
     // A stale read is good enough to detect whether the heartbeat's fields differ from the
     // registered instance.
     let known = api.registry.read(&machine.key, STALE_READ).await;
     let live = known.as_ref().ok().and_then(|version| version.catalog.instance(&machine.key));
     let has_restarted = live.is_some_and(|live| !machine.continues(live));
-    let Renewal { revision: answered_at, result } =
+    let Renewal { revision: responded_at, result } =
         send(api, &machine, live.map(Arc::as_ref)).await?;
     let revision = match result {
         // Several processes send heartbeats with this address. Do not update the instance's record,
         // or they would keep overwriting each other's data.
-        Ok(renewed) if renewed.is_shared => answered_at,
+        Ok(renewed) if renewed.is_shared => responded_at,
         // The leader renewed the session. Update the instance if the heartbeat's fields differ from
         // it. A new node that has no state yet cannot compare them, and just reports success.
         Ok(_) => match (&known, live) {
@@ -297,8 +297,10 @@ async fn take_heartbeat(
             (Ok(_), Some(live)) if !machine.is_described_by(live) => {
                 propose(api, Vec::new(), machine.update(live)).await?
             }
-            (Err(why), _) if !why.is_not_ready() => return Err(why.clone().at(answered_at).into()),
-            (Ok(_) | Err(_), _) => answered_at,
+            (Err(why), _) if !why.is_not_ready() => {
+                return Err(why.clone().at(responded_at).into());
+            }
+            (Ok(_) | Err(_), _) => responded_at,
         },
         Err(HeartbeatError::UnknownApp(_) | HeartbeatError::UnknownInstance) => {
             let mut register = machine.registration(api);
@@ -310,7 +312,7 @@ async fn take_heartbeat(
             }
             begin(api, &machine, register).await?
         }
-        Err(refused) => return Err(ApiError::from(refused).at(answered_at).into()),
+        Err(rejected) => return Err(ApiError::from(rejected).at(responded_at).into()),
     };
     Ok(success().at(revision))
 }
@@ -367,7 +369,7 @@ async fn propose(
         Outcome { revision, result: result.and_then(|mut each| each.pop().transpose()).map(drop) }
     };
     match outcome.result {
-        Err(Refusal::PreconditionFailed { .. }) => Ok(outcome.revision),
+        Err(Rejection::PreconditionFailed { .. }) => Ok(outcome.revision),
         Ok(_) | Err(_) => decided(outcome).map(|(revision, _)| revision),
     }
 }
@@ -565,15 +567,15 @@ fn machines_of(app: &AppEntry) -> impl Iterator<Item = (&InstanceId, &Arc<Instan
     tag = "sentinel",
     responses(
         (status = 200, description = "The names.", body = Envelope<Vec<String>>),
-        Refused::<{ UNAUTHENTICATED | FORBIDDEN | NO_LEADER | NOT_READY | OVERLOADED | TIMEOUT }>,
+        Rejected::<{ UNAUTHENTICATED | FORBIDDEN | NO_LEADER | NOT_READY | OVERLOADED | TIMEOUT }>,
     ),
 ))]
-async fn names(api: Api) -> Result<Answer, ApiError> {
+async fn names(api: Api) -> Result<ApiResponse, ApiError> {
     let readable = api.registry.readable()?;
     let version = api.read(Subject::Readable(&readable), LINEARIZABLE_READ).await?;
     let render = async move {
         let names: Vec<_> = apps(&version, &readable).map(|(name, _)| name.as_str()).collect();
-        Answer::json(&Envelope::success(Some(names)))
+        ApiResponse::json(&Envelope::success(Some(names)))
     };
     api.run_in_background(render).await
 }
@@ -587,10 +589,10 @@ async fn names(api: Api) -> Result<Answer, ApiError> {
     tag = "sentinel",
     responses(
         (status = 200, description = "The apps.", body = Envelope<Vec<AppInfo>>),
-        Refused::<{ UNAUTHENTICATED | FORBIDDEN | NO_LEADER | NOT_READY | OVERLOADED | TIMEOUT }>,
+        Rejected::<{ UNAUTHENTICATED | FORBIDDEN | NO_LEADER | NOT_READY | OVERLOADED | TIMEOUT }>,
     ),
 ))]
-async fn briefs(api: Api) -> Result<Answer, ApiError> {
+async fn briefs(api: Api) -> Result<ApiResponse, ApiError> {
     let readable = api.registry.readable()?;
     let version = api.read(Subject::Readable(&readable), LINEARIZABLE_READ).await?;
     let there = version.clone();
@@ -613,7 +615,7 @@ fn render_briefs(
     version: &Version,
     readable: &Readable,
     heard: Vec<Option<LastHeartbeat>>,
-) -> Answer {
+) -> ApiResponse {
     let settings = &Context::of(api).settings;
     let mut heard = heard.into_iter();
     let mut infos = Vec::new();
@@ -627,7 +629,7 @@ fn render_briefs(
         let machines = machines.collect();
         infos.push(AppInfo::new(name.as_str(), app, machines, settings));
     }
-    Answer::json(&Envelope::success(Some(infos)))
+    ApiResponse::json(&Envelope::success(Some(infos)))
 }
 
 /// Asks the leader for the last heartbeat of each session. Do not call this inside
@@ -652,10 +654,10 @@ async fn fetch_last_heartbeats(
             description = "The machines; `data` is null if the app does not exist.",
             body = Machines,
         ),
-        Refused::<{ UNAUTHENTICATED | FORBIDDEN | INVALID | NO_LEADER | NOT_READY | OVERLOADED | TIMEOUT }>,
+        Rejected::<{ UNAUTHENTICATED | FORBIDDEN | INVALID | NO_LEADER | NOT_READY | OVERLOADED | TIMEOUT }>,
     ),
 ))]
-async fn machines(api: Api, App(name): App) -> Result<Answer, ApiError> {
+async fn machines(api: Api, App(name): App) -> Result<ApiResponse, ApiError> {
     let version = api.read(&name, LINEARIZABLE_READ).await?;
     if version.catalog.app(&name).is_none() {
         return Ok(success());
@@ -671,7 +673,7 @@ async fn machines(api: Api, App(name): App) -> Result<Answer, ApiError> {
         let machines: Vec<_> = machines
             .map(|(instance, heard)| MachineInfo::new(name.as_str(), instance, heard, settings))
             .collect();
-        Answer::json(&Envelope::success(Some(machines)))
+        ApiResponse::json(&Envelope::success(Some(machines)))
     };
     api.run_in_background(render).await
 }
@@ -701,25 +703,29 @@ fn by_address(version: &Version, app: &AppName) -> Vec<Arc<Instance>> {
         (
             status = 200,
             description = "`code` 0 on success; otherwise the reason is in `msg`.",
-            body = SentinelAnswer,
+            body = SentinelResponse,
         ),
         (
             status = 400,
             description = "A number or the app's name is missing or invalid.",
             content((BadRequest = "application/json"), (ProblemDocument = "application/problem+json")),
         ),
-        Refused::<{ UNAUTHENTICATED | FORBIDDEN | NO_LEADER | NOT_READY | OVERLOADED | READ_ONLY | TIMEOUT | TOO_LARGE }>,
+        Rejected::<{ UNAUTHENTICATED | FORBIDDEN | NO_LEADER | NOT_READY | OVERLOADED | READ_ONLY | TIMEOUT | TOO_LARGE }>,
     ),
 ))]
 async fn remove(api: Api, App(name): App, uri: Uri, content: Content) -> Response {
-    answer(&uri, take_removal(&api, name, &read_form(&uri, &content)).await)
+    respond(&uri, take_removal(&api, name, &read_form(&uri, &content)).await)
 }
 
-async fn take_removal(api: &Api, name: AppName, fields: &RemovedForm) -> Result<Answer, Declined> {
+async fn take_removal(
+    api: &Api,
+    name: AppName,
+    fields: &RemovedForm,
+) -> Result<ApiResponse, Declined> {
     let ip = fields.ip.as_deref().ok_or(Declined::NotANumber)?;
     let port: i64 = number(fields.port.as_deref())?.ok_or(Declined::NotANumber)?;
     let version: Arc<Version> = api.read(&name, LINEARIZABLE_READ).await?;
-    let failed = || Answer::json(&Envelope::fail(1, "remove failed"));
+    let failed = || ApiResponse::json(&Envelope::fail(1, "remove failed"));
     let Some(app) = version.catalog.app(&name) else { return Ok(success()) };
     let Some((id, live)) = machine_at(app, ip, port) else { return Ok(failed()) };
     let command = Deregister {
@@ -731,13 +737,13 @@ async fn take_removal(api: &Api, name: AppName, fields: &RemovedForm) -> Result<
     };
     let outcome = api.registry.propose(command).await?;
     let revision = outcome.revision;
-    let answer = match outcome.result {
+    let response = match outcome.result {
         // The machine has left or was replaced in the meantime.
-        Err(Refusal::UnknownInstance { .. } | Refusal::StaleIncarnation { .. }) => failed(),
-        Err(Refusal::UnknownApp(_)) => success(),
+        Err(Rejection::UnknownInstance { .. } | Rejection::StaleIncarnation { .. }) => failed(),
+        Err(Rejection::UnknownApp(_)) => success(),
         Ok(_) | Err(_) => decided(outcome).map(|_| success())?,
     };
-    Ok(answer.at(revision))
+    Ok(response.at(revision))
 }
 
 /// Finds a machine by its address, because Sentinel's dashboard sends the address and not the
@@ -760,12 +766,14 @@ fn machine_at<'a>(
     tag = "sentinel",
     responses(
         (status = 200, description = "The version.", body = SentinelVersion),
-        Refused::<{ UNAUTHENTICATED | OVERLOADED }>,
+        Rejected::<{ UNAUTHENTICATED | OVERLOADED }>,
     ),
 ))]
-async fn version(api: Api) -> Answer {
+async fn version(api: Api) -> ApiResponse {
     match api.options.version.split('-').next() {
-        Some(version) if !version.is_empty() => Answer::json(&Envelope::success(Some(version))),
-        Some(_) | None => Answer::json(&Envelope::fail(1, "version is empty")),
+        Some(version) if !version.is_empty() => {
+            ApiResponse::json(&Envelope::success(Some(version)))
+        }
+        Some(_) | None => ApiResponse::json(&Envelope::fail(1, "version is empty")),
     }
 }

@@ -7,7 +7,7 @@ use crate::sentinel::messages::MachineInfo;
 
 /// A response that only reports success or failure, in the format of Sentinel's dashboard.
 #[derive(ToSchema)]
-pub(crate) struct SentinelAnswer {
+pub(crate) struct SentinelResponse {
     success: bool,
     /// 0 on success, else an error code.
     code: i32,

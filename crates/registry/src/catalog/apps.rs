@@ -9,7 +9,7 @@ use roster_probes::sometimes;
 use super::{App, AppRecord, ApplyResult, At, Catalog, State};
 use crate::command::{
     AppPolicy, ClearOverride, Condition, DeleteApp, OverrideState, Put, PutApp, PutOverride,
-    Refusal, Removed,
+    Rejection, Removed,
 };
 use crate::events::{Event, InstanceState, Reason};
 use crate::eviction::Scope;
@@ -24,10 +24,10 @@ impl Catalog {
         events: &mut Vec<Event>,
     ) -> ApplyResult<Put> {
         let current = self.apps.get(&c.app).map(|app| app.record.revision);
-        check(c.condition, current, || Refusal::AppExists(c.app.clone()))?;
+        check(c.condition, current, || Rejection::AppExists(c.app.clone()))?;
         let others = || self.apps_with_metrics().filter(|(name, _)| **name != c.app).count();
         if c.policy.metrics && others() >= APPS_WITH_METRICS_MAX {
-            return Err(Refusal::TooManyAppsWithMetrics { limit: APPS_WITH_METRICS_MAX as u64 });
+            return Err(Rejection::TooManyAppsWithMetrics { limit: APPS_WITH_METRICS_MAX as u64 });
         }
         match current {
             Some(_) => self.change_app(&c.app, |record| {
@@ -66,14 +66,14 @@ impl Catalog {
         events: &mut Vec<Event>,
     ) -> ApplyResult<Removed> {
         let app = self.known_app(&c.app)?;
-        check(c.condition, Some(app.record.revision), || Refusal::AppExists(c.app.clone()))?;
+        check(c.condition, Some(app.record.revision), || Rejection::AppExists(c.app.clone()))?;
         if let Some(set) = self.set_with_workers(&c.app) {
-            return Err(Refusal::AppInUse { app: c.app.clone(), set: set.clone() });
+            return Err(Rejection::AppInUse { app: c.app.clone(), set: set.clone() });
         }
         let instances = app.instances.len() as u64;
         let documents = app.documents.len() as u64;
         if instances + documents > 0 && !c.cascade {
-            return Err(Refusal::AppNotEmpty { app: c.app.clone(), instances, documents });
+            return Err(Rejection::AppNotEmpty { app: c.app.clone(), instances, documents });
         }
         let ids: Vec<_> = app.instances.keys().cloned().collect();
         // Drop the ring first, otherwise each instance would be removed from it one by one.
@@ -206,10 +206,10 @@ impl Catalog {
         });
     }
 
-    pub(super) fn known_app(&self, name: &AppName) -> Result<&App, Refusal> {
+    pub(super) fn known_app(&self, name: &AppName) -> Result<&App, Rejection> {
         match self.apps.get(name) {
             Some(app) => Ok(app),
-            None => Err(Refusal::UnknownApp(name.clone())),
+            None => Err(Rejection::UnknownApp(name.clone())),
         }
     }
 }
@@ -219,14 +219,14 @@ impl Catalog {
 pub(super) fn check(
     condition: Condition,
     current: Option<Revision>,
-    exists: impl FnOnce() -> Refusal,
-) -> Result<(), Refusal> {
+    exists: impl FnOnce() -> Rejection,
+) -> Result<(), Rejection> {
     match (condition, current) {
         (Condition::Any, _) | (Condition::Absent, None) => Ok(()),
         (Condition::Absent, Some(_)) => Err(exists()),
         (Condition::Unchanged(wanted), Some(current)) if wanted == current => Ok(()),
         (Condition::Unchanged(_), current) => {
-            Err(Refusal::PreconditionFailed { current: current.unwrap_or_default() })
+            Err(Rejection::PreconditionFailed { current: current.unwrap_or_default() })
         }
     }
 }

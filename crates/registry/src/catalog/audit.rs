@@ -43,8 +43,8 @@ impl Catalog {
             Command::SetVoters(c) => {
                 ("cluster".into(), format_smolstr!("set the number of voters to {}", c.count))
             }
-            Command::RaiseLevel(c) if c.level > self.clock.level => {
-                ("cluster".into(), format_smolstr!("raised the level to {}", c.level))
+            Command::RaiseClusterVersion(c) if c.cluster_version > self.clock.cluster_version => {
+                ("cluster".into(), format_smolstr!("raised the level to {}", c.cluster_version))
             }
             _ => return None,
         };

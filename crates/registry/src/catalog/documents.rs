@@ -7,7 +7,7 @@ use smol_str::SmolStr;
 
 use super::apps::check;
 use super::{App, ApplyResult, At, Catalog, Document};
-use crate::command::{AppPolicy, DeleteDocument, Put, PutDocument, Refusal};
+use crate::command::{AppPolicy, DeleteDocument, Put, PutDocument, Rejection};
 use crate::events::{Event, Reason};
 use crate::limits::{DOCUMENT_BYTES_COUNTED_MIN, DOCUMENTS_BYTES_MAX};
 use crate::names::{AppName, DocumentName, Revision};
@@ -22,11 +22,11 @@ impl Catalog {
     ) -> ApplyResult<Put> {
         let known = self.apps.get(&c.app);
         if known.is_none() && !c.create_app {
-            return Err(Refusal::UnknownApp(c.app.clone()));
+            return Err(Rejection::UnknownApp(c.app.clone()));
         }
         let old = known.and_then(|app| app.documents.get(&c.name));
         let created = old.is_none();
-        check(c.condition, old.map(|document| document.revision), || Refusal::DocumentExists {
+        check(c.condition, old.map(|document| document.revision), || Rejection::DocumentExists {
             app: c.app.clone(),
             name: c.name.clone(),
         })?;
@@ -40,7 +40,7 @@ impl Catalog {
         let taken = known.map_or(0, |app| app.document_bytes) - old.map_or(0, |old| old.counted());
         check_documents_room(taken + document.counted())?;
 
-        // Do all checks above this line. The code below changes the state, and a refused command
+        // Do all checks above this line. The code below changes the state, and a rejected command
         // must leave the state unchanged.
         if known.is_none() {
             self.make_app(at, &c.app, AppPolicy::default());
@@ -60,10 +60,10 @@ impl Catalog {
         events: &mut Vec<Event>,
     ) -> ApplyResult<()> {
         let known = self.known_app(&c.app)?.documents.get(&c.name);
-        let revision = known
-            .map(|document| document.revision)
-            .ok_or_else(|| Refusal::UnknownDocument { app: c.app.clone(), name: c.name.clone() })?;
-        check(c.condition, Some(revision), || Refusal::DocumentExists {
+        let revision = known.map(|document| document.revision).ok_or_else(|| {
+            Rejection::UnknownDocument { app: c.app.clone(), name: c.name.clone() }
+        })?;
+        check(c.condition, Some(revision), || Rejection::DocumentExists {
             app: c.app.clone(),
             name: c.name.clone(),
         })?;
@@ -103,9 +103,9 @@ impl Catalog {
     }
 }
 
-fn check_documents_room(bytes: u64) -> Result<(), Refusal> {
+fn check_documents_room(bytes: u64) -> Result<(), Rejection> {
     let limit = DOCUMENTS_BYTES_MAX;
-    if bytes > limit { Err(Refusal::DocumentsTooLarge { bytes, limit }) } else { Ok(()) }
+    if bytes > limit { Err(Rejection::DocumentsTooLarge { bytes, limit }) } else { Ok(()) }
 }
 
 impl Document {

@@ -8,7 +8,7 @@ use imbl::OrdSet;
 use roster_probes::sometimes;
 
 use super::{ApplyResult, At, Catalog, Override, Session};
-use crate::command::{DrainHost, OpenSession, OverrideState, Refusal, ResumeHost};
+use crate::command::{DrainHost, OpenSession, OverrideState, Rejection, ResumeHost};
 use crate::events::Event;
 use crate::names::{HostName, InstanceKey, SessionId, TokenName};
 
@@ -53,9 +53,9 @@ impl Catalog {
     }
 
     /// Fails unless the host has an agent or a drain.
-    pub fn known_host(&self, host: &HostName) -> Result<(), Refusal> {
+    pub fn known_host(&self, host: &HostName) -> Result<(), Rejection> {
         let is_known = self.host_drains.contains_key(host) || self.agents_on(host).next().is_some();
-        if is_known { Ok(()) } else { Err(Refusal::UnknownHost(host.clone())) }
+        if is_known { Ok(()) } else { Err(Rejection::UnknownHost(host.clone())) }
     }
 
     /// Returns the session that an agent goes on with instead of opening another: that of its earlier

@@ -12,7 +12,7 @@ use super::store::Inserted;
 use super::{ApplyResult, At, Catalog, Instance, Session, State};
 use crate::command::{
     AppPolicy, BatchItem, Condition, Deregister, Displace, Each, ItemReply, MetadataPatch,
-    OverrideState, Patch, Refusal, Register, Registered,
+    OverrideState, Patch, Register, Registered, Rejection,
 };
 use crate::events::{Event, InstanceState, Reason};
 use crate::limits::{
@@ -28,23 +28,23 @@ impl Catalog {
         at: At,
         c: Register,
         events: &mut Vec<Event>,
-    ) -> Result<Registered, Refusal> {
+    ) -> Result<Registered, Rejection> {
         let known = self.apps.get(&c.key.app);
         if known.is_none() && c.create_app.is_none() {
-            return Err(Refusal::UnknownApp(c.key.app.clone()));
+            return Err(Rejection::UnknownApp(c.key.app.clone()));
         }
         let default_policy = AppPolicy { kind: c.create_app.unwrap_or(0), ..AppPolicy::default() };
         let policy = known.map_or(&default_policy, |app| &app.record.policy);
         let live = known.and_then(|app| app.instances.get(&c.key.id)).cloned();
         self.check_quotas_of_registration(&c, live.as_ref())?;
         // An instance restored from a backup is only a placeholder until its process registers
-        // again. The process does so after its heartbeat was refused, and sends `If-None-Match: *`
+        // again. The process does so after its heartbeat was rejected, and sends `If-None-Match: *`
         // (create only if absent). That registration must succeed and replace the placeholder, so
         // the placeholder counts as absent.
         let is_restored = live.as_ref().is_some_and(|live| self.is_restored(live));
         let is_absent = is_restored && c.condition == Condition::Absent;
         let current = live.as_ref().filter(|_| !is_absent).map(|live| live.revision);
-        check(c.condition, current, || Refusal::InstanceExists {
+        check(c.condition, current, || Rejection::InstanceExists {
             app: c.key.app.clone(),
             id: c.key.id.clone(),
         })?;
@@ -69,7 +69,7 @@ impl Catalog {
             self.check_names_on(id, &c.key.app, c.profile.aliases())?;
         }
 
-        // Do all checks above this line. The code below changes the state, and a refused command
+        // Do all checks above this line. The code below changes the state, and a rejected command
         // must leave the state unchanged.
         let app = known.map(|app| app.name.clone());
         if known.is_none() {
@@ -178,7 +178,7 @@ impl Catalog {
         events: &mut Vec<Event>,
     ) -> ApplyResult<Incarnation> {
         let live = self.live(&c.key, c.incarnation)?;
-        check(c.condition, Some(live.revision), || Refusal::InstanceExists {
+        check(c.condition, Some(live.revision), || Rejection::InstanceExists {
             app: c.key.app.clone(),
             id: c.key.id.clone(),
         })?;
@@ -214,7 +214,7 @@ impl Catalog {
     ) -> ApplyResult<Incarnation> {
         let live = self.live(&c.key, c.incarnation)?;
         let incarnation = live.incarnation;
-        check(c.condition, Some(live.revision), || Refusal::InstanceExists {
+        check(c.condition, Some(live.revision), || Rejection::InstanceExists {
             app: c.key.app.clone(),
             id: c.key.id.clone(),
         })?;
@@ -366,8 +366,8 @@ impl Catalog {
         &self,
         key: &InstanceKey,
         wanted: Option<Incarnation>,
-    ) -> Result<&Arc<Instance>, Refusal> {
-        let unknown = || Refusal::UnknownInstance { app: key.app.clone(), id: key.id.clone() };
+    ) -> Result<&Arc<Instance>, Rejection> {
+        let unknown = || Rejection::UnknownInstance { app: key.app.clone(), id: key.id.clone() };
         let live = self.known_app(&key.app)?.instances.get(&key.id).ok_or_else(unknown)?;
         sometimes!(
             wanted.is_some_and(|it| it != live.incarnation),
@@ -380,7 +380,7 @@ impl Catalog {
             // number differs although no other process has taken over. On `StaleIncarnation` the
             // client would stop for good. `UnknownInstance` makes it register again.
             Some(_) if self.is_restored(live) => Err(unknown()),
-            Some(_) => Err(Refusal::StaleIncarnation { current: live.incarnation }),
+            Some(_) => Err(Rejection::StaleIncarnation { current: live.incarnation }),
         }
     }
 
@@ -391,15 +391,15 @@ impl Catalog {
         session: SessionId,
         app: &AppName,
         aliases: &[SmolStr],
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         let author = self.touched.author.as_ref();
         let token = self.session(session).and_then(|known| known.token.as_ref());
         let Some(token) = token.filter(|token| author.is_some_and(|by| by != *token)) else {
             return Ok(());
         };
         let Some(known) = self.access.tokens.get(token) else { return Ok(()) };
-        let refusal = |_| Refusal::SessionOfOtherToken { session, token: token.clone() };
-        known.grants.require_for_instance(app, aliases).map_err(refusal)
+        let rejection = |_| Rejection::SessionOfOtherToken { session, token: token.clone() };
+        known.grants.require_for_instance(app, aliases).map_err(rejection)
     }
 
     /// Checks that `session` exists, is not another token's, and has room for one more instance or
@@ -409,11 +409,11 @@ impl Catalog {
         &self,
         session: Option<SessionId>,
         losing_one: Option<SessionId>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         let Some(id) = session else { return Ok(()) };
         // A private session belongs to its only instance; nothing else can be attached to it.
         let Some(named) = self.sessions.get(&id).filter(|s| !s.is_private()) else {
-            return Err(Refusal::UnknownSession(id));
+            return Err(Rejection::UnknownSession(id));
         };
         if losing_one == Some(id) {
             return Ok(());
@@ -423,12 +423,12 @@ impl Catalog {
             && token != author
         {
             sometimes!("a token tried to add to the session of another");
-            return Err(Refusal::SessionOfOtherToken { session: id, token: token.clone() });
+            return Err(Rejection::SessionOfOtherToken { session: id, token: token.clone() });
         }
         let limit = limit!(SESSION_ATTACHMENTS_MAX) as u64;
         if u64::from(named.attachments) >= limit {
             sometimes!("a session was full");
-            return Err(Refusal::SessionFull { session: id, limit });
+            return Err(Rejection::SessionFull { session: id, limit });
         }
         Ok(())
     }
@@ -437,20 +437,20 @@ impl Catalog {
 /// Refuses to remove or replace an instance in the log entry that registered it, as a later item of
 /// a batch might try. Each registration is identified by the revision of its entry (its
 /// incarnation), so two registrations of one id in one entry could not be told apart.
-fn may_end(at: At, live: &Instance) -> Result<(), Refusal> {
+fn may_end(at: At, live: &Instance) -> Result<(), Rejection> {
     sometimes!(
         live.incarnation == at.revision.into(),
         "a batch tried to end an instance that it had begun"
     );
     if live.incarnation == Incarnation::from(at.revision) {
-        return Err(Refusal::StaleIncarnation { current: live.incarnation });
+        return Err(Rejection::StaleIncarnation { current: live.incarnation });
     }
     Ok(())
 }
 
 /// Returns the requested TTL if the app's policy allows it, or the app's default if none was
 /// requested. An app with a longest TTL has no persistent instances.
-fn ttl_within(policy: &AppPolicy, requested: Option<u64>) -> Result<u64, Refusal> {
+fn ttl_within(policy: &AppPolicy, requested: Option<u64>) -> Result<u64, Rejection> {
     let min_ms = policy.ttl_min_ms.unwrap_or(TTL_MS_MIN);
     let max_ms = policy.ttl_max_ms.unwrap_or(TTL_MS_MAX);
     match requested {
@@ -458,14 +458,14 @@ fn ttl_within(policy: &AppPolicy, requested: Option<u64>) -> Result<u64, Refusal
         None => Ok(policy.ttl_ms.unwrap_or(TTL_MS_DEFAULT).max(min_ms).min(max_ms)),
         Some(TTL_MS_PERSISTENT) if policy.ttl_max_ms.is_none() => Ok(TTL_MS_PERSISTENT),
         Some(ttl_ms) if (min_ms..=max_ms).contains(&ttl_ms) => Ok(ttl_ms),
-        Some(_) => Err(Refusal::TtlOutOfBounds { min_ms, max_ms }),
+        Some(_) => Err(Rejection::TtlOutOfBounds { min_ms, max_ms }),
     }
 }
 
 fn patched(
     old: &BTreeMap<SmolStr, SmolStr>,
     patch: &MetadataPatch,
-) -> Result<BTreeMap<SmolStr, SmolStr>, Refusal> {
+) -> Result<BTreeMap<SmolStr, SmolStr>, Rejection> {
     let mut new = if patch.clear { BTreeMap::new() } else { old.clone() };
     for (key, value) in &patch.entries {
         match value {
@@ -475,7 +475,7 @@ fn patched(
     }
     let bytes: usize = new.iter().map(|(k, v)| k.len() + v.len()).sum();
     if bytes > METADATA_BYTES_MAX {
-        return Err(Refusal::MetadataTooLarge {
+        return Err(Rejection::MetadataTooLarge {
             bytes: bytes as u64,
             limit: METADATA_BYTES_MAX as u64,
         });
@@ -483,7 +483,7 @@ fn patched(
     if new.len() > METADATA_ENTRIES_MAX {
         let entries = new.len() as u64;
         let limit = METADATA_ENTRIES_MAX as u64;
-        return Err(Refusal::TooMuchMetadata { entries, limit });
+        return Err(Rejection::TooMuchMetadata { entries, limit });
     }
     Ok(new)
 }

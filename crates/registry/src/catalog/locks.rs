@@ -12,7 +12,8 @@ use roster_probes::{limit, sometimes};
 
 use super::{ApplyResult, At, Catalog};
 use crate::command::{
-    AcquireLock, Acquisition, BreakLock, FormerHolders, LeaveQueue, QueueExit, Refusal, ReleaseLock,
+    AcquireLock, Acquisition, BreakLock, FormerHolders, LeaveQueue, QueueExit, Rejection,
+    ReleaseLock,
 };
 use crate::events::{Event, Reason};
 use crate::limits::LOCK_REQUESTS_MAX;
@@ -58,13 +59,13 @@ impl Catalog {
         at: At,
         c: &AcquireLock,
         events: &mut Vec<Event>,
-    ) -> Result<Option<Revision>, Refusal> {
+    ) -> Result<Option<Revision>, Rejection> {
         self.check_session_room(Some(c.by.session), None)?;
         let lock = self.locks.get(&c.lock);
         let grace_left_ms = self.grace_left_ms();
         if let Some(left_ms) = grace_left_ms.filter(|_| !c.waits) {
-            sometimes!("a lock was refused in the grace period");
-            return Err(Refusal::GracePeriod { lock: c.lock.clone(), left_ms });
+            sometimes!("a lock was rejected in the grace period");
+            return Err(Rejection::GracePeriod { lock: c.lock.clone(), left_ms });
         }
         let free = grace_left_ms.is_none() && lock.is_none_or(|lock| lock.is_free_for(c.mode));
         if let Some(lock) = lock {
@@ -74,7 +75,7 @@ impl Catalog {
             if lock.len() >= limit!(LOCK_REQUESTS_MAX) {
                 let limit = limit!(LOCK_REQUESTS_MAX) as u64;
                 sometimes!("the queue of a lock was full");
-                return Err(Refusal::LockQueueFull { lock: c.lock.clone(), limit });
+                return Err(Rejection::LockQueueFull { lock: c.lock.clone(), limit });
             }
         }
         let fencing_token = free.then_some(at.revision);
@@ -99,7 +100,7 @@ impl Catalog {
         c: &AcquireLock,
         known: &Arc<LockRequest>,
         events: &mut Vec<Event>,
-    ) -> Result<Option<Revision>, Refusal> {
+    ) -> Result<Option<Revision>, Rejection> {
         if let Some(lock) = self.locks.get(&c.lock).filter(|_| known.mode != c.mode) {
             return Err(held(&c.lock, lock));
         }
@@ -124,7 +125,7 @@ impl Catalog {
         events: &mut Vec<Event>,
     ) -> ApplyResult<QueueExit> {
         if !self.sessions.contains_key(&c.by.session) {
-            return Err(Refusal::UnknownSession(c.by.session));
+            return Err(Rejection::UnknownSession(c.by.session));
         }
         let Some(known) = self.lock_request_of(&c.by, &c.lock).cloned() else {
             return Ok(QueueExit::NotQueued);
@@ -182,7 +183,7 @@ impl Catalog {
                 self.end_lock_request(at, &c.lock, lock_request, &Reason::LockReleased, events);
                 Ok(())
             }
-            several => Err(Refusal::TokenShared {
+            several => Err(Rejection::TokenShared {
                 lock: c.lock.clone(),
                 fencing_token: c.fencing_token,
                 holders: several.len() as u64,
@@ -197,7 +198,7 @@ impl Catalog {
         events: &mut Vec<Event>,
     ) -> ApplyResult<FormerHolders> {
         let Some(lock) = self.locks.get(&c.lock) else {
-            return Err(Refusal::UnknownLock { lock: c.lock.clone() });
+            return Err(Rejection::UnknownLock { lock: c.lock.clone() });
         };
         let is_target = |lock_request: &&Arc<LockRequest>| {
             c.fencing_token.is_none() || lock_request.fencing_token == c.fencing_token
@@ -287,11 +288,11 @@ impl Catalog {
         events.push(Event::LockRequestPut { lock: lock.clone(), lock_request });
     }
 
-    fn stale_token(&self, key: &LockKey) -> Refusal {
+    fn stale_token(&self, key: &LockKey) -> Rejection {
         let holder = self.locks.get(key).and_then(|lock| lock.holders().next());
         let current =
             holder.and_then(|lock_request| lock_request.fencing_token).unwrap_or_default();
-        Refusal::StaleLockToken { lock: key.clone(), current }
+        Rejection::StaleLockToken { lock: key.clone(), current }
     }
 
     // Methods that only read.
@@ -328,9 +329,9 @@ impl Catalog {
 
     /// Returns the error for a lock that cannot be acquired now, with its holder and the number of
     /// waiters.
-    pub fn lock_held(&self, key: &LockKey) -> Refusal {
+    pub fn lock_held(&self, key: &LockKey) -> Rejection {
         if let Some(left_ms) = self.grace_left_ms() {
-            return Refusal::GracePeriod { lock: key.clone(), left_ms };
+            return Rejection::GracePeriod { lock: key.clone(), left_ms };
         }
         let lock = self.locks.get(key);
         lock.map_or_else(|| held(key, &LockQueue::default()), |lock| held(key, lock))
@@ -356,9 +357,9 @@ impl Catalog {
     }
 }
 
-fn held(key: &LockKey, lock: &LockQueue) -> Refusal {
+fn held(key: &LockKey, lock: &LockQueue) -> Rejection {
     let first = lock.holders().next();
-    Refusal::LockHeld {
+    Rejection::LockHeld {
         lock: key.clone(),
         holder: first.map(|lock_request| lock_request.by.clone()),
         fencing_token: first

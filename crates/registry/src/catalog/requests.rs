@@ -6,7 +6,7 @@
 use roster_probes::{limit, sometimes};
 
 use super::{ApplyResult, At, CachedResponse, Catalog};
-use crate::command::{Outcome, Refusal, Request};
+use crate::command::{Outcome, Rejection, Request};
 use crate::limits::{IDEMPOTENCY_BYTES_MAX, IDEMPOTENCY_MS};
 use crate::msgpack;
 
@@ -24,21 +24,21 @@ impl Catalog {
         if let Some(first) = self.cached_responses.get(&(request.key.clone(), request.part)) {
             if first.digest != request.digest {
                 sometimes!("an idempotency key was used for another request");
-                return here(Err(Refusal::KeyReused));
+                return here(Err(Rejection::KeyReused));
             }
-            sometimes!("a repeated request got its first answer");
+            sometimes!("a repeated request got its first response");
             return first.outcome.clone();
         }
         let token = self.touched.author.clone();
         let own_bytes = token.as_ref().map_or(0, |token| self.usage_of(token).response_bytes);
         if own_bytes + self.usage().response_bytes >= limit!(IDEMPOTENCY_BYTES_MAX) {
             sometimes!("there was no room for an idempotency key");
-            return here(Err(Refusal::TooManyKeys));
+            return here(Err(Rejection::TooManyKeys));
         }
         let outcome = here(decide(self));
         // The client is told to repeat such a request once there is room.
-        if matches!(outcome.result, Err(Refusal::QuotaReached { .. })) {
-            sometimes!("a refusal by a quota was not kept for its idempotency key");
+        if matches!(outcome.result, Err(Rejection::QuotaReached { .. })) {
+            sometimes!("a rejection by a quota was not kept for its idempotency key");
             return outcome;
         }
         let cached = CachedResponse {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::apps::check;
 use super::{ApplyResult, At, Catalog};
-use crate::command::{CompactRing, DeleteRing, Epoch, PutRing, Refusal, RingPut};
+use crate::command::{CompactRing, DeleteRing, Epoch, PutRing, Rejection, RingPut};
 use crate::events::{Event, Reason};
 use crate::limits::{RING_SLOTS_MAX, WEIGHT_MAX};
 use crate::names::{AppName, InstanceKey};
@@ -17,10 +17,10 @@ impl Catalog {
     pub(super) fn put_ring(&mut self, at: At, c: &PutRing) -> ApplyResult<RingPut> {
         let app = self.known_app(&c.app)?;
         let current = app.ring.as_ref().map(|ring| ring.epoch());
-        check(c.condition, current, || Refusal::RingExists(c.app.clone()))?;
+        check(c.condition, current, || Rejection::RingExists(c.app.clone()))?;
         if let Some(ring) = &app.ring {
             if ring.seed() != c.seed {
-                return Err(Refusal::RingSeedFixed { seed: ring.seed() });
+                return Err(Rejection::RingSeedFixed { seed: ring.seed() });
             }
             let changed = self.change_ring(&c.app, |ring| ring.set_replicas(c.replicas));
             let epoch = if changed { at.revision } else { current.unwrap_or_default() };
@@ -40,14 +40,14 @@ impl Catalog {
         events: &mut Vec<Event>,
     ) -> ApplyResult<()> {
         let epoch = self.known_ring(&c.app)?.epoch();
-        check(c.condition, Some(epoch), || Refusal::RingExists(c.app.clone()))?;
+        check(c.condition, Some(epoch), || Rejection::RingExists(c.app.clone()))?;
         self.drop_ring(&c.app, &Reason::Operator, events);
         Ok(())
     }
 
     pub(super) fn compact_ring(&mut self, at: At, c: &CompactRing) -> ApplyResult<Epoch> {
         let epoch = self.known_ring(&c.app)?.epoch();
-        check(c.condition, Some(epoch), || Refusal::RingExists(c.app.clone()))?;
+        check(c.condition, Some(epoch), || Rejection::RingExists(c.app.clone()))?;
         let changed = self.change_ring(&c.app, Ring::compact);
         Ok(if changed { at.revision } else { epoch })
     }
@@ -118,8 +118,8 @@ impl Catalog {
         self.apps.get(app)?.ring.as_ref()
     }
 
-    fn known_ring(&self, app: &AppName) -> Result<&Arc<Ring>, Refusal> {
-        self.known_app(app)?.ring.as_ref().ok_or_else(|| Refusal::NoRing(app.clone()))
+    fn known_ring(&self, app: &AppName) -> Result<&Arc<Ring>, Rejection> {
+        self.known_app(app)?.ring.as_ref().ok_or_else(|| Rejection::NoRing(app.clone()))
     }
 }
 

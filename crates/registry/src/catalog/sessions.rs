@@ -5,7 +5,7 @@ use roster_probes::sometimes;
 
 use super::{ApplyResult, At, Catalog};
 use crate::command::{
-    CloseSession, Evict, OpenSession, Refusal, Removed, SessionOpened, SessionsChanged,
+    CloseSession, Evict, OpenSession, Rejection, Removed, SessionOpened, SessionsChanged,
 };
 use crate::events::{Event, Reason};
 use crate::limits::TTL_MS_DEFAULT;
@@ -42,7 +42,7 @@ impl Catalog {
         events: &mut Vec<Event>,
     ) -> ApplyResult<Removed> {
         if !self.sessions.contains_key(&c.session) {
-            return Err(Refusal::UnknownSession(c.session));
+            return Err(Rejection::UnknownSession(c.session));
         }
         let instances = self.end_session(at, c.session, &Reason::SessionClosed, events);
         Ok(Removed { instances })

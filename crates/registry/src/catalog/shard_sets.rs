@@ -14,7 +14,7 @@ use roster_probes::sometimes;
 use super::apps::check;
 use super::{ApplyResult, At, Catalog, Instance, Session, ShardSet, ShardSetRecord, State};
 use crate::command::{
-    CoveredApps, DeleteShardSet, Each, Put, PutShardSet, Rebalance, Rebalanced, Refusal, Release,
+    CoveredApps, DeleteShardSet, Each, Put, PutShardSet, Rebalance, Rebalanced, Rejection, Release,
     ReleasedBy, ShardSetConfig,
 };
 use crate::events::{Address, Event, Reason, ShardHolder};
@@ -31,13 +31,13 @@ impl Catalog {
     pub(super) fn put_shard_set(&mut self, at: At, c: &PutShardSet) -> ApplyResult<Put> {
         let known = self.shard_sets.get(&c.set);
         check(c.condition, known.map(|set| set.record.revision), || {
-            Refusal::ShardSetExists(c.set.clone())
+            Rejection::ShardSetExists(c.set.clone())
         })?;
         self.known_app(&c.config.workers)?;
         let created = known.is_none();
         let config = Arc::new(c.config.clone());
         if created && self.shard_sets.len() >= SHARD_SETS_MAX {
-            return Err(Refusal::TooManyShardSets { limit: SHARD_SETS_MAX as u64 });
+            return Err(Rejection::TooManyShardSets { limit: SHARD_SETS_MAX as u64 });
         }
         if created {
             let record = ShardSetRecord {
@@ -71,7 +71,7 @@ impl Catalog {
         events: &mut Vec<Event>,
     ) -> ApplyResult<()> {
         let revision = self.known_shard_set(&c.set)?.record.revision;
-        check(c.condition, Some(revision), || Refusal::ShardSetExists(c.set.clone()))?;
+        check(c.condition, Some(revision), || Rejection::ShardSetExists(c.set.clone()))?;
         self.touched.shard_sets.remove(&c.set);
         // `remove_shard_set` subtracts each shard's current hash from the state hash. Changed
         // shards are rehashed only at the end of a log entry, so this is correct only because this
@@ -105,7 +105,7 @@ impl Catalog {
             for (shard, fencing_token) in &c.shards {
                 let released = table.release(at.revision, worker, shard, *fencing_token);
                 sometimes!(released.is_err(), "a shard was released with an outdated token");
-                each.push(released.map_err(|current| Refusal::StaleToken {
+                each.push(released.map_err(|current| Rejection::StaleToken {
                     current: current.fencing_token,
                     holder: current.holder,
                 }));
@@ -470,8 +470,8 @@ impl Catalog {
         sets.find(|(_, set)| set.record.config.workers == *app).map(|(name, _)| name)
     }
 
-    fn known_shard_set(&self, set: &ShardSetName) -> Result<&Arc<ShardSet>, Refusal> {
-        self.shard_sets.get(set).ok_or_else(|| Refusal::UnknownShardSet(set.clone()))
+    fn known_shard_set(&self, set: &ShardSetName) -> Result<&Arc<ShardSet>, Rejection> {
+        self.shard_sets.get(set).ok_or_else(|| Rejection::UnknownShardSet(set.clone()))
     }
 
     pub fn shard_set(&self, set: &ShardSetName) -> Option<&Arc<ShardSet>> {

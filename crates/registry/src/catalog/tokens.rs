@@ -8,7 +8,7 @@ use smol_str::format_smolstr;
 use super::apps::check;
 use super::{ApplyResult, At, Catalog};
 use crate::access::{Grants, Level, Secret, Token};
-use crate::command::{ClusterLevel, DeleteToken, Put, PutToken, RaiseLevel, Refusal};
+use crate::command::{ClusterVersion, DeleteToken, Put, PutToken, RaiseClusterVersion, Rejection};
 use crate::events::{Event, Reason};
 use crate::limits::TOKENS_MAX;
 use crate::names::{LockKey, SessionId, TokenName};
@@ -26,10 +26,10 @@ impl Catalog {
         let PutToken { name, grants, quotas, note, secret, expires_in_ms, overlap_ms, condition } =
             c;
         let known = self.access.tokens.get(&name);
-        let exists = || Refusal::TokenExists(name.clone());
+        let exists = || Rejection::TokenExists(name.clone());
         check(condition, known.map(|token| token.revision), exists)?;
         if known.is_none() && self.access.tokens.len() >= TOKENS_MAX {
-            return Err(Refusal::TooManyTokens { limit: TOKENS_MAX as u64 });
+            return Err(Rejection::TooManyTokens { limit: TOKENS_MAX as u64 });
         }
         let created = known.is_none();
         let has_other_grants = known.is_some_and(|known| known.grants != grants);
@@ -56,7 +56,7 @@ impl Catalog {
                 }
             }
             None if created && !name.is_anonymous() => {
-                return Err(Refusal::TokenWithoutSecret(name));
+                return Err(Rejection::TokenWithoutSecret(name));
             }
             Some(_) | None => {}
         }
@@ -103,9 +103,9 @@ impl Catalog {
         c: &DeleteToken,
         events: &mut Vec<Event>,
     ) -> ApplyResult<()> {
-        let unknown = || Refusal::UnknownToken(c.name.clone());
+        let unknown = || Rejection::UnknownToken(c.name.clone());
         let revision = self.access.tokens.get(&c.name).ok_or_else(unknown)?.revision;
-        check(c.condition, Some(revision), || Refusal::TokenExists(c.name.clone()))?;
+        check(c.condition, Some(revision), || Rejection::TokenExists(c.name.clone()))?;
         self.set_token(&c.name, None);
         events.push(Event::TokenDeleted { name: c.name.clone(), reason: Reason::Operator });
         let reason = Reason::operator(&format_smolstr!("token {} was revoked", c.name));
@@ -130,8 +130,8 @@ impl Catalog {
     }
 
     /// Raises the cluster's level. Ignores a lower level.
-    pub(super) fn raise_level(&mut self, c: &RaiseLevel) -> ClusterLevel {
-        self.clock.level = self.clock.level.max(c.level);
-        self.clock.level
+    pub(super) fn raise_cluster_version(&mut self, c: &RaiseClusterVersion) -> ClusterVersion {
+        self.clock.cluster_version = self.clock.cluster_version.max(c.cluster_version);
+        self.clock.cluster_version
     }
 }

@@ -1,4 +1,4 @@
-//! Counts what each token has stored, and refuses commands that would store more than its quotas
+//! Counts what each token has stored, and rejects commands that would store more than its quotas
 //! allow.
 //!
 //! An object counts for the token that created it, a document or an override for the one that last
@@ -13,7 +13,7 @@ use smol_str::SmolStr;
 
 use super::{App, CachedResponse, Catalog, Document, Instance, Override, Session, ShardSet};
 use crate::access::Level;
-use crate::command::{BatchItem, Command, Patch, Refusal, Register};
+use crate::command::{BatchItem, Command, Patch, Register, Rejection};
 use crate::instance_profile::PackedProfile;
 use crate::limits::{
     IDEMPOTENCY_BYTES_COUNTED_MIN, QUOTA_BYTES_DEFAULT, QUOTA_OBJECTS_DEFAULT,
@@ -198,9 +198,9 @@ impl Catalog {
         }
     }
 
-    /// Refuses a command that would store more for a token that has reached a quota. Registrations
+    /// Rejects a command that would store more for a token that has reached a quota. Registrations
     /// are left to [`Self::check_quotas_of_registration`].
-    pub(super) fn check_quotas(&self, command: &Command) -> Result<(), Refusal> {
+    pub(super) fn check_quotas(&self, command: &Command) -> Result<(), Rejection> {
         match (&self.touched.author, command) {
             (None, _) | (_, Command::Register(_)) => Ok(()),
             (Some(author), _) => self.check_growth(author, self.growth(command, Some(author))),
@@ -212,12 +212,12 @@ impl Catalog {
         &self,
         c: &Register,
         live: Option<&Arc<Instance>>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         let Some(author) = &self.touched.author else { return Ok(()) };
         self.check_growth(author, self.growth_by_registration(c, live, Some(author)))
     }
 
-    fn check_growth(&self, author: &TokenName, growth: Growth<'_>) -> Result<(), Refusal> {
+    fn check_growth(&self, author: &TokenName, growth: Growth<'_>) -> Result<(), Rejection> {
         if !growth.is_any() {
             return Ok(());
         }
@@ -244,7 +244,7 @@ impl Catalog {
     /// Refuses to let an app grow if that enlarges a ring or a shard set whose token has no bytes
     /// left. A token that may only read the app is left out, or it could stop the registrations of
     /// another team.
-    fn check_payers_of(&self, app: &AppName, of_ring: Option<&TokenName>) -> Result<(), Refusal> {
+    fn check_payers_of(&self, app: &AppName, of_ring: Option<&TokenName>) -> Result<(), Rejection> {
         let may_join = |name: &&TokenName| {
             let token = self.access.tokens.get(*name);
             token.is_some_and(|token| token.grants.require(Level::Join, app.as_str()).is_ok())
@@ -264,11 +264,11 @@ impl Catalog {
         quota: Quota,
         used: u64,
         default: u64,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         match self.access.tokens.get(name).and_then(|token| token.quota(quota, default)) {
             Some(limit) if used >= limit => {
                 sometimes!("a token reached a quota");
-                Err(Refusal::QuotaReached { token: name.clone(), quota, limit })
+                Err(Rejection::QuotaReached { token: name.clone(), quota, limit })
             }
             Some(_) | None => Ok(()),
         }

@@ -1,7 +1,7 @@
 //! Serialization of a [`PackedProfile`], the compact form of an instance's address, metadata and
 //! other data. The encoding is a tuple of the profile's two packed strings and its payload, exactly
 //! as in memory, then its health, aliases and tags unless they are the default. Decoding validates the
-//! strings, and refuses extra tuple elements that a newer version of Roster may add.
+//! strings, and rejects extra tuple elements that a newer version of Roster may add.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn elements_that_a_later_version_appends_are_refused() {
+    fn elements_that_a_later_version_appends_are_rejected() {
         let payload = Bytes::new(b"p");
         let health = ("starting", "");
         read((SHAPE, OWN, payload, health, ["A"], ["t"], "more")).expect_err("it has a part more");
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn malformed_profiles_are_refused() {
+    fn malformed_profiles_are_rejected() {
         let none = Bytes::new(b"");
         for (shape, own, what) in [
             ("", OWN, "no version"),

@@ -82,7 +82,7 @@ fn the_bytes_of_a_registration() {
 }
 
 #[test]
-fn a_command_with_an_unknown_format_is_refused_with_an_explanation() {
+fn a_command_with_an_unknown_format_is_rejected_with_an_explanation() {
     for format in [0, 3, 255] {
         let error = encoded(vec![format, 0xc0]).decode().expect_err("nobody knows it").to_string();
         let expected = format!("it has format {format}; this binary reads 1");
@@ -91,7 +91,7 @@ fn a_command_with_an_unknown_format_is_refused_with_an_explanation() {
 }
 
 #[test]
-fn a_command_that_is_only_partly_understood_is_refused() {
+fn a_command_that_is_only_partly_understood_is_rejected() {
     let register = EncodedCommand::new(&Command::Register(register())).expect("small");
     let bytes = register.as_bytes().to_vec();
     // The header of the command's map, and that of the key in it.

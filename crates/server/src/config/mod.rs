@@ -38,7 +38,7 @@ const WATCH_QUEUE_BYTES_MAX: u64 = 4 << 20;
 /// a small cache has small queues, too.
 const WATCH_QUEUES_PER_CACHE: u64 = 16;
 
-/// Name of the admin socket in the data folder.
+/// Name of the admin socket in the data directory.
 const ADMIN_SOCKET: &str = "admin.sock";
 
 /// All settings, with defaults filled in and checked.
@@ -206,10 +206,9 @@ impl Settings {
         let node_id = self.node_id.ok_or_else(|| {
             wrong("--node-id", "is missing; set it to this node's number on the --cluster list")
         })?;
-        let data_dir = self
-            .data_dir
-            .clone()
-            .ok_or_else(|| wrong("--data-dir", "is missing; name a folder for this node's data"))?;
+        let data_dir = self.data_dir.clone().ok_or_else(|| {
+            wrong("--data-dir", "is missing; name a directory for this node's data")
+        })?;
         let admin_socket =
             self.admin_socket.get_or_insert_with(|| data_dir.join(ADMIN_SOCKET)).clone();
         let listen = self.listen()?;
@@ -464,7 +463,7 @@ mod tests {
     }
 
     fn file(text: &str) -> Settings {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().join("roster.toml");
         std::fs::write(&path, text).expect("written");
         Settings::from_file(&path).unwrap_or_else(|e| panic!("{e}: {text}"))

@@ -23,7 +23,7 @@ pub(super) const PREFIX: &str = "ROSTER_";
 const COUNT_MAX: u64 = 1_000_000_000;
 
 /// File descriptors kept free of client connections: for the Raft log, snapshots, the history,
-/// peers, and the connections that are refused because there are too many.
+/// peers, and the connections that are rejected because there are too many.
 const FILES_RESERVED: u64 = 512;
 
 /// Wrong or missing setting. The message names the setting and says what to do.
@@ -115,7 +115,7 @@ settings! {
     ["This node"]
     /// This node's id: a number that no other node has
     node_id: NodeId as "ID";
-    /// Folder for this node's data: Raft log, snapshots, history and identity
+    /// Directory for this node's data: Raft log, snapshots, history and identity
     data_dir: PathBuf as "DIR";
     /// Address on which this node serves clients (HTTP API and dashboard)
     listen: SocketAddr as "ADDR" = "127.0.0.1:7400";
@@ -134,7 +134,7 @@ settings! {
 
     ["Cluster"]
     /// All nodes of the cluster with their peer addresses, as ID=HOST:PORT,…; the same list on
-    /// every node. A node uses it to find the others while its data folder is empty
+    /// every node. A node uses it to find the others while its data directory is empty
     cluster: String as "LIST";
     /// Name of the cluster's datacentre, as clients of Consul and the names in DNS have it; the same
     /// on every node. Agents learn it from the nodes
@@ -143,12 +143,12 @@ settings! {
     /// node becomes a standby (non-voting member). Nodes on the --cluster list ignore this setting,
     /// except with --replace-disk
     join: String as "ADDRESSES";
-    /// Rejoin the cluster under the same id, after a lost disk or at a new address. The data folder
-    /// must be empty; the node gets the data from the others. The cluster refuses the node's old
-    /// data folder from then on. Set this for one start only
+    /// Rejoin the cluster under the same id, after a lost disk or at a new address. The data directory
+    /// must be empty; the node gets the data from the others. The cluster rejects the node's old
+    /// data directory from then on. Set this for one start only
     #[arg(num_args = 0..=1, default_missing_value = "true", value_parser = parse_bool)]
     replace_disk: bool as "BOOL";
-    /// Create a new cluster from this backup file. Start all nodes with empty data folders; only
+    /// Create a new cluster from this backup file. Start all nodes with empty data directories; only
     /// the one with the lowest id needs this setting. Later starts ignore it
     restore: PathBuf as "FILE";
     /// With --restore, keep the access tokens of the backup valid, including those that were
@@ -174,7 +174,7 @@ settings! {
     lease_reads: bool as "BOOL" = true;
 
     ["Security"]
-    /// Folder with this node's certificates: ca.crt, tls.crt and tls.key, as `roster cert create`
+    /// Directory with this node's certificates: ca.crt, tls.crt and tls.key, as `roster cert create`
     /// writes them. Both ports then require TLS, and clients need a token (see
     /// `roster token create`). Optional api.crt and api.key give the client port its own
     /// certificate. Changed files are reloaded without a restart
@@ -190,13 +190,13 @@ settings! {
     #[arg(num_args = 0..=1, default_missing_value = "true", value_parser = parse_bool)]
     allow_unauthenticated: bool as "BOOL";
     /// Names under which clients call this node, besides localhost and IP addresses. Requests
-    /// without a token are refused other names, so that web pages cannot use DNS rebinding
+    /// without a token are rejected other names, so that web pages cannot use DNS rebinding
     /// [default: none if --listen is a loopback address, otherwise all]
     host_names: String as "NAME,…";
 
     ["Heartbeats and expiry"]
     /// Heartbeats per second, over all nodes, above which the cluster raises the alarm
-    /// too-many-heartbeats. It refuses none because of this
+    /// too-many-heartbeats. It rejects none because of this
     max_heartbeats_per_second: u64 as "COUNT" = 100_000, at_least(1);
     /// Percentage of all instances that may expire (miss their heartbeats) in a short time. Beyond
     /// it, the cluster assumes a network failure and removes them slowly, which is called
@@ -230,7 +230,7 @@ settings! {
     ["Limits"]
     /// Time after which a request is answered 503 or 504
     request_timeout: Span as "DURATION" = "5s", duration_in("100ms", None);
-    /// Maximum size of the requests that this node is serving and of the answers that it is
+    /// Maximum size of the requests that this node is serving and of the responses that it is
     /// sending, MiB
     max_in_flight_mib: u64 as "MIB" = 256, at_least(1);
     /// Size of the state, MiB, at which this node refuses to store more; an instance takes about

@@ -1,6 +1,6 @@
-//! The node's identity on disk: `identity.json` in the data folder, written and fsynced before
-//! anything else. It binds the folder to a node id, a disk id and, once the cluster is created, a
-//! cluster id. So a node detects the folder of another node, an emptied disk and the data of
+//! The node's identity on disk: `identity.json` in the data directory, written and fsynced before
+//! anything else. It binds the directory to a node id, a disk id and, once the cluster is created, a
+//! cluster id. So a node detects the directory of another node, an emptied disk and the data of
 //! another cluster (invariant S14).
 //!
 //! Every version keeps three fields of the file: `checksum`, `format` and `written_by`.
@@ -27,32 +27,32 @@ const LOCK: &str = "lock";
 const CHECKSUM: &str = "checksum";
 const WRITTEN_BY: &str = "written_by";
 
-/// The format of the whole folder. A version that reads another one touches nothing in it.
+/// The format of the whole directory. A version that reads another one touches nothing in it.
 const FORMAT: u32 = 1;
 
-/// Name of the folder for the event history, within the data folder.
+/// Name of the directory for the event history, within the data directory.
 pub const HISTORY_DIR: &str = "history";
 
-/// Name of the folder for the files of the last unfit disk, within the data folder.
+/// Name of the directory for the files of the last unfit disk, within the data directory.
 pub const SET_ASIDE_DIR: &str = "set-aside";
 
-/// The folders with the data of the present disk.
+/// The directories with the data of the present disk.
 const DISK_DIRS: [&str; 3] = [LOG_DIR, SNAPSHOTS_DIR, HISTORY_DIR];
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
     format: u32,
-    /// The newest binary that has run with this folder.
+    /// The newest binary that has run with this directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub written_by: Option<Binary>,
     pub node_id: NodeId,
-    /// Random id, created with the folder. Distinguishes this disk from others used under the same
+    /// Random id, created with the directory. Distinguishes this disk from others used under the same
     /// node id.
     pub disk_id: String,
     /// The cluster that this disk belongs to; `None` until the node has created or joined one.
     pub cluster: Option<ClusterIdentity>,
     /// Set once the first file of the Raft log is durable, before it holds a vote or an entry. From
-    /// then on, a folder without a log counts as damaged, not as new.
+    /// then on, a directory without a log counts as damaged, not as new.
     pub log_begun: bool,
     /// The longest leader lease that this node may have granted lately, in milliseconds. After a
     /// start, the node does not vote for that long.
@@ -118,10 +118,10 @@ impl Identity {
         })
     }
 
-    /// Reads the identity of a folder that another process may be using. `None` if the file cannot
+    /// Reads the identity of a directory that another process may be using. `None` if the file cannot
     /// be opened, or is a link.
-    pub fn read_unlocked(folder: &Path) -> Option<Result<Self, IdentityError>> {
-        let path = folder.join(FILE);
+    pub fn read_unlocked(dir: &Path) -> Option<Result<Self, IdentityError>> {
+        let path = dir.join(FILE);
         let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits();
         let mut file = File::options().read(true).custom_flags(flags as i32).open(&path).ok()?;
         let mut bytes = Vec::new();
@@ -173,7 +173,7 @@ fn checksum(fields: &Map<String, Value>) -> Value {
     format!("{:016x}", XxHash64::oneshot(0, sorted.to_string().as_bytes())).into()
 }
 
-/// Data folder, locked by this process.
+/// Data directory, locked by this process.
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,
@@ -182,30 +182,30 @@ pub struct DataDir {
 
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    #[error("--data-dir {path}: {source}; name a folder that this user can write to")]
+    #[error("--data-dir {path}: {source}; name a directory that this user can write to")]
     Unusable { path: String, source: io::Error },
     #[error(
-        "--data-dir {0}: another roster process uses this folder; stop it or name another folder"
+        "--data-dir {0}: another roster process uses this directory; stop it or name another directory"
     )]
     Locked(String),
     #[error(
-        "--data-dir: {0} is a symbolic link, and Roster follows none in a data folder. Replace it \
-         with the file or folder itself, or name another folder"
+        "--data-dir: {0} is a symbolic link, and Roster follows none in a data directory. Replace it \
+         with the file or directory itself, or name another directory"
     )]
     Link(String),
     #[error(
-        "--data-dir {path}: this folder belongs to node {found}, not to node {wanted} (--node-id); \
-         name the right folder"
+        "--data-dir {path}: this directory belongs to node {found}, not to node {wanted} (--node-id); \
+         name the right directory"
     )]
     OtherNode { path: String, found: NodeId, wanted: NodeId },
     #[error(
-        "{path}: the file is damaged ({problem}); move the folder away and \
+        "{path}: the file is damaged ({problem}); move the directory away and \
          start with an empty one and --replace-disk: the other nodes have the data"
     )]
     Damaged { path: String, problem: String },
     #[error(
-        "--data-dir {path}: the folder has data but no {FILE}; restore that file, or move the \
-         folder away and start with an empty one and --replace-disk: the other nodes have the data"
+        "--data-dir {path}: the directory has data but no {FILE}; restore that file, or move the \
+         directory away and start with an empty one and --replace-disk: the other nodes have the data"
     )]
     Missing { path: String },
     #[error(transparent)]
@@ -213,8 +213,8 @@ pub enum IdentityError {
 }
 
 impl DataDir {
-    /// Creates the folder if necessary and locks it. Refuses a folder with a symbolic link, by
-    /// which a user who can write to the folder could direct this process to other files.
+    /// Creates the directory if necessary and locks it. Rejects a directory with a symbolic link, by
+    /// which a user who can write to the directory could direct this process to other files.
     pub fn open(path: &Path) -> Result<Self, IdentityError> {
         let unusable =
             |source| IdentityError::Unusable { path: path.display().to_string(), source };
@@ -238,7 +238,7 @@ impl DataDir {
         &self.path
     }
 
-    /// Reads the identity; creates one if the folder is new.
+    /// Reads the identity; creates one if the directory is new.
     pub fn identity(&self, node_id: NodeId) -> Result<Identity, IdentityError> {
         let path = self.path.display().to_string();
         let bytes = match fs::read(self.path.join(FILE)) {
@@ -258,12 +258,12 @@ impl DataDir {
         Ok(identity)
     }
 
-    /// Restricts the folder to its owner (mode 0700), because it holds secrets. A failure is
-    /// ignored: the folder may be the root of a volume that another user owns, and the files inside
+    /// Restricts the directory to its owner (mode 0700), because it holds secrets. A failure is
+    /// ignored: the directory may be the root of a volume that another user owns, and the files inside
     /// are private anyway.
     fn restrict_to_owner(&self) {
-        let is_open = |folder: &fs::Metadata| folder.permissions().mode() & 0o077 != 0;
-        if fs::metadata(&self.path).is_ok_and(|folder| is_open(&folder))
+        let is_open = |dir: &fs::Metadata| dir.permissions().mode() & 0o077 != 0;
+        if fs::metadata(&self.path).is_ok_and(|dir| is_open(&dir))
             && fs::set_permissions(&self.path, Permissions::from_mode(0o700)).is_ok()
         {
             tracing::info!("restricted {} to its owner (mode 0700)", self.path.display());
@@ -276,7 +276,7 @@ impl DataDir {
         let others = fs::read_dir(&self.path)
             .and_then(|entries| entries.map(|e| Ok(e?.file_name())).collect::<io::Result<Vec<_>>>())
             .map_err(unusable)?;
-        // The folder still counts as empty if it has only the lock file, a temporary file left by a
+        // The directory still counts as empty if it has only the lock file, a temporary file left by a
         // crash while the first identity was written, or the file system's `lost+found`.
         let known = [LOCK.to_owned(), format!("{FILE}.tmp"), "lost+found".to_owned()];
         if others.iter().any(|name| !known.iter().any(|k| name == k.as_str())) {
@@ -288,8 +288,8 @@ impl DataDir {
         Ok(identity)
     }
 
-    /// Moves the data of the disk `unfit` to a folder of its own, which is returned, and makes this
-    /// folder a new disk that returns to the cluster `former`. Deletes what was set aside of earlier
+    /// Moves the data of the disk `unfit` to a directory of its own, which is returned, and makes this
+    /// directory a new disk that returns to the cluster `former`. Deletes what was set aside of earlier
     /// disks. Can be repeated after a crash, if [`Identity::unfit`] was saved before.
     pub fn set_aside(&self, unfit: &Identity, former: FormerCluster) -> io::Result<PathBuf> {
         let all = self.path.join(SET_ASIDE_DIR);
@@ -304,7 +304,7 @@ impl DataDir {
                 fs::rename(self.path.join(name), aside.join(name))?;
             }
         }
-        // The old log must be gone for good before the folder gets its new identity.
+        // The old log must be gone for good before the directory gets its new identity.
         File::open(&aside)?.sync_all()?;
         File::open(&self.path)?.sync_all()?;
         self.save(&Identity { returns_to: Some(former), ..Identity::of_new_disk(unfit.node_id)? })?;
@@ -315,7 +315,7 @@ impl DataDir {
         self.replace(FILE, &identity.to_bytes()?)
     }
 
-    /// Replaces a file atomically: temporary file, fsync, rename, fsync of the folder. Only the
+    /// Replaces a file atomically: temporary file, fsync, rename, fsync of the directory. Only the
     /// node's own user can read it.
     pub fn replace(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
         let temporary = self.path.join(format!("{name}.tmp"));
@@ -334,10 +334,10 @@ fn private_file() -> OpenOptions {
     options
 }
 
-/// Returns a symbolic link in `folder`, or anywhere below those of its folders whose names `enters`
+/// Returns a symbolic link in `dir`, or anywhere below those of its directories whose names `enters`
 /// accepts.
-fn find_link(folder: &Path, enters: &dyn Fn(&OsStr) -> bool) -> io::Result<Option<PathBuf>> {
-    for entry in fs::read_dir(folder)? {
+fn find_link(dir: &Path, enters: &dyn Fn(&OsStr) -> bool) -> io::Result<Option<PathBuf>> {
+    for entry in fs::read_dir(dir)? {
         let entry = entry?;
         let found = entry.file_type().and_then(|kind| {
             if kind.is_dir() && enters(&entry.file_name()) {
@@ -365,8 +365,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_folder_keeps_its_identity_and_refuses_another_node() {
-        let dir = tempfile::tempdir().expect("a folder");
+    fn a_directory_keeps_its_identity_and_rejects_another_node() {
+        let dir = tempfile::tempdir().expect("a directory");
         let first = DataDir::open(dir.path()).expect("opens").identity(1).expect("is made");
         let data = DataDir::open(dir.path()).expect("opens again");
         assert_eq!(data.identity(1).expect("is read"), first);
@@ -374,8 +374,8 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_is_closed_to_other_users_once_it_belongs_to_a_node() {
-        let dir = tempfile::tempdir().expect("a folder");
+    fn a_directory_is_closed_to_other_users_once_it_belongs_to_a_node() {
+        let dir = tempfile::tempdir().expect("a directory");
         fs::set_permissions(dir.path(), Permissions::from_mode(0o755)).expect("it is opened");
         let mode = || fs::metadata(dir.path()).expect("it is there").permissions().mode() & 0o777;
         let data = DataDir::open(dir.path()).expect("opens");
@@ -386,7 +386,7 @@ mod tests {
 
     #[test]
     fn an_identity_is_not_read_through_a_link() {
-        let [own, other] = [(); 2].map(|()| tempfile::tempdir().expect("a folder"));
+        let [own, other] = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
         DataDir::open(other.path()).expect("opens").identity(1).expect("is made");
         std::os::unix::fs::symlink(other.path().join(FILE), own.path().join(FILE)).expect("a link");
         assert!(Identity::read_unlocked(other.path()).is_some());
@@ -394,15 +394,15 @@ mod tests {
     }
 
     #[test]
-    fn two_processes_cannot_use_the_same_folder() {
-        let dir = tempfile::tempdir().expect("a folder");
+    fn two_processes_cannot_use_the_same_directory() {
+        let dir = tempfile::tempdir().expect("a directory");
         let _held = DataDir::open(dir.path()).expect("opens");
         assert!(matches!(DataDir::open(dir.path()), Err(IdentityError::Locked(_))));
     }
 
     #[test]
-    fn a_folder_with_data_but_no_identity_is_refused() {
-        let dir = tempfile::tempdir().expect("a folder");
+    fn a_directory_with_data_but_no_identity_is_rejected() {
+        let dir = tempfile::tempdir().expect("a directory");
         fs::write(dir.path().join("snapshot-1.roster"), b"x").expect("written");
         let data = DataDir::open(dir.path()).expect("opens");
         assert!(matches!(data.identity(1), Err(IdentityError::Missing { .. })));
@@ -410,10 +410,10 @@ mod tests {
 
     #[test]
     fn a_damaged_identity_file_is_named_in_the_error() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         let data = DataDir::open(dir.path()).expect("opens");
         fs::write(dir.path().join(FILE), b"{").expect("written");
-        let error = data.identity(1).expect_err("is refused").to_string();
+        let error = data.identity(1).expect_err("is rejected").to_string();
         assert!(error.contains("identity.json") && error.contains("--replace-disk"), "{error}");
     }
 
@@ -433,7 +433,7 @@ mod tests {
 
     #[test]
     fn an_identity_of_another_format_is_not_damaged_and_names_both_versions() {
-        let written_by = Some(Binary { version: "7.1.0".into(), level: 9 });
+        let written_by = Some(Binary { version: "7.1.0".into(), cluster_version: 9 });
         let later =
             Identity { format: 2, written_by, ..Identity::of_new_disk(1).expect("is made") };
         let read = Identity::parse(Path::new(FILE), &later.to_bytes().expect("is encoded"));
@@ -444,15 +444,15 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_with_a_link_is_refused_and_the_target_is_left_alone() {
+    fn a_directory_with_a_link_is_rejected_and_the_target_is_left_alone() {
         let target = tempfile::NamedTempFile::new().expect("a file");
         fs::write(target.path(), "precious").expect("written");
         for name in [LOCK, "identity.json.tmp", "snapshots", "log/SYNCED", "history/blobs/1"] {
-            let dir = tempfile::tempdir().expect("a folder");
+            let dir = tempfile::tempdir().expect("a directory");
             let link = dir.path().join(name);
-            fs::create_dir_all(link.parent().expect("a folder")).expect("made");
+            fs::create_dir_all(link.parent().expect("a directory")).expect("made");
             std::os::unix::fs::symlink(target.path(), &link).expect("a link");
-            let error = DataDir::open(dir.path()).expect_err("is refused").to_string();
+            let error = DataDir::open(dir.path()).expect_err("is rejected").to_string();
             assert!(error.contains(&format!("{name} is a symbolic link")), "{error}");
             assert_eq!(fs::read_to_string(target.path()).expect("read"), "precious");
         }

@@ -1,4 +1,4 @@
-//! The data folder of a node: whose it is, how much space it has, and how fast it is. The Raft log,
+//! The data directory of a node: whose it is, how much space it has, and how fast it is. The Raft log,
 //! the snapshots and the history in it belong to `roster-storage`.
 
 pub mod identity;

@@ -1,4 +1,4 @@
-//! Keeps other users, above all root, out of a node's data folder: the node could not read the
+//! Keeps other users, above all root, out of a node's data directory: the node could not read the
 //! files that they leave there, and its user decides what they find there.
 
 use std::fs;
@@ -10,25 +10,25 @@ use rustix::process::geteuid;
 
 use crate::config::ConfigError;
 
-/// Checks that this process is the user's who owns `folder`.
+/// Checks that this process is the user's who owns `dir`.
 ///
 /// # Errors
-/// The folder is another user's.
-pub fn require_owner(folder: &Path) -> Result<(), ConfigError> {
-    require(folder, geteuid().as_raw())
+/// The directory is another user's.
+pub fn require_owner(dir: &Path) -> Result<(), ConfigError> {
+    require(dir, geteuid().as_raw())
 }
 
-fn require(folder: &Path, user: u32) -> Result<(), ConfigError> {
+fn require(dir: &Path, user: u32) -> Result<(), ConfigError> {
     let owner_of = |path: &Path| fs::metadata(path).ok().map(|file| file.uid());
-    // The top folder of a volume may be root's although the node does not run as root. Then the
-    // log's folder decides, once there is one.
-    let owner = owner_of(folder).filter(|owner| *owner != 0);
-    match owner.or_else(|| owner_of(&folder.join(LOG_DIR))) {
+    // The top directory of a volume may be root's although the node does not run as root. Then the
+    // log's directory decides, once there is one.
+    let owner = owner_of(dir).filter(|owner| *owner != 0);
+    match owner.or_else(|| owner_of(&dir.join(LOG_DIR))) {
         Some(owner) if owner != user => Err(ConfigError {
-            setting: format!("--data-dir {}", folder.display()),
+            setting: format!("--data-dir {}", dir.display()),
             problem: format!(
-                "the folder belongs to user {owner}, and this is user {user}. Run this as user \
-                 {owner}, or on a copy that you make with `cp -r`, or give the folder to user \
+                "the directory belongs to user {owner}, and this is user {user}. Run this as user \
+                 {owner}, or on a copy that you make with `cp -r`, or give the directory to user \
                  {user} with `chown -R`"
             ),
         }),
@@ -43,15 +43,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_folder_is_only_for_the_user_of_its_node() {
-        let data = tempfile::tempdir().expect("a folder");
+    fn a_directory_is_only_for_the_user_of_its_node() {
+        let data = tempfile::tempdir().expect("a directory");
         let data = data.path();
         let own = geteuid().as_raw();
         require(&data.join("new"), own + 1).expect("it has no owner yet");
         fs::create_dir(data.join(LOG_DIR)).expect("made");
         require_owner(data).expect("the same user");
-        let refused = require(data, own + 1).expect_err("another user").problem;
-        assert!(refused.contains(&format!("Run this as user {own}")), "{refused}");
+        let rejected = require(data, own + 1).expect_err("another user").problem;
+        assert!(rejected.contains(&format!("Run this as user {own}")), "{rejected}");
         // Only root can change the owner of a file.
         if own == 0 {
             let allowed = || [0, 1, 2].map(|user| require(data, user).is_ok());

@@ -25,7 +25,7 @@ pub async fn report(log: LogStore, data_dir: PathBuf, election: Duration) {
             Some(SpeedChange::Slow(write)) => tracing::warn!(
                 "the disk is too slow: a write to the Raft log in {} takes {write:?}. An election \
                  needs two writes in sequence within {election:?}, so the cluster may fail to \
-                 elect a leader. Move the data folder to a faster disk, or raise \
+                 elect a leader. Move the data directory to a faster disk, or raise \
                  --election-timeout on all nodes",
                 data_dir.display()
             ),

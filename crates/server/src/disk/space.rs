@@ -110,18 +110,18 @@ impl DiskGuard {
         }
     }
 
-    /// Returns the nodes whose disks are full. `answers` has an entry for each node: whether its
-    /// disk is full, or `None` if the node did not answer in time. For such a node, its last answer
+    /// Returns the nodes whose disks are full. `responses` has an entry for each node: whether its
+    /// disk is full, or `None` if the node did not answer in time. For such a node, its last response
     /// counts.
     pub fn find_full_nodes(
         &self,
-        answers: impl Iterator<Item = (NodeId, Option<bool>)>,
+        responses: impl Iterator<Item = (NodeId, Option<bool>)>,
     ) -> BTreeSet<NodeId> {
         let mut full_nodes = self.full_nodes.lock();
         let is_full = |(id, is_full): (_, Option<bool>)| {
             is_full.unwrap_or_else(|| full_nodes.contains(&id)).then_some(id)
         };
-        *full_nodes = answers.filter_map(is_full).collect();
+        *full_nodes = responses.filter_map(is_full).collect();
         full_nodes.clone()
     }
 
@@ -159,8 +159,8 @@ impl DiskGuard {
         let free = match self.free_bytes() {
             Ok(free) => free,
             Err(e) => {
-                let folder = self.path.display();
-                let problem = format!("cannot check the free disk space of {folder}: {e}");
+                let dir = self.path.display();
+                let problem = format!("cannot check the free disk space of {dir}: {e}");
                 return self.warnings.warn(problem);
             }
         };
@@ -186,7 +186,7 @@ impl DiskGuard {
                 let why = format!(
                     "node {} accepts no writes, because its disk is nearly full: {} MiB are free \
                      for {}, less than the reserve of {} MiB (--disk-reserve-mib). Free some space \
-                     on that disk, but delete nothing in this folder; the node then accepts writes \
+                     on that disk, but delete nothing in this directory; the node then accepts writes \
                      again by itself",
                     self.node,
                     free >> 20,
@@ -211,7 +211,7 @@ mod tests {
     #[test]
     fn the_disk_of_a_node_that_does_not_answer_stays_full_until_it_says_otherwise() {
         let guard = DiskGuard::new(1, Arc::new(FileSystem), PathBuf::from("/"), 0);
-        let find = |answers: [Option<bool>; 3]| guard.find_full_nodes((1..).zip(answers));
+        let find = |responses: [Option<bool>; 3]| guard.find_full_nodes((1..).zip(responses));
         assert_eq!(find([Some(false), Some(true), None]), [2].into());
         assert_eq!(find([Some(false), None, Some(true)]), [2, 3].into());
         assert_eq!(find([Some(false), Some(false), None]), [3].into());

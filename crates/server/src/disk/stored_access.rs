@@ -1,4 +1,4 @@
-//! Keeps a copy of the access tokens in the data folder's `access.json`, so that a node can
+//! Keeps a copy of the access tokens in the data directory's `access.json`, so that a node can
 //! authenticate requests for its metrics and status while it loads its state.
 
 use std::io;
@@ -19,7 +19,7 @@ const FILE: &str = "access.json";
 /// Interval at which the access tokens are written to [`FILE`] if they have changed.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
-/// Reads the access tokens from the data folder; `None` if the file is missing or cannot be read.
+/// Reads the access tokens from the data directory; `None` if the file is missing or cannot be read.
 pub fn load(data: &DataDir) -> Option<Arc<Access>> {
     let read = std::fs::read(data.path().join(FILE)).and_then(|bytes| {
         let access = serde_json::from_slice(&bytes)?;
@@ -32,7 +32,7 @@ pub fn load(data: &DataDir) -> Option<Arc<Access>> {
             let path = data.path().join(FILE);
             tracing::warn!(
                 "cannot read the stored tokens in {}: {e}; until this node has loaded its state, \
-                 it can check no token and refuses requests that need one",
+                 it can check no token and rejects requests that need one",
                 path.display()
             );
             None
@@ -55,7 +55,7 @@ pub async fn keep(published: Published, data: Arc<DataDir>) {
         if *access != *written
             && let Err(e) = write(&data, access.clone()).await
         {
-            warnings.warn(format!("cannot write {FILE} in the data folder: {e}"));
+            warnings.warn(format!("cannot write {FILE} in the data directory: {e}"));
             continue;
         }
         written = access;

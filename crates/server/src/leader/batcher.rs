@@ -15,7 +15,7 @@ use roster_probes::{limit, may_stall, sometimes};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, Sleep, sleep};
 
-/// Maximum total size of all requests that wait or are being processed, in bytes; more are refused.
+/// Maximum total size of all requests that wait or are being processed, in bytes; more are rejected.
 const WAITING_BYTES_MAX: usize = 64 << 20;
 
 /// Number of bytes added to the size of each request to account for its overhead.
@@ -36,12 +36,12 @@ pub struct BatchLimits {
     /// Total size of the requests at which a batch is full, in bytes.
     pub bytes: usize,
     /// Time for which the next batch waits for more requests after a large batch: the callers that
-    /// just got their answers are about to send more. After a small batch, requests do not wait.
+    /// just got their responses are about to send more. After a small batch, requests do not wait.
     pub pause: Duration,
     /// The longest time from one batch to the next in which requests gather. The first one after a
     /// pause does not wait.
     pub gather: Duration,
-    /// Maximum number of callers that wait for an answer; more are refused.
+    /// Maximum number of callers that wait for a response; more are rejected.
     pub waiting_max: usize,
 }
 
@@ -69,7 +69,7 @@ struct QueuedRequest<Q, A> {
     room: OwnedSemaphorePermit,
 }
 
-/// Reason that a request got no answer.
+/// Reason that a request got no response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BatchError {
     /// Too many requests wait, so this one was not processed.
@@ -123,7 +123,7 @@ impl<Q: Send + 'static, A: Send + 'static> Batcher<Q, A> {
                 busy = batch.len() >= limit!(LARGE_BATCH) && !limits.pause.is_zero();
                 let run = run.clone();
                 tokio::spawn(async move {
-                    answer(batch, &*run).await;
+                    respond(batch, &*run).await;
                     drop(permit);
                 });
             }
@@ -136,7 +136,7 @@ impl<Q: Send + 'static, A: Send + 'static> Batcher<Q, A> {
         }
     }
 
-    /// Sends a request and waits for the answer. The request fails if its deadline passes before
+    /// Sends a request and waits for the response. The request fails if its deadline passes before
     /// its batch begins. Once the batch has begun, meeting the deadline is up to the function that
     /// processes it.
     pub async fn ask(&self, request: Q, bytes: usize, deadline: Instant) -> Result<A, BatchError> {
@@ -147,11 +147,11 @@ impl<Q: Send + 'static, A: Send + 'static> Batcher<Q, A> {
         // A caller that gives up frees its slot at once, as it frees its share of its token's limits.
         let _slot = self.slots.clone().try_acquire_owned().map_err(full)?;
         let room = self.room.clone().try_acquire_many_owned(weight).map_err(full)?;
-        let (caller, answer) = oneshot::channel();
+        let (caller, response) = oneshot::channel();
         self.queue
             .send(QueuedRequest { request, bytes, deadline, caller, room })
             .map_err(|_| BatchError::Stopped)?;
-        answer.await.map_err(|_| BatchError::Stopped)?
+        response.await.map_err(|_| BatchError::Stopped)?
     }
 }
 
@@ -187,7 +187,7 @@ fn fill<Q, A>(
     }
 }
 
-async fn answer<Q, A, R>(
+async fn respond<Q, A, R>(
     batch: Vec<QueuedRequest<Q, A>>,
     run: &(impl Fn(Vec<Q>, Instant) -> R + Sync),
 ) where
@@ -210,16 +210,16 @@ async fn answer<Q, A, R>(
     }
     let Some(deadline) = deadline else { return };
     // If `run` panics, only this batch fails: its callers see their channels closed.
-    let Ok(answers) = AssertUnwindSafe(run(requests, deadline)).catch_unwind().await else {
+    let Ok(responses) = AssertUnwindSafe(run(requests, deadline)).catch_unwind().await else {
         return tracing::error!(
             requests = callers.len(),
             "a bug interrupted these requests, and their clients got an error; please report the \
              panic message above"
         );
     };
-    may_stall!("the answers of a batch stood still");
-    for (answer, (caller, room)) in answers.into_iter().zip(callers) {
-        drop(caller.send(Ok(answer)));
+    may_stall!("the responses of a batch stood still");
+    for (response, (caller, room)) in responses.into_iter().zip(callers) {
+        drop(caller.send(Ok(response)));
         drop(room);
     }
 }
@@ -323,8 +323,8 @@ mod tests {
         let mut doubling = Doubling::start(ONE_IN_FLIGHT);
         let first = doubling.ask(1, soon());
         assert_eq!(doubling.begins.recv().await, Some(1));
-        let refused = doubling.batcher.ask(2, WAITING_BYTES_MAX, soon()).await;
-        assert_eq!(refused, Err(BatchError::Full));
+        let rejected = doubling.batcher.ask(2, WAITING_BYTES_MAX, soon()).await;
+        assert_eq!(rejected, Err(BatchError::Full));
         doubling.go.add_permits(1);
         assert_eq!(first.await.expect("ran"), Ok(2));
     }
@@ -336,8 +336,8 @@ mod tests {
         assert_eq!(doubling.begins.recv().await, Some(1));
         let second = doubling.ask(2, soon());
         doubling.wait_for_waiting(2).await;
-        let refused = doubling.batcher.ask(3, 0, soon()).now_or_never();
-        assert_eq!(refused, Some(Err(BatchError::Full)));
+        let rejected = doubling.batcher.ask(3, 0, soon()).now_or_never();
+        assert_eq!(rejected, Some(Err(BatchError::Full)));
         doubling.go.add_permits(3);
         assert_eq!(first.await.expect("ran"), Ok(2));
         assert_eq!(second.await.expect("ran"), Ok(4));
@@ -366,14 +366,14 @@ mod tests {
                 |batch: Vec<()>, _| async move { vec![batch.len(); batch.len()] },
             );
         let began = Instant::now();
-        // Returns the time of the answer to a request that is sent at `ms`, and the size of its batch.
+        // Returns the time of the response to a request that is sent at `ms`, and the size of its batch.
         let ask = async |ms| {
             tokio::time::sleep_until(began + Duration::from_millis(ms)).await;
-            let size = batcher.ask((), 0, soon()).await.expect("an answer");
+            let size = batcher.ask((), 0, soon()).await.expect("a response");
             (began.elapsed().as_millis(), size)
         };
-        let answers = futures::future::join_all([0, 5, 30, 50, 60, 200].map(&ask)).await;
-        assert_eq!(answers, [(0, 1), (40, 2), (40, 2), (80, 2), (80, 2), (200, 1)]);
+        let responses = futures::future::join_all([0, 5, 30, 50, 60, 200].map(&ask)).await;
+        assert_eq!(responses, [(0, 1), (40, 2), (40, 2), (80, 2), (80, 2), (200, 1)]);
         let many = futures::future::join_all((0..GATHERED_ENOUGH).map(|_| ask(201))).await;
         assert_eq!(many, [(201, GATHERED_ENOUGH); GATHERED_ENOUGH]);
     }

@@ -62,7 +62,7 @@ pub struct Evictor {
     self_preservation: EvictionPolicy,
     collector: ExpiryCollector,
     rng: Rng,
-    answers: JoinSet<ProposalOutcome>,
+    responses: JoinSet<ProposalOutcome>,
     /// For each node, the number of sessions that sent their last heartbeat through it and have
     /// missed one since. This is the last complete count, or `counting` where that is higher.
     late: LateCount,
@@ -131,7 +131,7 @@ impl Evictor {
             self_preservation,
             collector: ExpiryCollector::default(),
             rng: Rng::with_seed(seed),
-            answers: JoinSet::new(),
+            responses: JoinSet::new(),
             late: LateCount::default(),
             counting: LateCount::default(),
             counted_at: Instant::now(),
@@ -168,7 +168,7 @@ impl Evictor {
     /// proposal in flight.
     pub fn is_idle(&self) -> bool {
         let policy = &self.self_preservation;
-        self.answers.is_empty()
+        self.responses.is_empty()
             && self.down.is_empty()
             && policy.len() == 0
             && policy.are_suspects_checked()
@@ -176,8 +176,8 @@ impl Evictor {
     }
 
     fn take_answers(&mut self) {
-        while let Some(answer) = self.answers.try_join_next() {
-            match answer.unwrap_or_else(|e| resume_unwind(e.into_panic())) {
+        while let Some(response) = self.responses.try_join_next() {
+            match response.unwrap_or_else(|e| resume_unwind(e.into_panic())) {
                 ProposalOutcome::Ended(sessions) => {
                     sessions
                         .into_iter()
@@ -432,7 +432,7 @@ impl Evictor {
     }
 
     /// Proposes one log entry that evicts the given sessions, and spawns a task that awaits the
-    /// outcome. If the proposal is refused at once, returns the sessions to the caller.
+    /// outcome. If the proposal is rejected at once, returns the sessions to the caller.
     async fn propose(
         &mut self,
         marked: Vec<MarkedSession>,
@@ -442,9 +442,9 @@ impl Evictor {
         let sessions = marked.iter().map(|marked| (*marked).into()).collect();
         let command = Command::Evict(Evict { term: self.table.term(), sessions });
         match self.submit(&command).await {
-            Some(answer) => {
+            Some(response) => {
                 let removed = EvictionDelays { leases: self.leader.leases.clone(), late_ms };
-                self.answers.spawn(await_eviction(answer, marked, removed));
+                self.responses.spawn(await_eviction(response, marked, removed));
                 None
             }
             None => Some(marked),
@@ -480,10 +480,10 @@ impl Evictor {
             return;
         }
         let command = Command::Suspect(Suspect { term: self.table.term(), sessions });
-        if let Some(answer) = self.submit(&command).await {
+        if let Some(response) = self.submit(&command).await {
             self.updating_suspects = true;
-            self.answers.spawn(async move {
-                drop(answer.await);
+            self.responses.spawn(async move {
+                drop(response.await);
                 ProposalOutcome::SuspectsUpdated
             });
         }
@@ -514,16 +514,16 @@ impl EvictionDelays {
 }
 
 async fn await_eviction(
-    answer: Submitted,
+    response: Submitted,
     marked: Vec<MarkedSession>,
     removed: EvictionDelays,
 ) -> ProposalOutcome {
     let since = Instant::now();
-    let answered = answer.await;
-    if let Ok(Ok(_)) = &answered {
+    let responded = response.await;
+    if let Ok(Ok(_)) = &responded {
         removed.count(since);
     }
-    match answered {
+    match responded {
         Ok(Err(ClientWriteError::ForwardToLeader(_))) => ProposalOutcome::NotAppended(marked),
         Ok(Err(e)) => {
             sometimes!("the outcome of an eviction was unknown");

@@ -270,7 +270,7 @@ mod tests {
 
         /// Completes the oldest proposed eviction. If `appended`, the eviction is applied.
         /// Otherwise it fails without having reached the log.
-        fn answer(&mut self, appended: bool) {
+        fn respond(&mut self, appended: bool) {
             let Some(marked) = self.proposed.pop_front() else { return };
             if !appended {
                 self.self_preservation.on_not_proposed(marked.session);
@@ -294,10 +294,10 @@ mod tests {
             assert_eq!(world.proposed.len(), 1);
             world.touch(S);
             world.pass(2 * TTL);
-            world.answer(appended);
+            world.respond(appended);
             assert!(world.live.contains_key(&S), "its removal named an older registration");
             world.pass(2 * SLOT_MS);
-            world.answer(true);
+            world.respond(true);
             assert!(!world.live.contains_key(&S), "it was lost between wheel and eviction");
         }
     }
@@ -375,7 +375,7 @@ mod tests {
         let mut apply = |command: Command| {
             revision += 1;
             let at = At { revision: Revision(revision), term: 1, stamp: Stamp::default() };
-            catalog.apply(at, command).0.result.expect("not refused");
+            catalog.apply(at, command).0.result.expect("not rejected");
         };
         for _ in 0..20 {
             let open =
@@ -465,7 +465,7 @@ mod tests {
     enum Action {
         Touch(u64),
         Heartbeat(u64),
-        Answer(bool),
+        ApiResponse(bool),
         Pass(u64),
     }
 
@@ -473,7 +473,7 @@ mod tests {
         prop_oneof![
             2 => (0..4_u64).prop_map(Action::Touch),
             1 => (0..4_u64).prop_map(Action::Heartbeat),
-            1 => prop::bool::weighted(0.8).prop_map(Action::Answer),
+            1 => prop::bool::weighted(0.8).prop_map(Action::ApiResponse),
             2 => (1..3 * TTL).prop_map(Action::Pass),
         ]
     }
@@ -490,14 +490,14 @@ mod tests {
                 match action {
                     Action::Touch(session) => world.touch(SessionId(session)),
                     Action::Heartbeat(session) => world.heartbeat(SessionId(session)),
-                    Action::Answer(appended) => world.answer(appended),
+                    Action::ApiResponse(appended) => world.respond(appended),
                     Action::Pass(ms) => world.pass(ms),
                 }
             }
             for _ in 0..3 {
                 world.pass(2 * TTL);
                 while !world.proposed.is_empty() {
-                    world.answer(true);
+                    world.respond(true);
                 }
             }
             assert!(world.live.is_empty(), "{:?} are never removed", world.live);

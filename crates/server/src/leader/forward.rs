@@ -54,12 +54,12 @@ const READS: BatchLimits = BatchLimits {
 const RETRY: Duration = Duration::from_millis(10);
 
 /// Minimum time that must remain before a request's deadline to start another attempt to reach the
-/// leader. With less time, the answer would come too late, and the outcome of a write would be
+/// leader. With less time, the response would come too late, and the outcome of a write would be
 /// unknown. The value is capped at a tenth of the request timeout.
 const ATTEMPT_MIN: Duration = Duration::from_millis(250);
 
-/// Time for which a node still waits for a leader's answer to a write after another node became
-/// leader. The answer may still arrive, but a former leader that hangs must not block later writes.
+/// Time for which a node still waits for a leader's response to a write after another node became
+/// leader. The response may still arrive, but a former leader that hangs must not block later writes.
 const FORMER_LEADER_GRACE: Duration = Duration::from_millis(500);
 
 /// A command on its way to the leader.
@@ -153,7 +153,7 @@ impl Forward {
     /// This is cheaper than a read index: the leader contacts the other nodes only if its leader
     /// lease is not fresh. Returns the leader's revision.
     pub async fn check_leader(&self) -> Result<Revision, Unavailable> {
-        self.router.renew(&[], self.router.deadline()).await.map(|answer| answer.revision)
+        self.router.renew(&[], self.router.deadline()).await.map(|response| response.revision)
     }
 
     /// Tells the leader that this node may serve subscribers, and asks for its revision.
@@ -196,10 +196,10 @@ pub struct ForwardedCalls {
 }
 
 impl ForwardedCalls {
-    fn count<A>(&self, answer: Result<A, CallError>) -> Result<A, CallError> {
+    fn count<A>(&self, response: Result<A, CallError>) -> Result<A, CallError> {
         self.made.fetch_add(1, Ordering::Relaxed);
-        self.failed.fetch_add(answer.is_err().into(), Ordering::Relaxed);
-        answer
+        self.failed.fetch_add(response.is_err().into(), Ordering::Relaxed);
+        response
     }
 
     /// Returns the total number of calls, and the number of calls that failed.
@@ -306,7 +306,7 @@ impl LeaderRouter {
             sleep(grace).await;
         };
         tokio::select! {
-            answer = call => answer,
+            response = call => response,
             () = no_longer_leads => {
                 sometimes!("a call was given up because the leader had changed");
                 Err(CallError::Unanswered(format!("{link}, which is no longer the leader")))
@@ -315,7 +315,7 @@ impl LeaderRouter {
     }
 
     async fn write(&self, writes: Vec<Write>, deadline: Instant) -> Vec<Written> {
-        let mut answers: Vec<Written> = vec![None; writes.len()];
+        let mut responses: Vec<Written> = vec![None; writes.len()];
         // Indexes of the commands that are certainly not appended yet.
         let mut open: Vec<usize> = (0..writes.len()).collect();
         let mut attempts = self.attempts(deadline);
@@ -336,10 +336,10 @@ impl LeaderRouter {
                 Ok(proposed) => {
                     for (at, proposed) in std::mem::take(&mut open).into_iter().zip(proposed) {
                         match classify(leader, proposed) {
-                            Ok(answer) => answers[at] = Some(answer),
+                            Ok(response) => responses[at] = Some(response),
                             Err(why) => {
                                 sometimes!(
-                                    "a write was refused by a former leader, and sent again"
+                                    "a write was rejected by a former leader, and sent again"
                                 );
                                 open.push(at);
                                 attempts.failed(why);
@@ -351,8 +351,8 @@ impl LeaderRouter {
             }
         }
         let no_leader = attempts.into_error();
-        open.into_iter().for_each(|at| answers[at] = Some(Err(no_leader.clone())));
-        answers
+        open.into_iter().for_each(|at| responses[at] = Some(Err(no_leader.clone())));
+        responses
     }
 
     /// Proposes commands to the leader. An error means that nothing was appended.
@@ -379,7 +379,7 @@ impl LeaderRouter {
         );
         match self.forwarded.writes.count(call.await) {
             Ok(proposed) => Ok(proposed),
-            Err(e @ (CallError::NotSent(_) | CallError::Refused(_))) => Err(e.to_string()),
+            Err(e @ (CallError::NotSent(_) | CallError::Rejected(_))) => Err(e.to_string()),
             Err(e @ CallError::Unanswered(_)) => Ok(vec![Proposed::Unknown(e.to_string()); count]),
         }
     }
@@ -397,7 +397,7 @@ impl LeaderRouter {
         let mut attempts = self.attempts(deadline);
         while let Some((leader, left)) = attempts.next().await {
             match ask(leader, left / 2).await {
-                Ok(Ok(answer)) => return Ok(answer),
+                Ok(Ok(response)) => return Ok(response),
                 Ok(Err(why)) => attempts.failed(why),
                 Err(e) => attempts.failed(e),
             }
@@ -459,7 +459,7 @@ pub(super) fn encode(heartbeats: &[Heartbeat]) -> Vec<u8> {
     rmp_serde::to_vec(heartbeats).unwrap_or_default()
 }
 
-/// Classifies the reply of node `asked` to a proposed command. `Ok` has the final answer for the
+/// Classifies the reply of node `asked` to a proposed command. `Ok` has the final response for the
 /// client. `Err` says why nothing was appended; the command should then be sent again.
 fn classify(asked: NodeId, proposed: Proposed) -> Result<Result<Outcome, Unavailable>, String> {
     match proposed {

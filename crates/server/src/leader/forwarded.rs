@@ -12,15 +12,15 @@ use crate::raft::rpc::Proposed;
 /// Size of the commands that are checked before other tasks of the thread get a turn.
 const BYTES_AT_ONCE: usize = 64 * 1024;
 
-/// The reason why the leader refuses a forwarded command.
+/// The reason why the leader rejects a forwarded command.
 #[derive(Debug, thiserror::Error)]
 pub enum Unacceptable {
     #[error("it has {0} bytes; the limit is {COMMAND_BYTES_MAX}")]
     TooLarge(usize),
     #[error(transparent)]
     Unreadable(#[from] UnreadableCommand),
-    #[error("it needs level {needed}, and the cluster has {level}")]
-    Level { needed: u32, level: u32 },
+    #[error("it needs level {needed}, and the cluster has {cluster_version}")]
+    Level { needed: u32, cluster_version: u32 },
     #[error("it has a TTL, a weight or a count that the API does not accept")]
     Numbers,
 }
@@ -32,28 +32,29 @@ impl Leader {
         &self,
         commands: Vec<EncodedCommand>,
     ) -> Result<Vec<Proposed>, Unacceptable> {
-        let level = self.published.peek(|version| version.catalog.clock().level);
+        let cluster_version =
+            self.published.peek(|version| version.catalog.clock().cluster_version);
         let mut bytes = 0;
         for command in &commands {
             if bytes > limit!(BYTES_AT_ONCE) {
                 bytes = 0;
                 yield_now().await;
             }
-            check(command, level)?;
+            check(command, cluster_version)?;
             bytes += command.len();
         }
         Ok(self.propose(commands).await)
     }
 }
 
-/// Checks that all nodes of a cluster with this `level` can store, read and apply a command.
-fn check(encoded: &EncodedCommand, level: u32) -> Result<(), Unacceptable> {
+/// Checks that all nodes of a cluster with this `cluster_version` can store, read and apply a command.
+fn check(encoded: &EncodedCommand, cluster_version: u32) -> Result<(), Unacceptable> {
     if encoded.len() > COMMAND_BYTES_MAX {
         return Err(Unacceptable::TooLarge(encoded.len()));
     }
     let command = encoded.decode()?;
-    if command.level() > level {
-        return Err(Unacceptable::Level { needed: command.level(), level });
+    if command.cluster_version() > cluster_version {
+        return Err(Unacceptable::Level { needed: command.cluster_version(), cluster_version });
     }
     if !has_valid_numbers(&command) {
         return Err(Unacceptable::Numbers);
@@ -88,11 +89,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_command_of_a_higher_level_than_the_cluster_has_is_refused() {
+    fn a_command_of_a_higher_level_than_the_cluster_has_is_rejected() {
         let encoded = EncodedCommand::new(&Command::Tick).expect("it is small");
-        let level = Command::Tick.level();
-        check(&encoded, level).expect("the cluster has its level");
-        let why = check(&encoded, level - 1).expect_err("it is refused");
+        let cluster_version = Command::Tick.cluster_version();
+        check(&encoded, cluster_version).expect("the cluster has its level");
+        let why = check(&encoded, cluster_version - 1).expect_err("it is rejected");
         assert!(matches!(why, Unacceptable::Level { needed: 1, .. }), "{why}");
     }
 }

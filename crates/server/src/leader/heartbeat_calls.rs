@@ -6,17 +6,17 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// Threshold in milliseconds for late heartbeat calls, measured from a call's arrival at this node
-/// to the leader's answer.
+/// to the leader's response.
 const LATE_MS: u64 = 500;
 
 /// Counts of the heartbeat calls to a node since its start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HeartbeatCalls {
-    /// All calls, including refused ones.
+    /// All calls, including rejected ones.
     pub all: u64,
-    /// Calls that waited for longer than half a second or were refused.
+    /// Calls that waited for longer than half a second or were rejected.
     pub late: u64,
-    pub refused: u64,
+    pub rejected: u64,
 }
 
 /// The atomic counters from which [`HeartbeatCalls`] is read.
@@ -24,34 +24,34 @@ pub struct HeartbeatCalls {
 pub struct CallCounter {
     all: AtomicU64,
     late: AtomicU64,
-    refused: AtomicU64,
+    rejected: AtomicU64,
 }
 
 impl CallCounter {
     /// Counts a heartbeat call that has just arrived.
     pub fn begin(&self) -> CallInProgress<'_> {
         self.all.fetch_add(1, Ordering::Relaxed);
-        CallInProgress { calls: self, since: Instant::now(), refused: false }
+        CallInProgress { calls: self, since: Instant::now(), rejected: false }
     }
 
     pub fn read(&self) -> HeartbeatCalls {
         HeartbeatCalls {
-            // `late` and `refused` are read first, so that concurrent calls cannot make them exceed
+            // `late` and `rejected` are read first, so that concurrent calls cannot make them exceed
             // `all`.
             late: self.late.load(Ordering::Relaxed),
-            refused: self.refused.load(Ordering::Relaxed),
+            rejected: self.rejected.load(Ordering::Relaxed),
             all: self.all.load(Ordering::Relaxed),
         }
     }
 }
 
 /// A guard for a heartbeat call in progress. Dropping it counts the call as late if the call was
-/// refused or took longer than `LATE_MS`, even if the client has disconnected.
+/// rejected or took longer than `LATE_MS`, even if the client has disconnected.
 #[derive(Debug)]
 pub struct CallInProgress<'a> {
     calls: &'a CallCounter,
     since: Instant,
-    refused: bool,
+    rejected: bool,
 }
 
 impl CallInProgress<'_> {
@@ -60,18 +60,18 @@ impl CallInProgress<'_> {
         self.since
     }
 
-    /// Counts the call as refused and thus as late, however quick the answer was.
-    pub fn refused(mut self) {
-        self.refused = true;
+    /// Counts the call as rejected and thus as late, however quick the response was.
+    pub fn rejected(mut self) {
+        self.rejected = true;
     }
 }
 
 impl Drop for CallInProgress<'_> {
     fn drop(&mut self) {
-        if self.refused {
-            self.calls.refused.fetch_add(1, Ordering::Relaxed);
+        if self.rejected {
+            self.calls.rejected.fetch_add(1, Ordering::Relaxed);
         }
-        if self.refused || self.since.elapsed() > Duration::from_millis(LATE_MS) {
+        if self.rejected || self.since.elapsed() > Duration::from_millis(LATE_MS) {
             self.calls.late.fetch_add(1, Ordering::Relaxed);
         }
     }
@@ -82,11 +82,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn refused_calls_count_as_late() {
+    fn rejected_calls_count_as_late() {
         let calls = CallCounter::default();
         drop(calls.begin());
-        calls.begin().refused();
-        assert_eq!(calls.read(), HeartbeatCalls { all: 2, late: 1, refused: 1 });
+        calls.begin().rejected();
+        assert_eq!(calls.read(), HeartbeatCalls { all: 2, late: 1, rejected: 1 });
     }
 
     #[test]

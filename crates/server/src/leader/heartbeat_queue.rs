@@ -18,7 +18,7 @@ use crate::raft::rpc::Renewals;
 /// With 64 clients over three nodes, this grows a batch from 7 to 20 heartbeats, and saves 10 to 20
 /// % of the cluster's CPU time for heartbeats.
 ///
-/// Calls beyond `waiting_max` are refused immediately, which costs little. If queued, they would
+/// Calls beyond `waiting_max` are rejected immediately, which costs little. If queued, they would
 /// not be answered before their clients give up and call again, which would add to the load.
 const HEARTBEATS: BatchLimits = BatchLimits {
     max_in_flight: 1,
@@ -36,15 +36,15 @@ const HEARTBEAT_BYTES: usize = 96;
 const SENDER_BYTES: usize = 16;
 
 /// Upper limit of the timeout for heartbeats. Some clients give up after 3 s, and should
-/// get an answer before then, even if it is an error.
+/// get a response before then, even if it is an error.
 const HEARTBEAT_TIMEOUT_MAX: Duration = Duration::from_millis(2_500);
 
-/// The leader's answer to a heartbeat, or the reason why there is none.
-type Answer = Result<Renewal, Unavailable>;
+/// The leader's response to a heartbeat, or the reason why there is none.
+type RenewalResult = Result<Renewal, Unavailable>;
 
 /// Takes heartbeats to the leader in batches.
 pub struct HeartbeatQueue {
-    batcher: Batcher<Heartbeat, Answer>,
+    batcher: Batcher<Heartbeat, RenewalResult>,
     calls: CallCounter,
     timeout: Duration,
 }
@@ -64,29 +64,29 @@ impl HeartbeatQueue {
             let router = router.clone();
             let timing = timing.clone();
             async move {
-                let answer = router.renew(&heartbeats, deadline).await;
-                match answer {
+                let response = router.renew(&heartbeats, deadline).await;
+                match response {
                     Ok(_) => timing.heartbeats_passed(),
                     Err(_) => timing.heartbeats_failed(),
                 }
-                split(answer, heartbeats.len())
+                split(response, heartbeats.len())
             }
         });
         let timeout = request_timeout.min(HEARTBEAT_TIMEOUT_MAX);
         Self { batcher, calls: CallCounter::default(), timeout }
     }
 
-    /// Takes a heartbeat to the leader, and returns its answer. One that finds no room in the queue pauses
+    /// Takes a heartbeat to the leader, and returns its response. One that finds no room in the queue pauses
     /// no TTL, or any client could keep the dead registered.
-    pub async fn renew(&self, heartbeat: Heartbeat) -> Answer {
+    pub async fn renew(&self, heartbeat: Heartbeat) -> RenewalResult {
         let call = self.calls.begin();
         let bytes = weight(&heartbeat);
-        let answer = self.batcher.ask(heartbeat, bytes, call.since() + self.timeout).await;
-        let answer = answer.map_err(Unavailable::from).flatten();
-        if answer.is_err() {
-            call.refused();
+        let response = self.batcher.ask(heartbeat, bytes, call.since() + self.timeout).await;
+        let response = response.map_err(Unavailable::from).flatten();
+        if response.is_err() {
+            call.rejected();
         }
-        answer
+        response
     }
 
     /// Returns the counts of the heartbeat requests that this node has received since its start.
@@ -106,9 +106,9 @@ fn weight(heartbeat: &Heartbeat) -> usize {
     HEARTBEAT_BYTES + names + sender
 }
 
-/// Splits the answer to a batch of `count` heartbeats into one for each.
-fn split(answer: Result<Renewals, Unavailable>, count: usize) -> Vec<Answer> {
-    match answer {
+/// Splits the response to a batch of `count` heartbeats into one for each.
+fn split(response: Result<Renewals, Unavailable>, count: usize) -> Vec<RenewalResult> {
+    match response {
         Ok(Renewals { revision, results }) => {
             results.into_iter().map(|result| Ok(Renewal { revision, result })).collect()
         }

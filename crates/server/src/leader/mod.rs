@@ -141,12 +141,12 @@ impl Leader {
         let read_batches = Batcher::start(READS, move |asked: Vec<()>, _| {
             let reader = reader.clone();
             async move {
-                let answer = reader
+                let response = reader
                     .get_read_linearizer(ReadPolicy::ReadIndex)
                     .await
                     .map(|linearizer| *linearizer.read_log_id().log_id())
                     .map_err(|e| not_confirmed(&reader, e, lease));
-                vec![answer; asked.len()]
+                vec![response; asked.len()]
             }
         });
         Self {
@@ -218,7 +218,7 @@ impl Leader {
             return none(NotAppended::NotLeader(self.raft.current_leader().await));
         };
         if let Err(full) = self.disk.committable() {
-            sometimes!("the leader refused a write for lack of disk space");
+            sometimes!("the leader rejected a write for lack of disk space");
             return none(NotAppended::ReadOnly(full.why));
         }
         observe!(Observed::Appends(commands.clone()));
@@ -279,7 +279,7 @@ impl Leader {
             self.raft.leading_term() != Some(term),
             "a decision of the leader outlived its term"
         );
-        let (responder, answer) = ProgressResponder::complete_only();
+        let (responder, response) = ProgressResponder::complete_only();
         let leader = alias::CommittedLeaderIdOf::<TypeConfig>::new(term);
         let submitted = self
             .raft
@@ -288,7 +288,7 @@ impl Leader {
             .responder(responder)
             .await;
         match submitted {
-            Ok(()) => Some(answer),
+            Ok(()) => Some(response),
             Err(fatal) => {
                 tracing::error!("Raft stopped because of an error, and this node exits: {fatal}");
                 None
@@ -299,8 +299,8 @@ impl Leader {
     /// Proposes a command as [`Self::submit`] does, and waits until it is applied or has failed.
     /// Callers see in the replicated state whether it was applied.
     pub async fn submit_and_wait(&self, term: u64, command: &Command) {
-        if let Some(answer) = self.submit(term, command).await {
-            drop(answer.await);
+        if let Some(response) = self.submit(term, command).await {
+            drop(response.await);
         }
     }
 
@@ -386,7 +386,7 @@ impl Leader {
         let table = table.ok_or(NotLeader::NotReady)?;
         let version = self.published.load();
         // Heartbeats are checked against `version`, which may be newer than the confirmed revision.
-        // The answer's revision must cover any change that causes a refusal.
+        // The response's revision must cover any change that causes a rejection.
         let revision = confirmed.revision.max(version.revision());
         let now = self.leases.clock.now();
         let renewer = Renewer { leases: &self.leases, table, version, via, now };
@@ -555,7 +555,7 @@ impl QuorumStatus {
         let silent = if silent.is_empty() {
             String::new()
         } else {
-            format!(", and no answer from {}", named(&silent))
+            format!(", and no response from {}", named(&silent))
         };
         Some(format!(
             "the cluster accepts no writes: a majority of its {} nodes must store each one, but there \
@@ -641,7 +641,7 @@ mod tests {
 
     use futures::FutureExt;
     use roster_api::registry::HeartbeatTarget;
-    use roster_registry::command::{Command, LEVEL, OpenSession, RaiseLevel};
+    use roster_registry::command::{CLUSTER_VERSION, Command, OpenSession, RaiseClusterVersion};
     use roster_registry::events::Change;
     use roster_registry::limits::{COMMAND_BYTES_MAX, TTL_MS_MAX};
     use roster_registry::version::Version;
@@ -689,7 +689,7 @@ mod tests {
         let why = blocked(&[1, 2, 3], &[1, 2]).expect("only node 3 has space");
         assert!(why.contains("no disk space on nodes 1 and 2. "), "{why}");
         let why = blocked(&[1, 2], &[2]).expect("only node 1 can store entries");
-        assert!(why.contains("no disk space on node 2, and no answer from node 3. "), "{why}");
+        assert!(why.contains("no disk space on node 2, and no response from node 3. "), "{why}");
     }
 
     /// Observer that passes changes on to the leases, and then blocks apply while `held` is set.
@@ -742,10 +742,10 @@ mod tests {
     }
 
     /// Starts a cluster of one node, which leads and is ready to accept heartbeats.
-    async fn single_node(held: &BlockingObserver, folder: &Path) -> Leader {
+    async fn single_node(held: &BlockingObserver, dir: &Path) -> Leader {
         let disk =
-            Disk::open(&FileSystem, folder, LogOptions::default(), Arc::new(held.clone()), None);
-        let disk = disk.expect("an empty folder");
+            Disk::open(&FileSystem, dir, LogOptions::default(), Arc::new(held.clone()), None);
+        let disk = disk.expect("an empty directory");
         let published = disk.state_machine.published();
         let commit = ReportedCommit::default();
         let network = Network::new(Peers::of_new_disk(), commit.clone());
@@ -758,7 +758,7 @@ mod tests {
         let raft = Raft::new(raft.await.expect("it starts"));
         raft.initialize(BTreeMap::from([(1, PeerNode::default())])).await.expect("it is new");
         leader_becomes(&raft, |leader| leader == Some(1)).await.expect("it runs");
-        let guard = Arc::new(DiskGuard::new(1, Arc::new(FileSystem), folder.to_owned(), 0));
+        let guard = Arc::new(DiskGuard::new(1, Arc::new(FileSystem), dir.to_owned(), 0));
         let leases = held.leases.clone();
         let timing = Arc::new(PeerTiming::new(lease));
         let leader = Leader::new(raft, published.clone(), leases, guard, commit, timing, true);
@@ -773,9 +773,9 @@ mod tests {
     /// Raft is not asked, must not be answered with the lower, applied revision meanwhile.
     #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
     async fn heartbeat_answers_never_go_back_to_an_older_revision() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         let held = BlockingObserver { leases: Arc::new(Leases::new()), held: Arc::default() };
-        let leader = Arc::new(single_node(&held, folder.path()).await);
+        let leader = Arc::new(single_node(&held, dir.path()).await);
         let open = OpenSession { name: "s".into(), ..OpenSession::default() };
         let open = EncodedCommand::new(&Command::OpenSession(open)).expect("it is small");
         let opened = leader.propose(vec![open.clone()]).await;
@@ -808,8 +808,8 @@ mod tests {
         let mut by_lease = pin!(leader.heartbeats(&heartbeats, 1));
         assert!(by_lease.as_mut().now_or_never().is_none(), "it is answered from the older state");
         drop(holding);
-        for answer in [by_raft.await, by_lease.await] {
-            let Renewals { revision, results } = answer.expect("it leads");
+        for response in [by_raft.await, by_lease.await] {
+            let Renewals { revision, results } = response.expect("it leads");
             assert!(matches!(results.as_slice(), [Ok(_)]), "{results:?}");
             assert_eq!(revision, committed);
         }
@@ -822,9 +822,9 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_forwarded_command_that_would_stop_the_nodes_is_not_appended() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         let held = BlockingObserver { leases: Arc::new(Leases::new()), held: Arc::default() };
-        let leader = single_node(&held, folder.path()).await;
+        let leader = single_node(&held, dir.path()).await;
         let encoded = |command| EncodedCommand::new(&command).expect("it is small");
         let open = |ttl_ms| {
             encoded(Command::OpenSession(OpenSession {
@@ -834,15 +834,17 @@ mod tests {
             }))
         };
         let raw = |bytes: Vec<u8>| EncodedCommand::from_bytes(bytes.into());
-        let upgrade = Command::RaiseLevel(RaiseLevel { level: LEVEL + 1 });
+        let upgrade = Command::RaiseClusterVersion(RaiseClusterVersion {
+            cluster_version: CLUSTER_VERSION + 1,
+        });
         for (command, reason) in [
             (raw(b"\x01no command".to_vec()), "cannot be read"),
             (raw(vec![1; COMMAND_BYTES_MAX + 1]), "the limit is"),
             (encoded(upgrade), "the cluster has level"),
             (open(Some(TTL_MS_MAX + 1)), "a TTL"),
         ] {
-            let refused = leader.propose_forwarded(vec![open(None), command]).await;
-            let why = refused.expect_err("it is refused").to_string();
+            let rejected = leader.propose_forwarded(vec![open(None), command]).await;
+            let why = rejected.expect_err("it is rejected").to_string();
             assert!(why.contains(reason), "{why}");
         }
         let opened = leader.propose_forwarded(vec![open(None)]).await.expect("it is appended");

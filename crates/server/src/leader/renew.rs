@@ -2,7 +2,7 @@
 //! the heartbeats arrived.
 //!
 //! The catalogue, which is the replicated state, says which session a heartbeat is for, or why it is
-//! refused. The lease table then renews that session's lease.
+//! rejected. The lease table then renews that session's lease.
 
 use std::sync::Arc;
 
@@ -128,7 +128,7 @@ mod tests {
     use proptest::prelude::*;
     use roster_registry::catalog::{At, Catalog};
     use roster_registry::command::{
-        CloseSession, Command, Condition, Deregister, OpenSession, Profile, Refusal, Register,
+        CloseSession, Command, Condition, Deregister, OpenSession, Profile, Register, Rejection,
         Stamp,
     };
     use roster_registry::events::Change;
@@ -180,13 +180,13 @@ mod tests {
         }
 
         fn apply(&mut self, command: &Command) {
-            let change = self.publish(command).expect("not refused");
+            let change = self.publish(command).expect("not rejected");
             self.notify_leases(change);
         }
 
         /// Runs the first step of apply, which changes the catalogue. The second step,
         /// [`Self::notify_leases`], reports the change to the leases.
-        fn publish(&mut self, command: &Command) -> Result<Change, Refusal> {
+        fn publish(&mut self, command: &Command) -> Result<Change, Rejection> {
             self.revision += 1;
             let stamp = Stamp { cluster_ms: 0, wall_ms: 0 };
             let at = At { revision: Revision(self.revision), term: 1, stamp };

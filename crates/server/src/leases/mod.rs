@@ -194,7 +194,7 @@ pub(crate) fn fill<'a>(
 }
 
 impl Observer for Leases {
-    /// Updates the leases with applied changes. Runs before clients get their answers, so that a
+    /// Updates the leases with applied changes. Runs before clients get their responses, so that a
     /// registered session has its lease by then.
     fn applied(&self, version: &Arc<Version>, changes: &[Arc<Change>]) {
         {

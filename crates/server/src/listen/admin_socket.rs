@@ -105,17 +105,17 @@ fn is_allowed(stream: &UnixStream) -> bool {
 }
 
 fn listen(path: &Path) -> io::Result<StdListener> {
-    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
-    let folder = File::open(folder.unwrap_or(Path::new(".")))?;
+    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
+    let dir = File::open(dir.unwrap_or(Path::new(".")))?;
     let name = path.file_name().ok_or(io::ErrorKind::InvalidInput)?;
     let address = if path.as_os_str().len() > ADDRESS_BYTES_MAX {
-        Path::new("/proc/self/fd").join(folder.as_raw_fd().to_string()).join(name)
+        Path::new("/proc/self/fd").join(dir.as_raw_fd().to_string()).join(name)
     } else {
         path.to_owned()
     };
     let is_socket = fs::symlink_metadata(path).is_ok_and(|file| file.file_type().is_socket());
-    let refuses = |e: io::Error| e.kind() == io::ErrorKind::ConnectionRefused;
-    if is_socket && StdStream::connect(&address).is_err_and(refuses) {
+    let rejects = |e: io::Error| e.kind() == io::ErrorKind::ConnectionRefused;
+    if is_socket && StdStream::connect(&address).is_err_and(rejects) {
         fs::remove_file(path)?;
     }
     let listener = StdListener::bind(&address)?;
@@ -130,12 +130,12 @@ mod tests {
 
     #[tokio::test]
     async fn the_socket_of_an_ended_process_is_replaced_and_no_other_file() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         // Also test a path that is too long for the address of a Unix socket.
-        let deep = folder.path().join("d".repeat(200));
-        fs::create_dir(&deep).expect("a folder");
-        for folder in [folder.path(), &deep] {
-            let path = folder.join("admin.sock");
+        let deep = dir.path().join("d".repeat(200));
+        fs::create_dir(&deep).expect("a directory");
+        for dir in [dir.path(), &deep] {
+            let path = dir.join("admin.sock");
             let bind = || AdminSocket::bind(path.clone(), &Handle::current());
             let socket = bind().expect("it is created");
             let mode = fs::metadata(&path).expect("it is there").permissions().mode();

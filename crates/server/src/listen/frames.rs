@@ -2,7 +2,7 @@
 //! own task writes and reads the socket, and nothing is parsed but a head in MessagePack.
 //!
 //! A frame has the length of its rest, the length of its head, the head and a body. A length takes four
-//! bytes, big-endian. A node that stops sends an empty frame in place of its next answer, and so tells that
+//! bytes, big-endian. A node that stops sends an empty frame in place of its next response, and so tells that
 //! it has not begun that call.
 
 use std::future::pending;
@@ -109,13 +109,13 @@ impl Frames {
                 () = &mut stopped => return self.write(&Frame(vec![0; 4])).await,
                 call = self.read() => call?,
             };
-            let answer = tokio::select! {
+            let response = tokio::select! {
                 biased;
                 () = self.closed() => return Ok(()),
-                answer = handler(call) => answer,
+                response = handler(call) => response,
             };
-            if let Some(answer) = answer {
-                self.write(&answer).await?;
+            if let Some(response) = response {
+                self.write(&response).await?;
             }
         }
     }
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_frame_that_is_cut_off_or_too_long_or_lacks_its_head_is_refused() {
+    async fn a_frame_that_is_cut_off_or_too_long_or_lacks_its_head_is_rejected() {
         let Frame(whole) = Frame::new(&"head", b"body");
         let frame = read(&whole).await.expect("it is whole");
         assert_eq!(split(&frame), Some(("head", &b"body"[..])));
@@ -149,7 +149,8 @@ mod tests {
             let cut_off = read(&whole[..length]).await.expect_err("it is not whole");
             assert_eq!(cut_off.kind(), io::ErrorKind::UnexpectedEof);
         }
-        let too_long = read(&(CALL_BYTES_MAX as u32 + 1).to_be_bytes()).await.expect_err("refused");
+        let too_long =
+            read(&(CALL_BYTES_MAX as u32 + 1).to_be_bytes()).await.expect_err("rejected");
         assert!(too_long.to_string().contains("too long"), "{too_long}");
         assert_eq!(split::<&str>(&frame[..6]), None, "the head is cut off");
         assert_eq!(split::<u64>(&frame), None, "the head is of another type");

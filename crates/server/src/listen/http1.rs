@@ -52,8 +52,8 @@ pub struct Http1<I, F: Call> {
 }
 
 /// Answers a request.
-pub trait Call: Fn(Request) -> <Self as Call>::Answer + Unpin {
-    type Answer: Future<Output = Result<Response, Infallible>> + Send + 'static;
+pub trait Call: Fn(Request) -> <Self as Call>::Future + Unpin {
+    type Future: Future<Output = Result<Response, Infallible>> + Send + 'static;
 }
 
 impl<F, A> Call for F
@@ -61,7 +61,7 @@ where
     F: Fn(Request) -> A + Unpin,
     A: Future<Output = Result<Response, Infallible>> + Send + 'static,
 {
-    type Answer = A;
+    type Future = A;
 }
 
 enum State<I, F: Call> {
@@ -186,8 +186,8 @@ impl<F: Call> hyper::service::Service<Request<Incoming>> for Counted<F> {
     fn call(&self, request: Request<Incoming>) -> Self::Future {
         let activity = self.activity.upgrade();
         activity.as_ref().inspect(|count| _ = count.fetch_add(1, Ordering::Relaxed));
-        let answer = (self.call)(request.map(|body| holding(body, activity.clone())));
-        Box::pin(async move { Ok(answer.await?.map(|body| holding(body, activity))) })
+        let response = (self.call)(request.map(|body| holding(body, activity.clone())));
+        Box::pin(async move { Ok(response.await?.map(|body| holding(body, activity))) })
     }
 }
 
@@ -288,7 +288,7 @@ mod tests {
     const MOMENT: Duration = Duration::from_millis(10);
 
     /// Answers with the path; for `/long`, with more than the connection holds. Reads no body.
-    async fn answer(request: Request) -> Result<Response, Infallible> {
+    async fn respond(request: Request) -> Result<Response, Infallible> {
         let path = request.uri().path();
         Ok(Response::new(path.repeat(if path == "/long" { 100_000 } else { 1 }).into()))
     }
@@ -298,7 +298,7 @@ mod tests {
     async fn exchange(pieces: &[&str]) -> (Vec<String>, Duration) {
         let (mut client, server) = duplex(4_096);
         let began = Instant::now();
-        tokio::spawn(Http1::new(server, Some(IDLE_MAX), answer));
+        tokio::spawn(Http1::new(server, Some(IDLE_MAX), response));
         // So the connection is not busy, and rests as early as it can.
         sleep(BUSY).await;
         for piece in pieces {
@@ -315,7 +315,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_connection_rests_after_a_response_and_a_busy_one_after_a_pause() {
         let (mut client, server): (DuplexStream, _) = duplex(4_096);
-        let mut served = Http1::new(server, Some(IDLE_MAX), answer);
+        let mut served = Http1::new(server, Some(IDLE_MAX), response);
         let mut wait = async |time| {
             select(&mut served, Box::pin(sleep(time))).await;
             matches!(served.state, State::Resting(..))
@@ -393,7 +393,7 @@ mod like_hyper {
     fn request() -> impl Strategy<Value = String> {
         let method = select(&["GET", "PUT", "PUT", "HEAD"]);
         let reading = select(&["read", "read", "read-late", "read-part", "ignore", "hold"]);
-        let answer = select(&["empty", "short", "short", "long", "slow", "stream"]);
+        let response = select(&["empty", "short", "short", "long", "slow", "stream"]);
         let ending = prop_oneof![
             20 => Just("1.1\r\n"),
             6 => Just("1.1\r\nexpect: 100-continue\r\n"),
@@ -410,9 +410,11 @@ mod like_hyper {
                 text + "0\r\n" + trailer + "\r\n"
             }),
         ];
-        (method, reading, answer, ending, body).prop_map(|(method, reading, answer, end, body)| {
-            format!("{method} /{reading}/{answer} HTTP/{end}{body}")
-        })
+        (method, reading, response, ending, body).prop_map(
+            |(method, reading, response, end, body)| {
+                format!("{method} /{reading}/{response} HTTP/{end}{body}")
+            },
+        )
     }
 
     /// What the client does next.
@@ -472,7 +474,7 @@ mod like_hyper {
                 log.lock().push(format!("{:?}", read.map(|all| all.to_bytes())));
             })
         };
-        let (reading, answer) = head.uri.path().rsplit_once('/').unwrap_or_default();
+        let (reading, response) = head.uri.path().rsplit_once('/').unwrap_or_default();
         match reading {
             "/read" => read(body).await,
             "/read-late" => drop(tokio::spawn(sleep(SLOW).then(move |()| read(body)))),
@@ -481,7 +483,7 @@ mod like_hyper {
             _ => drop(body),
         }
         let slowly = |text| sleep(SLOW).map(move |()| Ok::<_, Infallible>(text));
-        Ok(Response::new(match answer {
+        Ok(Response::new(match response {
             "empty" => Body::empty(),
             "long" => "long".repeat(1_500).into(),
             "slow" => slowly("slow").await?.into(),
@@ -555,7 +557,7 @@ mod like_hyper {
                 break;
             }
         }
-        // hyper refuses a malformed request in the version of the one before, which a rest forgets.
+        // hyper rejects a malformed request in the version of the one before, which a rest forgets.
         let received = String::from_utf8_lossy(&client.received)
             .replace("1.1 400 Bad Request\r\nconnection: close", "1.0 400 Bad Request");
         let lines = received.lines().filter(|line| !line.starts_with("date: "));

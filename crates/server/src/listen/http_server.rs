@@ -37,7 +37,7 @@ use tower::Service;
 
 use super::frames::{self, Frames};
 use super::http1::Http1;
-use super::refusals::Refusals;
+use super::rejections::Rejections;
 use super::{FROM, KEEP_ALIVE_EVERY, KEEP_ALIVE_TIMEOUT};
 use crate::config::ConfigError;
 use crate::tls::{self, Certificates, Encryption};
@@ -97,12 +97,12 @@ const CHECKED_AT_ONCE: usize = 64;
 
 /// Maximum number of over-limit connections that are being sent an error response at the same time.
 /// Further ones are closed without a response.
-const REFUSED_AT_ONCE: usize = 128;
+const REJECTED_AT_ONCE: usize = 128;
 
 /// Limits for refusing a connection: the time to send the error response, and the number of request
 /// bytes that are read and discarded before the socket is closed.
-const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
-const REFUSED_BYTES_MAX: u64 = 64 * 1024;
+const REJECTION_TIMEOUT: Duration = Duration::from_secs(1);
+const REJECTED_BYTES_MAX: u64 = 64 * 1024;
 
 /// Delay after `accept` fails. If the process has run out of file descriptors, an immediate retry
 /// would only spin.
@@ -134,7 +134,7 @@ pub struct ConnectionLimit {
     /// Tracks the open connections.
     open: TaskTracker,
     /// Builds the raw HTTP/1 error response for a connection beyond the limit.
-    refusal: Arc<dyn Fn() -> Vec<u8> + Send + Sync>,
+    rejection: Arc<dyn Fn() -> Vec<u8> + Send + Sync>,
     opening: Arc<Opening>,
 }
 
@@ -142,10 +142,10 @@ impl ConnectionLimit {
     pub fn new(
         connections: usize,
         open: TaskTracker,
-        refusal: impl Fn() -> Vec<u8> + Send + Sync + 'static,
+        rejection: impl Fn() -> Vec<u8> + Send + Sync + 'static,
     ) -> Self {
         let opening = Arc::new(Opening::new(connections.div_ceil(2)));
-        Self { connections, open, refusal: Arc::new(refusal), opening }
+        Self { connections, open, rejection: Arc::new(rejection), opening }
     }
 }
 
@@ -154,9 +154,9 @@ impl ConnectionLimit {
 pub enum Callers {
     Clients(ConnectionLimit),
     /// Other nodes. Their idle connections stay open. If TLS is
-    /// required, a caller without a node certificate is refused, and the reason is recorded in the
-    /// [`Refusals`]. Besides HTTP, they may send frames to the handler.
-    Nodes(Arc<Refusals>, frames::Handler),
+    /// required, a caller without a node certificate is rejected, and the reason is recorded in the
+    /// [`Rejections`]. Besides HTTP, they may send frames to the handler.
+    Nodes(Arc<Rejections>, frames::Handler),
 }
 
 /// A request handler that the server may call without `poll_ready`.
@@ -176,7 +176,7 @@ impl HttpService for ApiService {}
 impl HttpService for Router {}
 
 /// Serves until `stop` is cancelled, then lets unfinished requests end. Connections beyond the
-/// limit are refused immediately instead of being left to wait, so that the client can try another
+/// limit are rejected immediately instead of being left to wait, so that the client can try another
 /// node.
 pub async fn serve(
     listener: Box<dyn Listener>,
@@ -195,7 +195,7 @@ pub async fn serve(
     let opening = limit.opening.clone();
     let turns = Default::default();
     let port = Arc::new(Port { handler, callers, encryption, opening, turns, stop: stop.clone() });
-    let refused = TaskTracker::new();
+    let rejected = TaskTracker::new();
     let warnings = LogLimiter::default();
     loop {
         let accepted = tokio::select! {
@@ -217,12 +217,12 @@ pub async fn serve(
             }
             Ok((stream, _)) => {
                 // The connection is over the limit. It is closed without an error response if the
-                // port requires TLS or is for nodes, or if `REFUSED_AT_ONCE` other connections are
-                // being refused already.
+                // port requires TLS or is for nodes, or if `REJECTED_AT_ONCE` other connections are
+                // being rejected already.
                 let is_plain = !matches!(port.encryption, Encryption::Required(_));
                 let is_client = matches!(port.callers, Callers::Clients(_));
-                if is_plain && is_client && refused.len() < REFUSED_AT_ONCE {
-                    refused.spawn(refuse(stream, (limit.refusal)()));
+                if is_plain && is_client && rejected.len() < REJECTED_AT_ONCE {
+                    rejected.spawn(reject(stream, (limit.rejection)()));
                 }
             }
             Err(e) => {
@@ -309,14 +309,14 @@ impl Opening {
 
 /// Sends a response without looking at the request. Then reads the request for a moment: closing a
 /// socket with unread data resets the connection, and the client might lose the response.
-async fn refuse(mut stream: Box<dyn Socket>, answer: Vec<u8>) {
+async fn reject(mut stream: Box<dyn Socket>, response: Vec<u8>) {
     let respond = async {
-        stream.write_all(&answer).await?;
+        stream.write_all(&response).await?;
         stream.shutdown().await?;
-        tokio::io::copy(&mut stream.take(REFUSED_BYTES_MAX), &mut tokio::io::sink()).await
+        tokio::io::copy(&mut stream.take(REJECTED_BYTES_MAX), &mut tokio::io::sink()).await
     };
     // A client that does not read the response is disconnected.
-    drop(timeout(REFUSAL_TIMEOUT, respond).await);
+    drop(timeout(REJECTION_TIMEOUT, respond).await);
 }
 
 /// First bytes of an HTTP/2 connection. No HTTP/1 method begins with them.
@@ -397,9 +397,9 @@ async fn connection(stream: Box<dyn Socket>, from: IpAddr, port: Arc<Port<impl H
         }
         (Encryption::Required(_), Protocol::Http1 | Protocol::Http2 | Protocol::Frames) => {
             match &port.callers {
-                Callers::Clients(_) => refuse(stream, NEEDS_HTTPS.into()).await,
-                Callers::Nodes(refusals, _) => {
-                    refusals.record(refused_caller(from, "it does not use TLS"));
+                Callers::Clients(_) => reject(stream, NEEDS_HTTPS.into()).await,
+                Callers::Nodes(rejections, _) => {
+                    rejections.record(rejected_caller(from, "it does not use TLS"));
                 }
             }
         }
@@ -451,8 +451,8 @@ async fn serve_tls(
             caller.connection.kind = ConnectionKind::Tls;
             serve_protocol(stream, protocol, caller, port, closed).await;
         }
-        (Err(why), Callers::Nodes(refusals, _)) => {
-            refusals.record(refused_caller(caller.connection.address, &why.to_string()));
+        (Err(why), Callers::Nodes(rejections, _)) => {
+            rejections.record(rejected_caller(caller.connection.address, &why.to_string()));
         }
         (Err(why), Callers::Clients(_)) => {
             tracing::debug!(client = %caller.connection.address, "TLS connection refused: {why}");
@@ -460,7 +460,7 @@ async fn serve_tls(
     }
 }
 
-fn refused_caller(from: IpAddr, why: &str) -> String {
+fn rejected_caller(from: IpAddr, why: &str) -> String {
     format!("this node refuses a connection from {from} to its peer port: {why}")
 }
 
@@ -622,7 +622,7 @@ mod tests {
     async fn ask(client: &mut Box<dyn Socket>) -> String {
         client.write_all(ASK).await.expect("it is sent");
         let mut begin = [0; 12];
-        let length = client.read(&mut begin).await.expect("an answer");
+        let length = client.read(&mut begin).await.expect("a response");
         String::from_utf8_lossy(&begin[..length]).into_owned()
     }
 
@@ -656,18 +656,18 @@ mod tests {
         let other = tokio::spawn(async move { other.load(Ordering::Relaxed) });
         assert!((1..100).contains(&other.await.expect("it ran")));
         for mut client in clients {
-            assert_eq!(client.read_u8().await.expect("an answer"), b'H');
+            assert_eq!(client.read_u8().await.expect("a response"), b'H');
         }
     }
 
     #[apply(simulated)]
-    async fn a_connection_beyond_the_limit_is_refused_until_another_one_ends() {
+    async fn a_connection_beyond_the_limit_is_rejected_until_another_one_ends() {
         let any_port = ([127, 0, 0, 1], 0).into();
         let listener = bind("--listen", any_port, &Handle::current()).expect("a port");
         let address = listener.local_addr().expect("its address");
         let router = accepting();
-        let refusal = b"HTTP/1.1 503 Service Unavailable\r\ncontent-length: 0\r\n\r\n".to_vec();
-        let limit = ConnectionLimit::new(1, TaskTracker::new(), move || refusal.clone());
+        let rejection = b"HTTP/1.1 503 Service Unavailable\r\ncontent-length: 0\r\n\r\n".to_vec();
+        let limit = ConnectionLimit::new(1, TaskTracker::new(), move || rejection.clone());
         let stop = CancellationToken::new();
         let _stopped = stop.clone().drop_guard();
         tokio::spawn(serve(listener, router, Callers::Clients(limit), Encryption::Off, stop));

@@ -22,7 +22,7 @@ use tracing_subscriber::util::{SubscriberInitExt, TryInitError};
 /// Filters for noisy dependencies. openraft logs every vote and timeout, so only its errors are
 /// kept. Two of its modules are off entirely, because they log errors whenever a node stops:
 /// `heartbeat`, and `raft_inner`, whose errors Roster also gets as return values. chunked_wal would
-/// warn at each start about a file that Roster keeps in the log folder, and h2 about each client that
+/// warn at each start about a file that Roster keeps in the log directory, and h2 about each client that
 /// it disconnects, which lets anybody flood the log.
 const QUIET: &str = "openraft=error,openraft::core::heartbeat=off,openraft::raft::raft_inner=off,raft_log=warn,chunked_wal=error,h2=error,hyper=warn";
 

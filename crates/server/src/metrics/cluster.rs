@@ -155,7 +155,7 @@ fn disk(
         guard.map(|guard| flag(guard.writable().is_ok())),
     )?;
     to.gauge(
-        family("disk_free", "Free space on the disk of the data folder.").bytes(),
+        family("disk_free", "Free space on the disk of the data directory.").bytes(),
         guard.and_then(|guard| guard.free_bytes().ok()).map(|bytes| bytes as f64),
     )?;
     to.gauge(
@@ -331,12 +331,15 @@ fn heartbeats(running: Option<&RaftNode>, to: &mut Families<'_>) -> Result<(), E
         calls.map(|calls| calls.all as f64),
     )?;
     to.counter(
-        family("heartbeat_requests_late", "Heartbeat requests to this node that waited for half a second or more, or were refused."),
+        family("heartbeat_requests_late", "Heartbeat requests to this node that waited for half a second or more, or were rejected."),
         calls.map(|calls| calls.late as f64),
     )?;
     to.counter(
-        family("heartbeat_requests_refused", "Heartbeat requests to this node that were refused."),
-        calls.map(|calls| calls.refused as f64),
+        family(
+            "heartbeat_requests_rejected",
+            "Heartbeat requests to this node that were rejected.",
+        ),
+        calls.map(|calls| calls.rejected as f64),
     )?;
     to.counter(
         family(

@@ -14,7 +14,7 @@ pub struct Counts {
 /// Values of the `result` label, in the order of [`result_index`].
 const PROPOSAL_RESULTS: [&str; 10] = [
     "decided",
-    "refused",
+    "rejected",
     "no-leader",
     "not-ready",
     "overloaded",
@@ -25,8 +25,8 @@ const PROPOSAL_RESULTS: [&str; 10] = [
     "needs-upgrade",
 ];
 
-fn result_index(answer: &Result<Outcome, Unavailable>) -> usize {
-    match answer {
+fn result_index(response: &Result<Outcome, Unavailable>) -> usize {
+    match response {
         Ok(outcome) if outcome.result.is_ok() => 0,
         Ok(_) => 1,
         Err(Unavailable::NoLeader(_)) => 2,
@@ -42,8 +42,8 @@ fn result_index(answer: &Result<Outcome, Unavailable>) -> usize {
 
 impl Counts {
     /// Counts the outcome of a client's write.
-    pub fn count_proposal(&self, answer: &Result<Outcome, Unavailable>) {
-        self.proposals[result_index(answer)].fetch_add(1, Ordering::Relaxed);
+    pub fn count_proposal(&self, response: &Result<Outcome, Unavailable>) {
+        self.proposals[result_index(response)].fetch_add(1, Ordering::Relaxed);
     }
 
     /// Returns each value of the `result` label with the number of client writes that had this
@@ -58,7 +58,7 @@ impl Counts {
 mod tests {
     use std::time::Duration;
 
-    use roster_registry::command::{Refusal, Reply};
+    use roster_registry::command::{Rejection, Reply};
     use roster_registry::names::Revision;
 
     use super::*;
@@ -66,9 +66,9 @@ mod tests {
     #[test]
     fn each_result_of_a_proposal_has_its_own_label() {
         let decided = |result| Ok(Outcome { revision: Revision(1), result });
-        let answer = [
+        let response = [
             (decided(Ok(Reply::Done)), "decided"),
-            (decided(Err(Refusal::KeyReused)), "refused"),
+            (decided(Err(Rejection::KeyReused)), "rejected"),
             (Err(Unavailable::NoLeader(String::new())), "no-leader"),
             (Err(Unavailable::NotReady(String::new())), "not-ready"),
             (Err(Unavailable::Overloaded(String::new())), "overloaded"),
@@ -76,7 +76,7 @@ mod tests {
             (Err(Unavailable::Unknown(String::new())), "unknown"),
             (Err(Unavailable::Timeout(Duration::ZERO)), "timeout"),
         ];
-        for (result, label) in answer {
+        for (result, label) in response {
             assert_eq!(PROPOSAL_RESULTS[result_index(&result)], label);
         }
     }

@@ -88,9 +88,9 @@ fn service(source: &MetricsSource, to: &mut Families<'_>) -> Result<(), Error> {
 fn http(source: &MetricsSource, to: &mut Families<'_>) -> Result<(), Error> {
     let requests = source.traffic.requests();
     let counted = requests.iter().flat_map(|of| {
-        of.answered.iter().map(|(answered, count)| {
+        of.responded.iter().map(|(responded, count)| {
             let labels =
-                vec![("route", &*of.route), ("method", of.method), ("status", answered.as_str())];
+                vec![("route", &*of.route), ("method", of.method), ("status", responded.as_str())];
             (labels, *count as f64)
         })
     });
@@ -177,10 +177,10 @@ fn background(source: &MetricsSource, to: &mut Families<'_>) -> Result<(), Error
     )?;
     to.counter(
         family(
-            "background_refused",
-            "Searches and long lists refused because too many were waiting.",
+            "background_rejected",
+            "Searches and long lists rejected because too many were waiting.",
         ),
-        Some(load.refused as f64),
+        Some(load.rejected as f64),
     )
 }
 
@@ -188,7 +188,7 @@ fn writes(source: &MetricsSource, to: &mut Families<'_>) -> Result<(), Error> {
     to.counters(
         family(
             "proposals",
-            "Writes of clients to this node by result: decided, refused by the state machine, or \
+            "Writes of clients to this node by result: decided, rejected by the state machine, or \
              the reason why there is no result.",
         ),
         source.counts.proposals().map(|(result, count)| (vec![("result", result)], count as f64)),

@@ -2,8 +2,8 @@
 //! lowest id creates a new cluster from a backup.
 //!
 //! `--restore` may stay set after the restore, so that a service manager can restart the node with
-//! the same settings: a node ignores the flag if its data folder was created from that backup. If
-//! the folder holds any other data, the node refuses to start rather than silently skip the
+//! the same settings: a node ignores the flag if its data directory was created from that backup. If
+//! the directory holds any other data, the node refuses to start rather than silently skip the
 //! restore.
 
 use std::path::Path;
@@ -26,13 +26,13 @@ pub fn read(config: &Config) -> Result<Option<Backup>, StartError> {
     let has_begun = identity.as_ref().is_some_and(|identity| identity.log_begun);
     let returns = identity.as_ref().is_some_and(|identity| identity.returns_to.is_some());
     let cluster = identity.and_then(|identity| identity.cluster);
-    let folder = config.data_dir.display();
+    let dir = config.data_dir.display();
     match (&config.restore, cluster) {
         (None, Some(cluster)) if cluster.made_here && !has_begun => match cluster.restore {
             None => Ok(None),
-            Some(file) => Err(refused(format!(
+            Some(file) => Err(rejected(format!(
                 "this node was creating a cluster from {} when it stopped; start it with the same \
-                 --restore again, or empty {folder}",
+                 --restore again, or empty {dir}",
                 file.display()
             ))),
         },
@@ -41,16 +41,16 @@ pub fn read(config: &Config) -> Result<Option<Backup>, StartError> {
         (Some(_), _) if returns => Ok(None),
         (Some(_), None) if config.replace_disk || !config.join.is_empty() => Ok(None),
         (Some(file), Some(cluster)) if cluster.restore.as_ref() != Some(file) => {
-            Err(refused(format!(
-                "{folder} has the data of cluster {}, and a backup is restored only into empty folders. \
-                 Move the data folders of all nodes away, or start this node without --restore",
+            Err(rejected(format!(
+                "{dir} has the data of cluster {}, and a backup is restored only into empty directories. \
+                 Move the data directories of all nodes away, or start this node without --restore",
                 cluster.id
             )))
         }
         (Some(file), Some(_)) if has_begun => {
             let file = file.display();
             tracing::info!(
-                "--restore {file} has no effect: {folder} already has the data of a cluster"
+                "--restore {file} has no effect: {dir} already has the data of a cluster"
             );
             Ok(None)
         }
@@ -59,7 +59,7 @@ pub fn read(config: &Config) -> Result<Option<Backup>, StartError> {
     }
 }
 
-fn refused(problem: String) -> StartError {
+fn rejected(problem: String) -> StartError {
     StartError::Config(ConfigError { setting: "--restore".into(), problem })
 }
 
@@ -68,7 +68,7 @@ fn refused(problem: String) -> StartError {
 fn unusable(cause: &BackupError, problem: String) -> StartError {
     match cause {
         BackupError::Damaged { .. } | BackupError::Unreadable(DiskError::OtherVersion(_)) => {
-            refused(problem)
+            rejected(problem)
         }
         BackupError::Unreadable(_) => {
             StartError::File(ConfigError { setting: "--restore".into(), problem })
@@ -76,26 +76,26 @@ fn unusable(cause: &BackupError, problem: String) -> StartError {
     }
 }
 
-/// Reads the state in the data folder of a stopped node, with all entries of its log, or those
+/// Reads the state in the data directory of a stopped node, with all entries of its log, or those
 /// before the revision `before`. The last entries may never have been committed.
 ///
 /// # Errors
-/// The node runs, or the folder is another user's, has no data, has a symbolic link or is damaged.
-pub fn read_stopped_node(folder: &Path, before: Option<Revision>) -> Result<Version, StartError> {
+/// The node runs, or the directory is another user's, has no data, has a symbolic link or is damaged.
+pub fn read_stopped_node(dir: &Path, before: Option<Revision>) -> Result<Version, StartError> {
     make_files_private();
-    require_owner(folder)?;
-    let writer = match Identity::read_unlocked(folder) {
+    require_owner(dir)?;
+    let writer = match Identity::read_unlocked(dir) {
         Some(Ok(identity)) if identity.log_begun => identity.written_by,
         // The state does not depend on it, and this may be the last disk.
-        Some(Err(IdentityError::Damaged { .. })) if folder.join(disk::LOG_DIR).exists() => None,
+        Some(Err(IdentityError::Damaged { .. })) if dir.join(disk::LOG_DIR).exists() => None,
         Some(Err(other)) => return Err(other.into()),
         Some(Ok(_)) | None => {
-            let problem = format!("{} has no data of a node", folder.display());
+            let problem = format!("{} has no data of a node", dir.display());
             return Err(ConfigError { setting: "--data-dir".into(), problem }.into());
         }
     };
-    let _locked = DataDir::open(folder)?;
-    disk::read_stopped_node(folder, before).map_err(|error| match error {
+    let _locked = DataDir::open(dir)?;
+    disk::read_stopped_node(dir, before).map_err(|error| match error {
         DiskError::OtherVersion(data) => StartError::OtherVersion(data.written_by(writer)),
         other => StartError::Disk(other),
     })
@@ -103,9 +103,9 @@ pub fn read_stopped_node(folder: &Path, before: Option<Revision>) -> Result<Vers
 
 /// Returns the state with which a new cluster begins, and logs which data was restored.
 pub fn restore_catalog(backup: &Backup, restore: Restore) -> Result<Catalog, StartError> {
-    let catalog = backup
-        .restore(restore)
-        .map_err(|e| unusable(&e, format!("{e}, after emptying the data folders of all nodes")))?;
+    let catalog = backup.restore(restore).map_err(|e| {
+        unusable(&e, format!("{e}, after emptying the data directories of all nodes"))
+    })?;
     let apps = catalog.app_count();
     let instances = catalog.instance_count();
     tracing::info!(apps, instances, "restored the backup");
@@ -136,10 +136,10 @@ mod tests {
     use crate::config::Settings;
     use crate::disk::identity::ClusterIdentity;
 
-    /// Returns the folder of a node that was creating a cluster when it stopped.
+    /// Returns the directory of a node that was creating a cluster when it stopped.
     fn interrupted(restore: Option<&str>) -> TempDir {
-        let folder = tempfile::tempdir().expect("a folder");
-        let data = DataDir::open(folder.path()).expect("opens");
+        let dir = tempfile::tempdir().expect("a directory");
+        let data = DataDir::open(dir.path()).expect("opens");
         let mut identity = data.identity(1).expect("is made");
         identity.cluster = Some(ClusterIdentity {
             id: "c".into(),
@@ -150,41 +150,41 @@ mod tests {
             joined_at: 0,
         });
         data.save(&identity).expect("saved");
-        folder
+        dir
     }
 
-    fn settings(folder: &TempDir, restore: Option<&str>) -> Settings {
+    fn settings(dir: &TempDir, restore: Option<&str>) -> Settings {
         Settings {
             node_id: Some(1),
-            data_dir: Some(folder.path().into()),
+            data_dir: Some(dir.path().into()),
             cluster: Some("1=a:1".into()),
             restore: restore.map(PathBuf::from),
             ..Settings::default()
         }
     }
 
-    fn read_with(folder: &TempDir, restore: Option<&str>) -> Result<bool, String> {
-        let config = settings(folder, restore).resolve().expect("complete");
+    fn read_with(dir: &TempDir, restore: Option<&str>) -> Result<bool, String> {
+        let config = settings(dir, restore).resolve().expect("complete");
         read(&config).map(|backup| backup.is_some()).map_err(|e| e.to_string())
     }
 
     #[test]
     fn an_interrupted_restore_goes_on_only_with_the_same_backup() {
-        let folder = interrupted(Some("/missing"));
+        let dir = interrupted(Some("/missing"));
         for (restore, reason) in [
             (None, "start it with the same --restore again"),
-            (Some("/other"), "only into empty folders"),
+            (Some("/other"), "only into empty directories"),
             (Some("/missing"), "cannot open /missing"),
         ] {
-            let refused = read_with(&folder, restore).expect_err("it is refused");
-            assert!(refused.contains(reason), "{refused}");
+            let rejected = read_with(&dir, restore).expect_err("it is rejected");
+            assert!(rejected.contains(reason), "{rejected}");
         }
     }
 
     #[test]
     fn a_node_that_lost_its_disk_after_a_restore_does_not_read_the_backup_again() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let mut settings = settings(&folder, Some("/missing"));
+        let dir = tempfile::tempdir().expect("a directory");
+        let mut settings = settings(&dir, Some("/missing"));
         settings.replace_disk = Some(true);
         let read = read(&settings.resolve().expect("complete"));
         assert!(read.expect("it ignores --restore").is_none());
@@ -192,9 +192,9 @@ mod tests {
 
     #[test]
     fn an_interrupted_creation_of_an_empty_cluster_goes_on_without_a_backup() {
-        let folder = interrupted(None);
-        assert_eq!(read_with(&folder, None), Ok(false));
-        let refused = read_with(&folder, Some("/other")).expect_err("it is refused");
-        assert!(refused.contains("only into empty folders"), "{refused}");
+        let dir = interrupted(None);
+        assert_eq!(read_with(&dir, None), Ok(false));
+        let rejected = read_with(&dir, Some("/other")).expect_err("it is rejected");
+        assert!(rejected.contains("only into empty directories"), "{rejected}");
     }
 }

@@ -5,7 +5,7 @@
 //!   its files aside and returns as a new disk, which has no vote until it has caught up. Otherwise
 //!   it stops.
 //! - The log is **in doubt** if it lost an end that may be an incomplete write or damage, see
-//!   [`LogStore::is_in_doubt`]. A power failure can do that to all nodes at
+//!   [`LogStore::is_unverified`]. A power failure can do that to all nodes at
 //!   once. So the node only waits until it knows a log that has all committed entries: that of a
 //!   leader, or the best one of all voters. It then votes as if that log were its own.
 
@@ -30,7 +30,7 @@ use crate::leader::named;
 use crate::raft::bootstrap::{RESTORE_ADVICE, probe_member};
 use crate::raft::local_node::LocalNode;
 use crate::raft::removal::Dismissal;
-use crate::raft::rpc::{LogEnd, ProbeAnswer};
+use crate::raft::rpc::{LogEnd, ProbeResponse};
 use crate::raft::steering::candidacy::Candidacy;
 use crate::replica::Replica;
 
@@ -45,18 +45,18 @@ const ELECTION_TIMEOUTS: u32 = 12;
 
 type Members = BTreeMap<NodeId, PeerNode>;
 
-/// The answers of this cluster's members to one round of probes.
-struct Answers {
+/// The responses of this cluster's members to one round of probes.
+struct Responses {
     asked: Instant,
-    all: BTreeMap<NodeId, ProbeAnswer>,
+    all: BTreeMap<NodeId, ProbeResponse>,
 }
 
-impl Answers {
-    /// Returns the answer of a leader that has a majority without this node: one that has
+impl Responses {
+    /// Returns the response of a leader that has a majority without this node: one that has
     /// acknowledged the leader after `silent_since`, when this node had stopped doing so.
-    fn leader(&self, silent_since: Instant) -> Option<&ProbeAnswer> {
+    fn leader(&self, silent_since: Instant) -> Option<&ProbeResponse> {
         let silent_for = self.asked.saturating_duration_since(silent_since);
-        self.all.values().find(|answer| answer.acked_ago.is_some_and(|ago| ago < silent_for))
+        self.all.values().find(|response| response.acked_ago.is_some_and(|ago| ago < silent_for))
     }
 }
 
@@ -74,8 +74,8 @@ pub async fn heal(node: &LocalNode, loaded: Members, problem: String) -> Result<
     let silent_since = Instant::now();
     let deadline = silent_since + WAITS_FOR_LEADER + config.election_timeout * ELECTION_TIMEOUTS;
     while members.keys().any(|id| *id != config.node_id) && Instant::now() < deadline {
-        let answers = probe_all(node, &members).await;
-        if let Some(leader) = answers.leader(silent_since) {
+        let responses = probe_all(node, &members).await;
+        if let Some(leader) = responses.leader(silent_since) {
             if !knows_address(leader, node) {
                 let why = format!("{problem}. And the cluster has removed or moved this node");
                 let joins =
@@ -88,16 +88,16 @@ pub async fn heal(node: &LocalNode, loaded: Members, problem: String) -> Result<
             let former = FormerCluster { id, members, left_at_ms, problem: problem.clone() };
             sometimes!("a node set its damaged disk aside");
             node.record_unfit(&problem)?;
-            let folder = node.data.set_aside(&node.identity(), former)?;
+            let dir = node.data.set_aside(&node.identity(), former)?;
             tracing::warn!(
                 "{problem}. This node heals itself: it has moved its files to {}, and returns as a \
                  new disk, which gets the data from the others and votes once it has caught up. \
                  Check the disk; the files can then be deleted",
-                folder.display()
+                dir.display()
             );
             return Ok(());
         }
-        members.extend(answers.all.into_values().flat_map(|answer| answer.members));
+        members.extend(responses.all.into_values().flat_map(|response| response.members));
         sleep(PROBE_EVERY).await;
     }
     sometimes!("a node with a damaged disk found no leader");
@@ -116,27 +116,28 @@ fn addresses(members: &Members) -> ClusterList {
     ClusterList(members.iter().map(|(id, member)| (*id, member.peer.clone())).collect())
 }
 
-/// Probes the other members, and returns the answers of those that belong to this node's cluster.
-async fn probe_all(node: &LocalNode, members: &Members) -> Answers {
+/// Probes the other members, and returns the responses of those that belong to this node's cluster.
+async fn probe_all(node: &LocalNode, members: &Members) -> Responses {
     let identity = node.identity();
     let asked = Instant::now();
     let others = members.iter().filter(|(id, _)| **id != identity.node_id);
-    let answers = join_all(others.map(|(id, member)| probe_member(node, *id, member))).await;
+    let responses = join_all(others.map(|(id, member)| probe_member(node, *id, member))).await;
     let is_member =
-        |answer: &ProbeAnswer| answer.cluster_id.as_deref() == Some(identity.cluster_id());
-    let all = answers.into_iter().flatten().filter(is_member).map(|answer| (answer.node, answer));
-    Answers { asked, all: all.collect() }
+        |response: &ProbeResponse| response.cluster_id.as_deref() == Some(identity.cluster_id());
+    let all =
+        responses.into_iter().flatten().filter(is_member).map(|response| (response.node, response));
+    Responses { asked, all: all.collect() }
 }
 
 /// Returns whether the leader has this node as a member, and at its present address.
-fn knows_address(leader: &ProbeAnswer, node: &LocalNode) -> bool {
+fn knows_address(leader: &ProbeResponse, node: &LocalNode) -> bool {
     let known = leader.members.get(&node.config.node_id);
     known.is_some_and(|known| known.peer == node.config.advertise_peer)
 }
 
 /// Waits until a node whose log is in doubt knows what it may have lost, and restricts its votes
 /// accordingly. Until this returns, the node must answer no call of Raft.
-pub async fn resolve_doubt(
+pub async fn verify_log(
     node: &LocalNode,
     replica: &Replica,
     candidacy: &Candidacy,
@@ -148,18 +149,18 @@ pub async fn resolve_doubt(
     members.extend(replica.members());
     let mut needed = BTreeSet::from_iter(replica.other_voters());
     let known = loop {
-        let answers = probe_all(node, &members).await;
-        let leader = answers.leader(node.timing.started());
+        let responses = probe_all(node, &members).await;
+        let leader = responses.leader(node.timing.started());
         if let Some(end) = leader.and_then(|leader| leader.log_end) {
             sometimes!("a leader ended the doubt about a log");
             break end;
         }
         // The lost part of the log may have had new voters.
-        for newer in answers.all.values().filter(|answer| answer.members_at > own_index) {
+        for newer in responses.all.values().filter(|response| response.members_at > own_index) {
             needed.extend(newer.voters.iter().filter(|id| **id != own));
             members.extend(newer.members.clone());
         }
-        let end_of = |id: &NodeId| answers.all.get(id)?.log_end;
+        let end_of = |id: &NodeId| responses.all.get(id)?.log_end;
         if let Some(ends) = needed.iter().map(end_of).collect::<Option<Vec<_>>>() {
             let ends = || ends.iter().copied().chain([LogEnd::of(&replica.raft)]);
             // A vote for itself in a new term stands in for any vote that this node has forgotten.
@@ -168,7 +169,7 @@ pub async fn resolve_doubt(
             sometimes!("the logs of all voters ended the doubt about a log");
             break LogEnd { vote: Vote::new(term, own), last };
         }
-        node.report_refused(format!(
+        node.report_rejected(format!(
             "the end of this node's Raft log was lost, and may have had acknowledged writes. So the \
              node does not vote until the others have a leader, or until it has heard from {}. Start \
              them. If their disks are lost, {RESTORE_ADVICE}",
@@ -193,16 +194,16 @@ pub async fn watch_disk(
     candidacy: Arc<Candidacy>,
     log: LogStore,
 ) {
-    let mut is_in_doubt = log.is_in_doubt();
+    let mut is_unverified = log.is_unverified();
     let warnings = LogLimiter::default();
     loop {
-        if is_in_doubt && candidacy.has_required_log() {
+        if is_unverified && candidacy.has_required_log() {
             let log = log.clone();
-            let ended = roster_world::blocking(move || log.end_doubt()).await;
+            let ended = roster_world::blocking(move || log.mark_verified()).await;
             if let Ok(Err(error)) = &ended {
                 tracing::warn!(%error, "cannot record that the log is complete; trying again");
             }
-            is_in_doubt = !matches!(ended, Ok(Ok(())));
+            is_unverified = !matches!(ended, Ok(Ok(())));
         }
         let members = replica.members();
         let listed = listed_members(&node);
@@ -215,15 +216,15 @@ pub async fn watch_disk(
         if replica.leader_status.leader().is_none() {
             let has_state = !members.is_empty();
             let members = if has_state { members } else { listed };
-            let answers = probe_all(&node, &members).await;
-            // Other nodes learn of their removal when a member refuses their calls. One without
+            let responses = probe_all(&node, &members).await;
+            // Other nodes learn of their removal when a member rejects their calls. One without
             // the state knows no member to call.
-            if !has_state && is_removed(&node, &answers) {
+            if !has_state && is_removed(&node, &responses) {
                 sometimes!("a node was removed before it had the state");
                 let why = format!("node {} was removed from the cluster", node.config.node_id);
                 node.removal.report(Dismissal::Removed(why));
             }
-            if let Some(problem) = replacement(&node, &answers) {
+            if let Some(problem) = replacement(&node, &responses) {
                 node.removal.report(Dismissal::Outdated(problem));
             }
         }
@@ -232,15 +233,15 @@ pub async fn watch_disk(
 }
 
 /// Returns whether a membership without this node was committed after it joined.
-fn is_removed(node: &LocalNode, answers: &Answers) -> bool {
+fn is_removed(node: &LocalNode, responses: &Responses) -> bool {
     let joined_at = node.identity().cluster.map_or(u64::MAX, |cluster| cluster.joined_at);
-    let mut committed = answers.all.values().filter(|answer| answer.are_members_committed);
+    let mut committed = responses.all.values().filter(|response| response.are_members_committed);
     committed.any(|it| it.members_at > joined_at && !it.members.contains_key(&node.config.node_id))
 }
 
 /// Returns a description if the leader knows a later disk at this node's address.
-fn replacement(node: &LocalNode, answers: &Answers) -> Option<String> {
-    let leader = answers.leader(node.timing.started()).filter(|it| knows_address(it, node))?;
+fn replacement(node: &LocalNode, responses: &Responses) -> Option<String> {
+    let leader = responses.leader(node.timing.started()).filter(|it| knows_address(it, node))?;
     let identity = node.identity();
     let known = &leader.members.get(&identity.node_id)?.disk_id;
     let is_later = leader.members_at > identity.cluster?.joined_at;

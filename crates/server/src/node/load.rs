@@ -56,7 +56,7 @@ pub async fn create_state_if_new(
         return Ok(None);
     }
     let summary = backup.as_ref().map(|backup| backup.summary).unwrap_or_default();
-    let NewCluster { members, began_after, level } = form_cluster(node, summary).await?;
+    let NewCluster { members, began_after, cluster_version } = form_cluster(node, summary).await?;
     let session_key = SessionKey::new(world::random_bytes()?);
     let node = node.clone();
     let keeps_tokens = node.config.restore_tokens;
@@ -64,7 +64,7 @@ pub async fn create_state_if_new(
     let restore = Restore { began_after, session_key, keeps_tokens, grace_ms };
     let create = move || {
         let catalog = match &backup {
-            None => Catalog::of_new_cluster(began_after, level, session_key),
+            None => Catalog::of_new_cluster(began_after, cluster_version, session_key),
             Some(backup) => {
                 node.report_waiting("restoring the backup".into());
                 backup::restore_catalog(backup, restore)?
@@ -132,8 +132,8 @@ pub async fn open_disk(
     watches: Arc<Watches>,
     first: Option<FirstState>,
 ) -> Result<OpenedDisk, StartError> {
-    let folder = node.data.path().to_owned();
-    let log_dir = folder.join(LOG_DIR);
+    let dir = node.data.path().to_owned();
+    let log_dir = dir.join(LOG_DIR);
     if node.identity().log_begun && is_empty(&log_dir)? {
         return Err(StartError::Unfit(format!(
             "{} is missing: it had the Raft log",
@@ -150,7 +150,7 @@ pub async fn open_disk(
         removal: node.removal.clone(),
     });
     let files = volume.clone();
-    let open = move || Disk::open(&*files, &folder, LogOptions::default(), observer, first);
+    let open = move || Disk::open(&*files, &dir, LogOptions::default(), observer, first);
     let opened = world::blocking(open);
     let mut disk = opened.await.map_err(|e| StartError::Raft(e.to_string()))??;
     // Records that the Raft log exists, so that later starts treat a missing log as an error. A
@@ -176,12 +176,12 @@ pub async fn open_disk(
     leases.begin(begins_at);
     watches.begin(begins_at);
     if let Some(limits) = node.config.history {
-        let folder = node.data.path().join(HISTORY_DIR);
-        if begins_at > state.catalog.clock().began_after && !folder.exists() {
+        let dir = node.data.path().join(HISTORY_DIR);
+        if begins_at > state.catalog.clock().began_after && !dir.exists() {
             tracing::warn!(
                 "no event history found in {}; starting a new one after revision {begins_at}. \
                  `roster events` on this node shows no earlier changes; the state is not affected",
-                folder.display()
+                dir.display()
             );
         }
         watches.keep_history(&volume, node.data.path(), limits, node.removal.clone());
@@ -189,7 +189,7 @@ pub async fn open_disk(
     Ok(OpenedDisk { disk, leases, watches, volume })
 }
 
-/// Returns whether a folder is empty or missing. Fails if it cannot be listed, which is no damage.
+/// Returns whether a directory is empty or missing. Fails if it cannot be listed, which is no damage.
 fn is_empty(dir: &Path) -> Result<bool, DiskError> {
     match std::fs::read_dir(dir) {
         Ok(mut entries) => Ok(entries.next().is_none()),
@@ -230,9 +230,9 @@ pub async fn start_raft(
     {
         return Err(BootstrapError::LogLost(cluster.id).into());
     }
-    let folder = config.data_dir.clone();
+    let dir = config.data_dir.clone();
     let reserve = config.disk_reserve_bytes;
-    let guard = Arc::new(DiskGuard::new(config.node_id, volume, folder, reserve));
+    let guard = Arc::new(DiskGuard::new(config.node_id, volume, dir, reserve));
     let leader = Arc::new(Leader::new(
         raft.clone(),
         published.clone(),

@@ -26,7 +26,7 @@ use self::startup_progress::StartupProgress;
 use crate::disk::stored_access;
 use crate::metrics::counts::Counts;
 use crate::raft::local_node::LocalNode;
-use crate::raft::rpc::{LogEnd, Probe, ProbeAnswer};
+use crate::raft::rpc::{LogEnd, Probe, ProbeResponse};
 use crate::raft::{Raft, known_leader};
 use crate::replica::raft_node::RaftNode;
 use crate::runtime::RuntimeHandles;
@@ -41,7 +41,7 @@ enum Phase {
     Loading(Arc<StartupProgress>),
     /// The log is open, but may have lost its end, so Raft takes no part yet (invariant S18). Most
     /// starts skip this phase.
-    InDoubt(Raft),
+    Unverified(Raft),
     Running(Arc<RaftNode>),
 }
 
@@ -92,7 +92,7 @@ impl Node {
     fn running(&self) -> Option<Arc<RaftNode>> {
         match &**self.phase.load() {
             Phase::Running(running) => Some(running.clone()),
-            Phase::Joining | Phase::Loading(_) | Phase::InDoubt(_) => None,
+            Phase::Joining | Phase::Loading(_) | Phase::Unverified(_) => None,
         }
     }
 
@@ -100,7 +100,7 @@ impl Node {
     fn loading(&self) -> Option<String> {
         match &**self.phase.load() {
             Phase::Loading(progress) => progress.message(),
-            Phase::Joining | Phase::InDoubt(_) | Phase::Running(_) => None,
+            Phase::Joining | Phase::Unverified(_) | Phase::Running(_) => None,
         }
     }
 
@@ -110,16 +110,18 @@ impl Node {
     }
 
     /// Answers another node's probe with all that this node knows in its phase.
-    fn answer_probe(&self, question: Probe) -> ProbeAnswer {
-        let answer = self.local.answer_probe(question);
+    fn handle_probe(&self, question: Probe) -> ProbeResponse {
+        let response = self.local.handle_probe(question);
         match &**self.phase.load() {
-            Phase::Joining | Phase::Loading(_) => answer,
-            Phase::InDoubt(raft) => ProbeAnswer { log_end: Some(LogEnd::of(raft)), ..answer },
+            Phase::Joining | Phase::Loading(_) => response,
+            Phase::Unverified(raft) => {
+                ProbeResponse { log_end: Some(LogEnd::of(raft)), ..response }
+            }
             Phase::Running(running) => {
                 let replica = &running.replica;
                 let membership = running.replica.membership();
                 let leader = Some(&replica.leader).filter(|leader| leader.has_newest_state());
-                ProbeAnswer {
+                ProbeResponse {
                     running: true,
                     members: membership.nodes().map(|(id, member)| (*id, member.clone())).collect(),
                     voters: membership.voter_ids().collect(),
@@ -128,7 +130,7 @@ impl Node {
                     leader: known_leader(&replica.raft),
                     log_end: Some(LogEnd::of(&replica.raft)),
                     acked_ago: leader.and_then(|leader| leader.acked_ago()),
-                    ..answer
+                    ..response
                 }
             }
         }

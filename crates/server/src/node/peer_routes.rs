@@ -1,5 +1,5 @@
 //! The routes of the peer port. A node without a cluster answers only probes and requests to
-//! create a cluster. It refuses Raft calls and forwarded requests, and says why.
+//! create a cluster. It rejects Raft calls and forwarded requests, and says why.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -43,7 +43,7 @@ use crate::raft::rpc::{
     Append, CallHead, CalledBy, Caller, LastHeard, LogEnd, Propose, SnapshotHead, Times, path,
 };
 use crate::replica::raft_node::RaftNode;
-use crate::replica::subscribers::answer_about_subscribers;
+use crate::replica::subscribers::respond_about_subscribers;
 
 /// Maximum time between two chunks of a received snapshot.
 const SNAPSHOT_PIECE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -60,36 +60,36 @@ struct Peer {
 }
 
 pub(super) fn frames(node: Arc<Node>) -> frames::Handler {
-    Arc::new(move |call| answer_frame(node.clone(), call).boxed())
+    Arc::new(move |call| handle_frame(node.clone(), call).boxed())
 }
 
-async fn answer_frame(node: Arc<Node>, call: Vec<u8>) -> Option<Frame> {
-    let frame = |answer: Answer, times: Option<Times>| match answer {
+async fn handle_frame(node: Arc<Node>, call: Vec<u8>) -> Option<Frame> {
+    let frame = |response: PeerResult, times: Option<Times>| match response {
         Ok(body) => Frame::new(&(StatusCode::OK.as_u16(), times), &body),
-        Err(Refused(status, why)) => Frame::new(&(status.as_u16(), times), why.as_bytes()),
+        Err(Rejected(status, why)) => Frame::new(&(status.as_u16(), times), why.as_bytes()),
     };
     let Some(((path, caller), body)) = frames::split::<CallHead<'_>>(&call) else {
         return Some(frame(Err(not_the_api(&node.local.config)), None));
     };
     caller.notice_former_cluster(&node);
     let is_commit = path == path::COMMIT.text;
-    let (answer, times) = match caller.admit(&node) {
+    let (response, times) = match caller.admit(&node) {
         Ok(running) => {
-            let answer = match path {
+            let response = match path {
                 _ if path == path::APPEND.text || is_commit => append(&node, &running, body).await,
                 _ if path == path::PROPOSE.text => propose(&node, &running, caller, body).await,
                 _ if path == path::HEARTBEATS.text => heartbeats(&running, caller, body).await,
                 _ if path == path::CHECK_IN.text => check_in(&running, caller).await,
-                _ => Err(Refused(StatusCode::NOT_FOUND, format!("no frame has the path {path}"))),
+                _ => Err(Rejected(StatusCode::NOT_FOUND, format!("no frame has the path {path}"))),
             };
-            (answer, Some(node.local.timing.report()))
+            (response, Some(node.local.timing.report()))
         }
-        Err(refused) => (Err(refused), None),
+        Err(rejected) => (Err(rejected), None),
     };
-    if is_commit && let Err(Refused(_, why)) = &answer {
-        tracing::debug!(from = caller.from, "a commit index was refused: {why}");
+    if is_commit && let Err(Rejected(_, why)) = &response {
+        tracing::debug!(from = caller.from, "a commit index was rejected: {why}");
     }
-    (!is_commit).then(|| frame(answer, times))
+    (!is_commit).then(|| frame(response, times))
 }
 
 pub(super) fn router(node: Arc<Node>) -> Router {
@@ -117,33 +117,33 @@ pub(super) fn router(node: Arc<Node>) -> Router {
         .with_state(peer)
 }
 
-/// Refusal of a whole call: nothing was done. The text is for the caller's log.
-struct Refused(StatusCode, String);
+/// Rejection of a whole call: nothing was done. The text is for the caller's log.
+struct Rejected(StatusCode, String);
 
-impl IntoResponse for Refused {
+impl IntoResponse for Rejected {
     fn into_response(self) -> Response {
         (self.0, self.1).into_response()
     }
 }
 
-fn not_serving(why: impl ToString) -> Refused {
-    Refused(StatusCode::SERVICE_UNAVAILABLE, why.to_string())
+fn not_serving(why: impl ToString) -> Rejected {
+    Rejected(StatusCode::SERVICE_UNAVAILABLE, why.to_string())
 }
 
-type Answer = Result<Bytes, Refused>;
+type PeerResult = Result<Bytes, Rejected>;
 
-fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Refused> {
-    rmp_serde::from_slice(body).map_err(|e| Refused(StatusCode::BAD_REQUEST, e.to_string()))
+fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Rejected> {
+    rmp_serde::from_slice(body).map_err(|e| Rejected(StatusCode::BAD_REQUEST, e.to_string()))
 }
 
-fn render<T: Serialize>(answer: &T) -> Answer {
-    rmp_serde::to_vec_named(answer)
+fn render<T: Serialize>(response: &T) -> PeerResult {
+    rmp_serde::to_vec_named(response)
         .map(Bytes::from)
-        .map_err(|e| Refused(StatusCode::INTERNAL_SERVER_ERROR, e.to_string()))
+        .map_err(|e| Rejected(StatusCode::INTERNAL_SERVER_ERROR, e.to_string()))
 }
 
 impl Peer {
-    fn running(&self) -> Result<Arc<RaftNode>, Refused> {
+    fn running(&self) -> Result<Arc<RaftNode>, Rejected> {
         self.node.running().ok_or_else(|| not_serving(self.node.why_down()))
     }
 }
@@ -153,7 +153,7 @@ async fn notice_former_cluster(State(peer): State<Peer>, request: Request, next:
     next.run(request).await
 }
 
-/// Refuses requests from web pages, to which browsers always add an `Origin` header. Otherwise any
+/// Rejects requests from web pages, to which browsers always add an `Origin` header. Otherwise any
 /// page could call the peer port of a node that runs without TLS on the user's machine.
 async fn no_browsers(State(peer): State<Peer>, request: Request, next: Next) -> Response {
     if request.headers().contains_key(ORIGIN) {
@@ -174,24 +174,24 @@ async fn members_only(State(peer): State<Peer>, request: Request, next: Next) ->
             peer.node.local.timing.report().add_to(response.headers_mut());
             response
         }
-        Err(refused) => {
+        Err(rejected) => {
             // The rest of the request is read first: closing a socket with unread data resets the
             // connection, and the caller might lose the reason.
             let mut rest = Limited::new(request.into_body(), CALL_BYTES_MAX);
             while let Some(Ok(_)) = rest.frame().await {}
-            refused.into_response()
+            rejected.into_response()
         }
     }
 }
 
 /// Answers clients that use the peer port instead of the API port.
-fn not_the_api(config: &Config) -> Refused {
+fn not_the_api(config: &Config) -> Rejected {
     let Config { node_id, advertise_api, .. } = config;
     let why = format!(
         "this port of node {node_id} is only for the other nodes of its cluster; its API is at \
          {advertise_api}\n"
     );
-    Refused(StatusCode::MISDIRECTED_REQUEST, why)
+    Rejected(StatusCode::MISDIRECTED_REQUEST, why)
 }
 
 /// A caller's relation to this node's cluster.
@@ -221,24 +221,24 @@ impl Caller<'_> {
     }
 
     /// Checks the caller's identity against this node's membership (invariant S14).
-    fn admit(&self, node: &Node) -> Result<Arc<RaftNode>, Refused> {
+    fn admit(&self, node: &Node) -> Result<Arc<RaftNode>, Rejected> {
         let running = node.running().ok_or_else(|| not_serving(node.why_down()))?;
         let from = || self.from.map_or("a caller without an id".into(), |id| format!("node {id}"));
         match self.check(&running) {
             Ok(CallerStatus::Member) => Ok(running),
             Ok(CallerStatus::Removed) => {
                 sometimes!("a removed node called a member");
-                Err(Refused(StatusCode::GONE, format!("{} was removed from the cluster", from())))
+                Err(Rejected(StatusCode::GONE, format!("{} was removed from the cluster", from())))
             }
             Err(why) => {
-                node.local.refusals.record(format!("this node refuses {}: {why}", from()));
-                Err(Refused(StatusCode::FORBIDDEN, why))
+                node.local.rejections.record(format!("this node rejects {}: {why}", from()));
+                Err(Rejected(StatusCode::FORBIDDEN, why))
             }
         }
     }
 
-    /// Refuses a write that was held up between the caller and this node (invariant S19).
-    fn ensure_in_time(&self, node: &Node, body: &[u8]) -> Result<(), Refused> {
+    /// Rejects a write that was held up between the caller and this node (invariant S19).
+    fn ensure_in_time(&self, node: &Node, body: &[u8]) -> Result<(), Rejected> {
         if node.local.timing.is_in_time(self.date_ms, body.len()) {
             return Ok(());
         }
@@ -246,7 +246,7 @@ impl Caller<'_> {
         Err(not_serving("the call took too long to arrive, so nothing was done"))
     }
 
-    /// Refuses a caller from another cluster. Also refuses the call if either node's disk was
+    /// Rejects a caller from another cluster. Also rejects the call if either node's disk was
     /// replaced, which shows as a disk id other than the expected one.
     fn check(&self, running: &RaftNode) -> Result<CallerStatus, String> {
         let own = running.identity.cluster_id();
@@ -258,7 +258,7 @@ impl Caller<'_> {
             ));
         }
         if self.to_disk != running.identity.disk_id {
-            sometimes!("a node refused a call for its earlier disk");
+            sometimes!("a node rejected a call for its earlier disk");
             return Err(format!(
                 "this node has disk {}, the caller expects disk {}: the disk was replaced or \
                  emptied",
@@ -275,7 +275,7 @@ impl Caller<'_> {
             _ if self.joined_after(*members.log_id()) => Ok(CallerStatus::Member),
             Some(member) if member.disk_id != self.from_disk => Err(format!(
                 "node {from} is a member with disk {}, the caller has disk {}: its disk was \
-                 replaced. Start it with an empty data folder and --replace-disk",
+                 replaced. Start it with an empty data directory and --replace-disk",
                 member.disk_id, self.from_disk
             )),
             None if self.was_removed(running, from) => Ok(CallerStatus::Removed),
@@ -307,7 +307,7 @@ impl Caller<'_> {
     }
 }
 
-async fn append(node: &Node, running: &RaftNode, body: &[u8]) -> Answer {
+async fn append(node: &Node, running: &RaftNode, body: &[u8]) -> PeerResult {
     let Append { request: rpc, acknowledged } = parse(body)?;
     if let Some(problem) = lost_entries(&running.replica.raft, rpc.vote, acknowledged).await? {
         sometimes!("a node learned that it had lost acknowledged entries");
@@ -319,15 +319,15 @@ async fn append(node: &Node, running: &RaftNode, body: &[u8]) -> Answer {
             .replica
             .disk
             .writable()
-            .map_err(|full| Refused(StatusCode::INSUFFICIENT_STORAGE, full.why))?;
+            .map_err(|full| Rejected(StatusCode::INSUFFICIENT_STORAGE, full.why))?;
     }
     let vote = rpc.vote;
-    let answer = running.replica.raft.append_entries(rpc).await.map_err(fatal)?;
-    let answer = answer.map_err(StreamAppendError::from);
-    if let Ok(upto) = answer {
+    let response = running.replica.raft.append_entries(rpc).await.map_err(fatal)?;
+    let response = response.map_err(StreamAppendError::from);
+    if let Ok(upto) = response {
         observe!(Observed::Acknowledges { vote, upto });
     }
-    render(&answer)
+    render(&response)
 }
 
 /// Returns a description if this node's log ends before an entry that it has acknowledged to the
@@ -336,7 +336,7 @@ async fn lost_entries(
     raft: &Raft,
     vote: Vote,
     acknowledged: Option<LogId>,
-) -> Result<Option<String>, Refused> {
+) -> Result<Option<String>, Rejected> {
     let Some(entry) = acknowledged.filter(|_| LogEnd::of(raft).last < acknowledged) else {
         return Ok(None);
     };
@@ -354,41 +354,41 @@ async fn lost_entries(
     }))
 }
 
-async fn vote(State(peer): State<Peer>, body: Bytes) -> Answer {
+async fn vote(State(peer): State<Peer>, body: Bytes) -> PeerResult {
     let running = peer.running()?;
     let request = parse(&body)?;
     running.candidacy.may_vote(&request).map_err(not_serving)?;
     running.candidacy.notice_candidate(&request);
-    let answer = running.replica.raft.vote(request).await.map_err(fatal)?;
-    if answer.vote_granted {
-        observe!(Observed::Grants(answer.vote));
+    let response = running.replica.raft.vote(request).await.map_err(fatal)?;
+    if response.vote_granted {
+        observe!(Observed::Grants(response.vote));
     }
-    render(&answer)
+    render(&response)
 }
 
-async fn pre_vote(State(peer): State<Peer>, body: Bytes) -> Answer {
+async fn pre_vote(State(peer): State<Peer>, body: Bytes) -> PeerResult {
     let running = peer.running()?;
     let request = parse(&body)?;
     running.candidacy.may_vote(&request).map_err(not_serving)?;
     render(&running.replica.raft.pre_vote(request).await.map_err(fatal)?)
 }
 
-async fn transfer(State(peer): State<Peer>, body: Bytes) -> Answer {
-    let answer = peer.running()?.replica.raft.handle_transfer_leader(parse(&body)?).await;
-    render(&answer.map_err(fatal)?)
+async fn transfer(State(peer): State<Peer>, body: Bytes) -> PeerResult {
+    let response = peer.running()?.replica.raft.handle_transfer_leader(parse(&body)?).await;
+    render(&response.map_err(fatal)?)
 }
 
-fn fatal(e: impl std::fmt::Display) -> Refused {
-    Refused(StatusCode::INTERNAL_SERVER_ERROR, format!("this node's Raft stopped: {e}"))
+fn fatal(e: impl std::fmt::Display) -> Rejected {
+    Rejected(StatusCode::INTERNAL_SERVER_ERROR, format!("this node's Raft stopped: {e}"))
 }
 
-async fn snapshot(State(peer): State<Peer>, request: Request) -> Answer {
+async fn snapshot(State(peer): State<Peer>, request: Request) -> PeerResult {
     let running = peer.running()?;
     running
         .replica
         .disk
         .writable()
-        .map_err(|full| Refused(StatusCode::INSUFFICIENT_STORAGE, full.why))?;
+        .map_err(|full| Rejected(StatusCode::INSUFFICIENT_STORAGE, full.why))?;
     let Ok(_one_at_a_time) = peer.receiving.try_acquire() else {
         sometimes!("a snapshot came during another one");
         return Err(not_serving("another snapshot is being received"));
@@ -405,7 +405,7 @@ async fn snapshot(State(peer): State<Peer>, request: Request) -> Answer {
             .removal
             .report(Dismissal::OtherVersion(OtherVersion { data, ..it.clone() }));
     }
-    let snapshot = snapshot.map_err(|e| Refused(StatusCode::BAD_REQUEST, e.to_string()))?;
+    let snapshot = snapshot.map_err(|e| Rejected(StatusCode::BAD_REQUEST, e.to_string()))?;
     let index = head.meta.last_log_id.map_or(0, |id| id.index);
     let term = running.replica.term();
     let applied = running.replica.applied();
@@ -425,8 +425,8 @@ async fn receive(
     node: &LocalNode,
     free_bytes: u64,
     body: Body,
-) -> Result<(SnapshotHead, Incoming), Refused> {
-    let broken = |e: &dyn std::fmt::Display| Refused(StatusCode::BAD_REQUEST, e.to_string());
+) -> Result<(SnapshotHead, Incoming), Rejected> {
+    let broken = |e: &dyn std::fmt::Display| Rejected(StatusCode::BAD_REQUEST, e.to_string());
     let mut incoming =
         Incoming::create(&node.data.path().join(SNAPSHOTS_DIR)).map_err(|e| broken(&e))?;
     let mut stream = body.into_data_stream();
@@ -455,7 +455,7 @@ async fn receive(
             free_bytes >> 20,
             head.bytes >> 20
         );
-        return Err(Refused(StatusCode::INSUFFICIENT_STORAGE, why));
+        return Err(Rejected(StatusCode::INSUFFICIENT_STORAGE, why));
     }
     incoming.write(&start).map_err(|e| broken(&e))?;
     while let Some(piece) = next_piece(&mut stream).await? {
@@ -467,89 +467,89 @@ async fn receive(
 
 /// Reads the next chunk of a snapshot. Only one snapshot is received at a time, so without the time
 /// limit, a sender that died without closing its connection would block all later transfers.
-async fn next_piece(stream: &mut BodyDataStream) -> Result<Option<Bytes>, Refused> {
+async fn next_piece(stream: &mut BodyDataStream) -> Result<Option<Bytes>, Rejected> {
     match timeout(SNAPSHOT_PIECE_TIMEOUT, stream.next()).await {
         Ok(None) => Ok(None),
         Ok(Some(Ok(piece))) => Ok(Some(piece)),
-        Ok(Some(Err(e))) => Err(Refused(StatusCode::BAD_REQUEST, e.to_string())),
+        Ok(Some(Err(e))) => Err(Rejected(StatusCode::BAD_REQUEST, e.to_string())),
         Err(_) => {
             let why = format!("no data of the snapshot received within {SNAPSHOT_PIECE_TIMEOUT:?}");
             tracing::warn!("{why}");
-            Err(Refused(StatusCode::REQUEST_TIMEOUT, why))
+            Err(Rejected(StatusCode::REQUEST_TIMEOUT, why))
         }
     }
 }
 
-async fn probe(State(peer): State<Peer>, body: Bytes) -> Answer {
-    render(&peer.node.answer_probe(parse(&body)?))
+async fn probe(State(peer): State<Peer>, body: Bytes) -> PeerResult {
+    render(&peer.node.handle_probe(parse(&body)?))
 }
 
-async fn form(State(peer): State<Peer>, body: Bytes) -> Answer {
+async fn form(State(peer): State<Peer>, body: Bytes) -> PeerResult {
     let joined = peer.node.local.join_new_cluster(parse(&body)?);
-    render(&joined.map_err(|why| Refused(StatusCode::CONFLICT, why.to_string()))?)
+    render(&joined.map_err(|why| Rejected(StatusCode::CONFLICT, why.to_string()))?)
 }
 
-async fn add(State(peer): State<Peer>, body: Bytes) -> Answer {
+async fn add(State(peer): State<Peer>, body: Bytes) -> PeerResult {
     // The response omits the reason why Raft is not running. That reason may quote an error that
     // this node got from the caller, so two waiting nodes would keep nesting each other's messages.
     let running = peer.running().map_err(|_| not_serving("it is not running Raft yet"))?;
     let added = running.member_changes.add_member(parse(&body)?).await;
-    render(&added.map_err(|why| Refused(StatusCode::CONFLICT, why.to_string()))?)
+    render(&added.map_err(|why| Rejected(StatusCode::CONFLICT, why.to_string()))?)
 }
 
-async fn status(State(peer): State<Peer>) -> Answer {
-    render(&peer.running()?.status.answer())
+async fn status(State(peer): State<Peer>) -> PeerResult {
+    render(&peer.running()?.status.respond())
 }
 
 /// Clients decide how much work this is, so it is none for Raft's threads.
-async fn subscribers(State(peer): State<Peer>, body: Bytes) -> Answer {
+async fn subscribers(State(peer): State<Peer>, body: Bytes) -> PeerResult {
     let running = peer.running()?;
     let subscribers = peer.node.subscribers.clone();
-    let answer = async move {
-        render(&answer_about_subscribers(&running.replica, &subscribers, &parse(&body)?).await)
+    let response = async move {
+        render(&respond_about_subscribers(&running.replica, &subscribers, &parse(&body)?).await)
     };
-    AbortOnDropHandle::new(peer.node.clients.spawn(answer)).await.map_err(not_serving)?
+    AbortOnDropHandle::new(peer.node.clients.spawn(response)).await.map_err(not_serving)?
 }
 
-async fn check_in(running: &RaftNode, caller: Caller<'_>) -> Answer {
+async fn check_in(running: &RaftNode, caller: Caller<'_>) -> PeerResult {
     render(&running.replica.leader.check_in(caller.node().map_err(not_serving)?).await)
 }
 
-async fn propose(node: &Node, running: &RaftNode, caller: Caller<'_>, body: &[u8]) -> Answer {
+async fn propose(node: &Node, running: &RaftNode, caller: Caller<'_>, body: &[u8]) -> PeerResult {
     caller.ensure_in_time(node, body)?;
     let question: Propose = parse(body)?;
     let proposed = running.replica.leader.propose_forwarded(question.commands).await;
     render(&proposed.map_err(|why| {
         let text = format!(
-            "a forwarded command was refused, and nothing was done: {why}. Check which version of \
+            "a forwarded command was rejected, and nothing was done: {why}. Check which version of \
              Roster the sending node runs"
         );
-        Refused(StatusCode::BAD_REQUEST, text)
+        Rejected(StatusCode::BAD_REQUEST, text)
     })?)
 }
 
-async fn read_index(State(peer): State<Peer>) -> Answer {
+async fn read_index(State(peer): State<Peer>) -> PeerResult {
     render(&peer.running()?.replica.leader.read_index().await)
 }
 
-async fn heartbeats(running: &RaftNode, caller: Caller<'_>, body: &[u8]) -> Answer {
+async fn heartbeats(running: &RaftNode, caller: Caller<'_>, body: &[u8]) -> PeerResult {
     let via = caller.node().map_err(not_serving)?;
     let question: Vec<Heartbeat> = parse(body)?;
-    let answer = running.replica.leader.heartbeats(&question, via).await;
-    rmp_serde::to_vec(&answer).map(Bytes::from).map_err(fatal)
+    let response = running.replica.leader.heartbeats(&question, via).await;
+    rmp_serde::to_vec(&response).map(Bytes::from).map_err(fatal)
 }
 
-async fn change_node(State(peer): State<Peer>, headers: HeaderMap, body: Bytes) -> Answer {
+async fn change_node(State(peer): State<Peer>, headers: HeaderMap, body: Bytes) -> PeerResult {
     Caller::of(&headers).ensure_in_time(&peer.node, &body)?;
     render(&peer.running()?.member_changes.change_node_as_leader(&parse(&body)?).await)
 }
 
-async fn drain(State(peer): State<Peer>, headers: HeaderMap, body: Bytes) -> Answer {
+async fn drain(State(peer): State<Peer>, headers: HeaderMap, body: Bytes) -> PeerResult {
     Caller::of(&headers).ensure_in_time(&peer.node, &body)?;
     render(&peer.running()?.member_changes.set_drained(parse(&body)?).await)
 }
 
-async fn last_heard(State(peer): State<Peer>, body: Bytes) -> Answer {
+async fn last_heard(State(peer): State<Peer>, body: Bytes) -> PeerResult {
     let question: LastHeard = parse(&body)?;
     render(&peer.running()?.replica.leader.last_heard(&question.sessions))
 }

@@ -11,7 +11,7 @@ use futures::future::BoxFuture;
 use roster_api::registry::{
     Administration, Alarm, Background, Check, CheckName, ClusterNode, ClusterStatus, Consistency,
     DesiredWorkers, Events, Exposition, Feed, Health, Heartbeat, Heartbeats, HistoryIndex,
-    HistoryPage, HistoryQuery, IfBusy, LastHeartbeat, Monitoring, NodeChange, NodeRefusal,
+    HistoryPage, HistoryQuery, IfBusy, LastHeartbeat, Monitoring, NodeChange, NodeRejection,
     NodeStatus, Renewal, ResponseHeader, Role, Sample, SelfPreservationSettings, Store,
     SubscribeError, Unavailable,
 };
@@ -33,7 +33,7 @@ use crate::VERSION;
 use crate::leader::named;
 use crate::metrics::MetricsSource;
 use crate::raft::known_leader;
-use crate::raft::rpc::StatusAnswer;
+use crate::raft::rpc::StatusResponse;
 use crate::replica::leader_status::Leaderless;
 use crate::replica::raft_node::RaftNode;
 use crate::replica::round_trips::SLOW_NETWORK;
@@ -89,12 +89,12 @@ impl Node {
         let running = self.serving_write().await?;
         running.replica.disk.writable().map_err(|full| Unavailable::ReadOnly(full.why))?;
         // The level never falls, so a stale copy on this node can only make the check too strict.
-        let level = running.replica.published.load().catalog.clock().level;
-        if command.level() > level {
+        let cluster_version = running.replica.published.load().catalog.clock().cluster_version;
+        if command.cluster_version() > cluster_version {
             return Err(Unavailable::NeedsUpgrade(format!(
-                "the cluster has level {level}, and this request needs level {}; run this version \
+                "the cluster has level {cluster_version}, and this request needs level {}; run this version \
                  of Roster on all nodes, then `roster cluster upgrade`",
-                command.level()
+                command.cluster_version()
             )));
         }
         let encoded = match author {
@@ -111,15 +111,15 @@ impl Node {
             return vec![Check::new(CheckName::Cluster, Err(self.why_down()))];
         };
         let leader = match known_leader(&running.replica.raft) {
-            Some(_) => running.replica.leader_status.answered(),
+            Some(_) => running.replica.leader_status.responded(),
             None => Err(Leaderless::NoneKnown),
         };
-        let cluster = match self.local.refusals.recent() {
+        let cluster = match self.local.rejections.recent() {
             _ if running.replica.members().is_empty() => Err(self.local.waits_for()),
-            // A call from or to this node was refused recently, for example for a wrong cluster id.
+            // A call from or to this node was rejected recently, for example for a wrong cluster id.
             // That makes this node unready only if no leader answers it. Otherwise the cluster
             // accepts this node, and the other side is at fault.
-            Some(refused) if leader.is_err() => Err(refused),
+            Some(rejected) if leader.is_err() => Err(rejected),
             Some(_) | None => Ok(()),
         };
         let id = self.local.config.node_id;
@@ -148,7 +148,7 @@ impl Administration for Node {
         &self,
         node: NodeId,
         change: NodeChange,
-    ) -> Result<Result<(), NodeRefusal>, Unavailable> {
+    ) -> Result<Result<(), NodeRejection>, Unavailable> {
         self.serving_write().await?.member_changes.change_node(node, change).await
     }
 
@@ -156,7 +156,7 @@ impl Administration for Node {
         &self,
         node: NodeId,
         is_drained: bool,
-    ) -> Result<Result<(), NodeRefusal>, Unavailable> {
+    ) -> Result<Result<(), NodeRejection>, Unavailable> {
         self.serving_write().await?.member_changes.drain(node, is_drained).await
     }
 }
@@ -189,7 +189,7 @@ impl Store for Node {
         let version = running.replica.published.load();
         // A new node's memory is empty, but the registry is not (invariant S8).
         if consistency == Consistency::Stale && version.revision() == Revision(0) {
-            sometimes!("a node without the state refused a stale read");
+            sometimes!("a node without the state rejected a stale read");
             return Err(Behind::NoState.into());
         }
         if version.revision() >= wanted {
@@ -410,7 +410,7 @@ impl Monitoring for Node {
         let Some(running) = self.running() else {
             return ClusterStatus {
                 cluster_id,
-                level: 0,
+                cluster_version: 0,
                 leader: None,
                 term: 0,
                 nodes: Vec::new(),
@@ -419,41 +419,45 @@ impl Monitoring for Node {
                 voters: 0,
             };
         };
-        let answers = running.status.ask_all().await;
+        let responses = running.status.ask_all().await;
         let is_up = |id| {
-            let mut answers = answers.iter().filter_map(|(.., answer)| answer.as_ref());
-            answers.any(|leader| leader.followers_up.contains(id))
+            let mut responses = responses.iter().filter_map(|(.., response)| response.as_ref());
+            responses.any(|leader| leader.followers_up.contains(id))
         };
-        let nodes: Vec<_> = answers
+        let nodes: Vec<_> = responses
             .iter()
-            .map(|(id, PeerNode { api, peer, .. }, answer)| ClusterNode {
+            .map(|(id, PeerNode { api, peer, .. }, response)| ClusterNode {
                 id: *id,
                 api: api.clone(),
                 peer: peer.clone(),
                 votes: running.replica.votes(*id),
-                keeps_up: is_up(id) && answer.as_ref().is_some_and(|answer| answer.is_caught_up),
-                answer: answer.as_ref().map(|answer| answer.node.clone()),
+                keeps_up: is_up(id)
+                    && response.as_ref().is_some_and(|response| response.is_caught_up),
+                response: response.as_ref().map(|response| response.node.clone()),
             })
             .collect();
         let voters = || nodes.iter().filter(|node| node.votes);
-        let answered = voters().filter(|node| node.answer.is_some()).count();
-        let of_datacenters = datacenters_alarm(&answers);
-        let answers: Vec<_> = answers.into_iter().filter_map(|(.., answer)| answer).collect();
+        let responded = voters().filter(|node| node.response.is_some()).count();
+        let of_datacenters = datacenters_alarm(&responses);
+        let responses: Vec<_> =
+            responses.into_iter().filter_map(|(.., response)| response).collect();
         let mut alarms =
-            Vec::from_iter(running.replica.leader_status.alarm(answered, voters().count()));
+            Vec::from_iter(running.replica.leader_status.alarm(responded, voters().count()));
         alarms.extend(running.replica.disk.full().majority.map(|full| full.alarm("read-only")));
-        alarms.extend(quorum_alarm(&running.replica, &nodes, &answers));
-        alarms.extend(reported_alarms(&answers).chain(of_datacenters));
+        alarms.extend(quorum_alarm(&running.replica, &nodes, &responses));
+        alarms.extend(reported_alarms(&responses).chain(of_datacenters));
         alarms.extend(running.replica.leader_status.elections.alarm());
         ClusterStatus {
             cluster_id,
             voters: running.replica.wanted_voters(nodes.len()),
-            level: running.replica.published.load().catalog.clock().level,
+            cluster_version: running.replica.published.load().catalog.clock().cluster_version,
             leader: running.replica.leader_status.leader(),
             term: running.replica.term(),
             nodes,
             alarms,
-            heartbeats_per_second: answers.iter().find_map(|answer| answer.heartbeats_per_second),
+            heartbeats_per_second: responses
+                .iter()
+                .find_map(|response| response.heartbeats_per_second),
         }
     }
 }
@@ -463,17 +467,17 @@ impl Monitoring for Node {
 fn quorum_alarm(
     replica: &Replica,
     nodes: &[ClusterNode],
-    answers: &[StatusAnswer],
+    responses: &[StatusResponse],
 ) -> Option<Alarm> {
-    let silent = nodes.iter().filter(|node| node.answer.is_none() && replica.needs(node.id));
+    let silent = nodes.iter().filter(|node| node.response.is_none() && replica.needs(node.id));
     let silent = BTreeSet::from_iter(silent.map(|node| node.id));
     let voters = || nodes.iter().filter(|node| node.votes);
-    let left = voters().filter(|node| node.answer.is_some()).count();
+    let left = voters().filter(|node| node.response.is_some()).count();
     let is_short = nodes.len() < replica.wanted_voters(nodes.len());
     if left != voters().count() / 2 + 1 || (silent.is_empty() && !is_short) {
         return None;
     }
-    let since_ms = answers.iter().flat_map(|answer| &answer.silent_since_ms);
+    let since_ms = responses.iter().flat_map(|response| &response.silent_since_ms);
     let since_ms = since_ms.filter(|(id, _)| silent.contains(id)).map(|(_, ms)| *ms).max();
     let advice = if silent.is_empty() {
         "Add a node with `roster serve --join`".into()
@@ -488,8 +492,8 @@ fn quorum_alarm(
 }
 
 /// Returns an alarm if the nodes have different names for their datacentre.
-fn datacenters_alarm(answers: &[(NodeId, PeerNode, Option<StatusAnswer>)]) -> Option<Alarm> {
-    let all = || answers.iter().filter_map(|(id, _, it)| Some((id, &it.as_ref()?.datacenter)));
+fn datacenters_alarm(responses: &[(NodeId, PeerNode, Option<StatusResponse>)]) -> Option<Alarm> {
+    let all = || responses.iter().filter_map(|(id, _, it)| Some((id, &it.as_ref()?.datacenter)));
     let (_, (newest, since_ms)) = all().max_by_key(|(_, (_, started_ms))| started_ms)?;
     all().find(|(_, (name, _))| name != newest)?;
     let names = Vec::from_iter(all().map(|(id, (name, _))| format!("node {id} has {name}")));
@@ -501,9 +505,9 @@ fn datacenters_alarm(answers: &[(NodeId, PeerNode, Option<StatusAnswer>)]) -> Op
 }
 
 /// Collects the alarms that the nodes reported when they were asked for their status.
-fn reported_alarms(answers: &[StatusAnswer]) -> impl Iterator<Item = Alarm> {
-    let full_disks = answers.iter().filter_map(|answer| answer.disk_full.clone());
-    let others = answers.iter().flat_map(|answer| &answer.alarms).cloned();
+fn reported_alarms(responses: &[StatusResponse]) -> impl Iterator<Item = Alarm> {
+    let full_disks = responses.iter().filter_map(|response| response.disk_full.clone());
+    let others = responses.iter().flat_map(|response| &response.alarms).cloned();
     let (slow_network, others): (Vec<_>, Vec<_>) =
         others.partition(|alarm| alarm.code == SLOW_NETWORK);
     // Nodes at both ends of a slow link raise this alarm, so only the first one is reported.

@@ -1,5 +1,5 @@
 //! Starts and runs a node, given its parsed settings. Startup errors name the setting or
-//! file that caused them. A port that is in use stops the start early, when only the data folder
+//! file that caused them. A port that is in use stops the start early, when only the data directory
 //! and its identity file have been written.
 
 use std::sync::Arc;
@@ -41,7 +41,7 @@ use crate::raft::steering::heartbeats::send_heartbeats;
 use crate::replica::Replica;
 use crate::replica::maintenance::{Maintenance, check_leader};
 use crate::replica::raft_node::RaftNode;
-use crate::replica::subscribers::keep_in_touch;
+use crate::replica::subscribers::renew_node_lease;
 use crate::runtime::RuntimeHandles;
 use crate::runtime::background::TASKS_PER_THREAD;
 use crate::tls::Encryption;
@@ -108,8 +108,8 @@ async fn run_to_end(
     };
     let admin = match AdminSocket::bind(config.admin_socket.clone(), &runtimes.clients) {
         Ok(admin) => Some(admin),
-        // Start without the socket if it cannot be created in the data folder, its default place:
-        // that folder's file system may not support Unix sockets.
+        // Start without the socket if it cannot be created in the data directory, its default place:
+        // that directory's file system may not support Unix sockets.
         Err(why) if config.admin_socket.starts_with(&config.data_dir) => {
             tracing::warn!(
                 "this node has no admin socket, so the first token cannot be created on it: {why}"
@@ -131,7 +131,7 @@ async fn run_to_end(
     runtimes.clients.spawn(local.timing.clone().pulse());
     let tasks = TaskTracker::new();
     let peers_stop = CancellationToken::new();
-    let answers = roster_compat::service(
+    let responses = roster_compat::service(
         node.clone(),
         api_options(&node),
         local.config.protocols,
@@ -139,16 +139,17 @@ async fn run_to_end(
     );
     let connections = node.connections.clone();
     if let Some(admin) = admin {
-        tasks.spawn_on(admin.serve(answers.clone(), connections, stop.clone()), &runtimes.clients);
+        tasks
+            .spawn_on(admin.serve(responses.clone(), connections, stop.clone()), &runtimes.clients);
     }
     let clients = Callers::Clients(connection_limit(&node));
-    let nodes = Callers::Nodes(local.refusals.clone(), peer_routes::frames(node.clone()));
+    let nodes = Callers::Nodes(local.rejections.clone(), peer_routes::frames(node.clone()));
     if let Some(listener) = plain_api {
         let plain =
-            serve(listener, answers.clone(), clients.clone(), Encryption::Off, stop.clone());
+            serve(listener, responses.clone(), clients.clone(), Encryption::Off, stop.clone());
         tasks.spawn_on(plain, &runtimes.clients);
     }
-    let api = serve(api, answers, clients, encryption.clone(), stop.clone());
+    let api = serve(api, responses, clients, encryption.clone(), stop.clone());
     tasks.spawn_on(api, &runtimes.clients);
     let routes = peer_routes::router(node.clone());
     let peer_port =
@@ -194,7 +195,7 @@ fn dismissed(node: &LocalNode, why: Dismissal) -> StartError {
     }
 }
 
-/// Adds the newest binary that has used the data folder, since not all data names its writer.
+/// Adds the newest binary that has used the data directory, since not all data names its writer.
 fn with_writer(node: &LocalNode, error: StartError) -> StartError {
     let StartError::OtherVersion(data) = error else { return error };
     sometimes!("a node stopped at data of another version");
@@ -205,8 +206,8 @@ fn with_writer(node: &LocalNode, error: StartError) -> StartError {
 fn connection_limit(node: &Arc<Node>) -> ConnectionLimit {
     let connections = node.local.config.connections_max;
     let open = node.connections.clone();
-    let refusal = roster_api::too_many_connections(node.clone(), connections);
-    ConnectionLimit::new(connections, open, refusal)
+    let rejection = roster_api::too_many_connections(node.clone(), connections);
+    ConnectionLimit::new(connections, open, rejection)
 }
 
 fn api_options(node: &Node) -> roster_api::ApiOptions {
@@ -247,7 +248,7 @@ async fn join_cluster(
     let local = &node.local;
     find_cluster(local).await?;
     if let Err(why) = local.check_addresses() {
-        local.report_refused(why.to_string());
+        local.report_rejected(why.to_string());
         return std::future::pending().await;
     }
     if let Some(problem) = local.identity().unfit {
@@ -273,14 +274,14 @@ async fn join_cluster(
     .await?;
     local.record_binary()?;
     let replica = &running.replica;
-    if running.storage.log.is_in_doubt() {
-        node.enter(Phase::InDoubt(replica.raft.clone()));
-        healing::resolve_doubt(local, replica, &running.candidacy).await?;
+    if running.storage.log.is_unverified() {
+        node.enter(Phase::Unverified(replica.raft.clone()));
+        healing::verify_log(local, replica, &running.candidacy).await?;
     }
     // Spawned outside of `tasks` below: that set is dropped at shutdown, which would abort this
     // task before it has closed the watchers.
     runtimes.clients.spawn(close_watchers(running.watches.clone()));
-    node.subscribers.set_in_touch(false);
+    node.subscribers.set_lease_expiry(false);
     node.enter(Phase::Running(running.clone()));
     tracing::info!(
         term = replica.term(),
@@ -292,7 +293,7 @@ async fn join_cluster(
     let mut tasks = spawn_tasks(local, &running, peers, runtimes);
     let forward = running.forward.clone();
     let subscribers = node.subscribers.clone();
-    tasks.spawn(keep_in_touch(replica.clone(), forward, subscribers).boxed());
+    tasks.spawn(renew_node_lease(replica.clone(), forward, subscribers).boxed());
     if is_creator {
         running.candidacy.stand_as_creator().await.map_err(|e| StartError::Raft(e.to_string()))?;
     }

@@ -38,13 +38,13 @@ pub enum StartError {
     /// The node was removed from the cluster, and can return only as a new node. One that `joins` by
     /// `--join` needs no flag for that.
     #[error(
-        "{why}. To add this node again, move its data folder away and start it with an empty one{}",
+        "{why}. To add this node again, move its data directory away and start it with an empty one{}",
         if *joins { "" } else { " and --replace-disk" }
     )]
     Removed { why: String, joins: bool },
     #[error(transparent)]
     OtherVersion(OtherVersion),
-    #[error("cannot write to the data folder: {0}")]
+    #[error("cannot write to the data directory: {0}")]
     Io(#[from] std::io::Error),
     #[error(
         "Raft stopped this node: {0}. Start it again; if a file is damaged, it then heals itself"

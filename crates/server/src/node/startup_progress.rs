@@ -1,4 +1,4 @@
-//! Progress of loading the state at startup, for health checks and refused requests.
+//! Progress of loading the state at startup, for health checks and rejected requests.
 
 use std::fmt;
 

@@ -34,7 +34,7 @@ use tokio::time::sleep;
 
 use super::link::Link;
 use super::local_node::LocalNode;
-use super::rpc::{AddMember, CalledBy, FormCluster, Probe, ProbeAnswer, path};
+use super::rpc::{AddMember, CalledBy, FormCluster, Probe, ProbeResponse, path};
 use crate::config::{ClusterList, Config};
 use crate::disk::identity::random_id;
 
@@ -45,7 +45,7 @@ const ASK_EVERY: Duration = Duration::from_millis(100);
 /// can call it first. They do so several times a second while they have no leader.
 pub const LISTENS_FOR: Duration = Duration::from_secs(1);
 
-/// Time limit for the answer to a probe.
+/// Time limit for the response to a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Time limit for a node to write the new cluster id to disk.
@@ -84,7 +84,7 @@ pub enum BootstrapError {
     OtherNode { address: String, found: NodeId, expected: NodeId },
     #[error(
         "cluster {0} already exists, but this node's log is empty: its data was lost. Move the \
-         data folder away and start with an empty one and --replace-disk; the other nodes have the \
+         data directory away and start with an empty one and --replace-disk; the other nodes have the \
          data"
     )]
     LogLost(String),
@@ -95,11 +95,11 @@ pub enum BootstrapError {
 /// What to do about a cluster that has lost the disks of too many voters to elect a leader again.
 /// `--replace-disk` cannot help it, since only a leader can add a node.
 pub const RESTORE_ADVICE: &str = "stop all nodes, back up one that has its data with `roster backup \
-    BACKUPS --data-dir DATA`, move all data folders away, and start the nodes, the one with the lowest \
+    BACKUPS --data-dir DATA`, move all data directories away, and start the nodes, the one with the lowest \
     id with `--restore FILE` \
     (/usr/share/doc/roster/docs/operating/operations.md, \"Two of three nodes are lost\")";
 
-type Answers = BTreeMap<NodeId, ProbeAnswer>;
+type Responses = BTreeMap<NodeId, ProbeResponse>;
 
 /// Returns once this node belongs to a cluster.
 pub async fn find_cluster(node: &LocalNode) -> Result<(), BootstrapError> {
@@ -107,15 +107,15 @@ pub async fn find_cluster(node: &LocalNode) -> Result<(), BootstrapError> {
         if is_joining(node) {
             learn_members(node).await;
         }
-        let answers = ask_all(node).await?;
+        let responses = ask_all(node).await?;
         ensure_lists_agree(node)?;
-        match existing_cluster(node, &answers) {
-            Some((cluster_id, _)) if is_restoring(node) => node.report_refused(format!(
+        match existing_cluster(node, &responses) {
+            Some((cluster_id, _)) if is_restoring(node) => node.report_rejected(format!(
                 "--restore begins a new cluster, but other nodes have the data of cluster {cluster_id}. \
-                 Stop them, move their data folders away and start them again. To join that cluster \
+                 Stop them, move their data directories away and start them again. To join that cluster \
                  instead, start this node with --replace-disk and without --restore"
             )),
-            Some((cluster_id, answer)) => join(node, cluster_id, answer, &answers).await?,
+            Some((cluster_id, response)) => join(node, cluster_id, response, &responses).await?,
             None if is_joining(node) => {
                 let addresses = node.config.join.join(" or ");
                 node.report_waiting(match node.config.restore {
@@ -131,7 +131,7 @@ pub async fn find_cluster(node: &LocalNode) -> Result<(), BootstrapError> {
                  create one. If the nodes of --cluster are gone, name others with --join"
                     .into(),
             ),
-            None => create_cluster(node, &answers).await?,
+            None => create_cluster(node, &responses).await?,
         }
         sleep(ASK_EVERY).await;
     }
@@ -160,9 +160,9 @@ async fn learn_members(node: &LocalNode) {
         let link = link_to(node, 0, address);
         link.call(path::PROBE, question, PROBE_TIMEOUT).await.ok()
     });
-    let answers = join_all(asked).await.into_iter().flatten();
-    if let Some(answer) = answers.max_by_key(|answer| answer.members.len()) {
-        node.learn_members(&answer.members);
+    let responses = join_all(asked).await.into_iter().flatten();
+    if let Some(response) = responses.max_by_key(|response| response.members.len()) {
+        node.learn_members(&response.members);
     }
 }
 
@@ -180,47 +180,51 @@ fn probe(node: &LocalNode) -> Probe {
 }
 
 /// Probes a member of this node's cluster; `None` if it does not answer.
-pub async fn probe_member(node: &LocalNode, id: NodeId, member: &PeerNode) -> Option<ProbeAnswer> {
+pub async fn probe_member(
+    node: &LocalNode,
+    id: NodeId,
+    member: &PeerNode,
+) -> Option<ProbeResponse> {
     let link: Link = Link::new(id, member.clone(), Arc::new(node.link_context()));
     link.call(path::PROBE, &probe(node), PROBE_TIMEOUT).await.ok()
 }
 
-/// Returns the cluster id and the answer of a node that belongs to a cluster, if there is one.
-/// Prefers the answer with the newest membership, then one that knows it to be committed, then one
+/// Returns the cluster id and the response of a node that belongs to a cluster, if there is one.
+/// Prefers the response with the newest membership, then one that knows it to be committed, then one
 /// that names a leader.
 fn existing_cluster<'a>(
     node: &LocalNode,
-    answers: &'a Answers,
-) -> Option<(&'a str, &'a ProbeAnswer)> {
+    responses: &'a Responses,
+) -> Option<(&'a str, &'a ProbeResponse)> {
     let former = node.identity().returns_to;
-    answers
+    responses
         .values()
-        .filter_map(|answer| Some((answer.cluster_id.as_deref()?, answer)))
+        .filter_map(|response| Some((response.cluster_id.as_deref()?, response)))
         .filter(|(id, _)| former.as_ref().is_none_or(|former| former.id == *id))
         .max_by_key(|(_, it)| (it.members_at, it.are_members_committed, it.leader.is_some()))
 }
 
-/// Probes all other nodes on the `--cluster` list, and returns the answers of those that respond.
-async fn ask_all(node: &LocalNode) -> Result<Answers, BootstrapError> {
+/// Probes all other nodes on the `--cluster` list, and returns the responses of those that respond.
+async fn ask_all(node: &LocalNode) -> Result<Responses, BootstrapError> {
     let question = probe(node);
     let others = question.list.0.iter().filter(|(id, _)| **id != question.node);
     let asked = others.map(async |(id, address)| {
         let link = link_to(node, *id, address);
-        let answer = link.call(path::PROBE, &question, PROBE_TIMEOUT).await;
-        answer.ok().map(|answer| (*id, address, answer))
+        let response = link.call(path::PROBE, &question, PROBE_TIMEOUT).await;
+        response.ok().map(|response| (*id, address, response))
     });
-    // All nodes are probed before any answer is checked. So if the `--cluster` lists differ, every
+    // All nodes are probed before any response is checked. So if the `--cluster` lists differ, every
     // node sees this node's list and can report the mismatch before this node exits.
-    let mut answers = BTreeMap::new();
-    for (id, address, answer) in join_all(asked).await.into_iter().flatten() {
-        check_answer(&question, id, address, &answer)?;
-        answers.insert(id, answer);
+    let mut responses = BTreeMap::new();
+    for (id, address, response) in join_all(asked).await.into_iter().flatten() {
+        check_response(&question, id, address, &response)?;
+        responses.insert(id, response);
     }
-    Ok(answers)
+    Ok(responses)
 }
 
 /// Fails if a node with a different `--cluster` list has probed this one. That node exits when it
-/// sees this node's list in the answer, so this node's own probes might never discover the
+/// sees this node's list in the response, so this node's own probes might never discover the
 /// mismatch.
 fn ensure_lists_agree(node: &LocalNode) -> Result<(), BootstrapError> {
     match node.probe_with_another_list() {
@@ -239,26 +243,26 @@ fn link_to(node: &LocalNode, id: NodeId, address: &str) -> Link {
     Link::new(id, member, Arc::new(node.link_context()))
 }
 
-fn check_answer(
+fn check_response(
     question: &Probe,
     expected: NodeId,
     address: &str,
-    answer: &ProbeAnswer,
+    response: &ProbeResponse,
 ) -> Result<(), BootstrapError> {
-    if answer.node != expected {
+    if response.node != expected {
         return Err(BootstrapError::OtherNode {
             address: address.into(),
-            found: answer.node,
+            found: response.node,
             expected,
         });
     }
     // The nodes' `--cluster` lists must match only until the cluster exists. After that, the Raft
     // log defines the members.
-    if answer.cluster_id.is_none() && !question.member && answer.list != question.list {
+    if response.cluster_id.is_none() && !question.member && response.list != question.list {
         return Err(BootstrapError::ListsDiffer {
             other: expected,
             address: address.into(),
-            theirs: answer.list.clone(),
+            theirs: response.list.clone(),
             ours: question.list.clone(),
         });
     }
@@ -266,19 +270,19 @@ fn check_answer(
 }
 
 /// Creates the cluster if all nodes are new and have answered, and this one has the lowest id.
-async fn create_cluster(node: &LocalNode, answers: &Answers) -> Result<(), BootstrapError> {
+async fn create_cluster(node: &LocalNode, responses: &Responses) -> Result<(), BootstrapError> {
     let config = &node.config;
-    let mut callers = answers.values().filter_map(|answer| answer.called_by.as_ref());
+    let mut callers = responses.values().filter_map(|response| response.called_by.as_ref());
     if let Some(CalledBy { node: caller, cluster_id }) = node.called_by().or(callers.next()) {
         sometimes!("a node that was called as a member created no cluster");
-        node.report_refused(format!(
+        node.report_rejected(format!(
             "the nodes of --cluster have empty disks, but node {caller} calls them as members of \
              cluster {cluster_id}, so they create no new one. If that cluster has a leader, start \
              them with --replace-disk and --join. If not, {RESTORE_ADVICE}"
         ));
         return Ok(());
     }
-    if !all_answered(node, answers) {
+    if !all_responded(node, responses) {
         return Ok(());
     }
     if config.cluster.lowest() != Some(config.node_id) {
@@ -288,9 +292,9 @@ async fn create_cluster(node: &LocalNode, answers: &Answers) -> Result<(), Boots
     if node.timing.started().elapsed() < LISTENS_FOR {
         return Ok(());
     }
-    let restoring = answers.iter().find(|(_, answer)| answer.restores);
+    let restoring = responses.iter().find(|(_, response)| response.restores);
     if let Some((id, _)) = restoring.filter(|_| config.restore.is_none()) {
-        node.report_refused(format!(
+        node.report_rejected(format!(
             "node {id} was started with --restore, but this node creates the cluster, since it has the \
              lowest id: start it with --restore, too"
         ));
@@ -303,11 +307,11 @@ async fn create_cluster(node: &LocalNode, answers: &Answers) -> Result<(), Boots
 }
 
 /// Returns whether all nodes have answered, and reports the missing ones.
-fn all_answered(node: &LocalNode, answers: &Answers) -> bool {
+fn all_responded(node: &LocalNode, responses: &Responses) -> bool {
     let config = &node.config;
     let others = config.cluster.0.keys().filter(|id| **id != config.node_id);
     let missing: Vec<_> =
-        others.filter(|id| !answers.contains_key(id)).map(NodeId::to_string).collect();
+        others.filter(|id| !responses.contains_key(id)).map(NodeId::to_string).collect();
     if !missing.is_empty() {
         node.report_waiting(format!(
             "waiting for node {}: all nodes must be running to create a new cluster",
@@ -323,38 +327,41 @@ pub struct NewCluster {
     /// The revision after which the cluster's log begins.
     pub began_after: Revision,
     /// The highest level that all members' binaries can read.
-    pub level: u32,
+    pub cluster_version: u32,
 }
 
 /// Runs on the node that creates the cluster, before Raft starts. Sends the cluster id to the other
 /// nodes, and returns once all have written it to disk. `backup` describes the backup with which
 /// the cluster begins, and is empty if there is none.
 pub async fn form_cluster(node: &LocalNode, backup: Summary) -> Result<NewCluster, BootstrapError> {
-    let backup_level = backup.level;
+    let backup_version = backup.cluster_version;
     let backup_end = backup.revision;
     loop {
-        let answers = ask_all(node).await?;
+        let responses = ask_all(node).await?;
         if let Some(cluster) = node.identity().cluster
-            && answers.values().any(|answer| !answer.members.is_empty())
+            && responses.values().any(|response| !response.members.is_empty())
         {
             return Err(BootstrapError::LogLost(cluster.id));
         }
-        let outdated = answers.iter().find(|(_, answer)| answer.level < backup_level);
-        if let Some((id, answer)) = outdated {
-            node.report_refused(format!(
-                "the backup requires cluster level {backup_level}, but node {id} supports only up \
+        let outdated =
+            responses.iter().find(|(_, response)| response.cluster_version < backup_version);
+        if let Some((id, response)) = outdated {
+            node.report_rejected(format!(
+                "the backup requires cluster level {backup_version}, but node {id} supports only up \
                  to level {}; start a newer version of Roster there",
-                answer.level
+                response.cluster_version
             ));
-        } else if all_answered(node, &answers) {
+        } else if all_responded(node, &responses) {
             let began_after =
-                began_after(answers.values().map(|answer| answer.wall_ms), backup_end);
-            let level =
-                answers.values().map(|answer| answer.level).fold(Binary::this().level, u32::min);
+                began_after(responses.values().map(|response| response.wall_ms), backup_end);
+            let cluster_version = responses
+                .values()
+                .map(|response| response.cluster_version)
+                .fold(Binary::this().cluster_version, u32::min);
             let mut members = BTreeMap::from([(node.config.node_id, node.member())]);
-            members.extend(answers.into_iter().map(|(id, answer)| (id, answer.member)));
+            members.extend(responses.into_iter().map(|(id, response)| (id, response.member)));
             if send_cluster_id(node, &members).await {
-                return Ok(NewCluster { members, began_after, level });
+                return Ok(NewCluster { members, began_after, cluster_version });
             }
         }
         sleep(ASK_EVERY).await;
@@ -396,45 +403,45 @@ async fn send_cluster_id(node: &LocalNode, members: &BTreeMap<NodeId, PeerNode>)
 async fn join(
     node: &LocalNode,
     cluster_id: &str,
-    answer: &ProbeAnswer,
-    answers: &Answers,
+    response: &ProbeResponse,
+    responses: &Responses,
 ) -> Result<(), BootstrapError> {
     let config = &node.config;
     let disk_id = node.identity().disk_id;
-    let lost = lost_majority(config.node_id, answer, answers);
+    let lost = lost_majority(config.node_id, response, responses);
     sometimes!(
-        answer.members.get(&config.node_id).is_some_and(|it| it.disk_id != disk_id),
+        response.members.get(&config.node_id).is_some_and(|it| it.disk_id != disk_id),
         "a node with an empty disk found its id taken"
     );
-    match answer.members.get(&config.node_id) {
+    match response.members.get(&config.node_id) {
         // The next leader may drop that entry, and this node would never ask to be added again.
-        Some(member) if member.disk_id == disk_id && !answer.are_members_committed => {
+        Some(member) if member.disk_id == disk_id && !response.are_members_committed => {
             sometimes!("a new node waited until its membership was committed");
             node.report_waiting(format!("waiting for cluster {cluster_id} to confirm this node"));
         }
         Some(member) if member.disk_id == disk_id => {
-            node.store_joined_cluster(cluster_id.into(), member, answer.members_at)?;
+            node.store_joined_cluster(cluster_id.into(), member, response.members_at)?;
         }
-        None if answer.members.is_empty() => wait_for_members(node, cluster_id, answers),
-        Some(_) | None if !lost.is_empty() => node.report_refused(format!(
+        None if response.members.is_empty() => wait_for_members(node, cluster_id, responses),
+        Some(_) | None if !lost.is_empty() => node.report_rejected(format!(
             "cluster {cluster_id} cannot add this node: the disk of node {} is empty, and the other \
-             nodes are too few to elect a leader. If the data folder of an empty node was only \
+             nodes are too few to elect a leader. If the data directory of an empty node was only \
              misplaced, start the node with it. Otherwise {RESTORE_ADVICE}",
             lost.join(" and of node ")
         )),
         Some(_) | None if node.replaces_disk() => {
             sometimes!("a new disk asked to replace an old one");
-            request_membership(node, cluster_id, answers).await;
+            request_membership(node, cluster_id, responses).await;
         }
-        None if is_joining(node) => request_membership(node, cluster_id, answers).await,
-        Some(member) => node.report_refused(format!(
+        None if is_joining(node) => request_membership(node, cluster_id, responses).await,
+        Some(member) => node.report_rejected(format!(
             "this node's disk is empty, but cluster {cluster_id} has a node {0} at {1} with disk {2}. \
              The node does not join, because it may have lost votes and log entries. To add another \
              node, choose a free --node-id. If the old disk of node {0} is gone for good, start with \
              --replace-disk; otherwise mount it, or correct --data-dir. Never use an older copy of it",
             config.node_id, member.peer, member.disk_id
         )),
-        None => node.report_refused(format!(
+        None => node.report_rejected(format!(
             "cluster {cluster_id} has no node {}, so it was removed, or --cluster is wrong. To add it, \
              start it with --replace-disk",
             config.node_id
@@ -443,16 +450,17 @@ async fn join(
     Ok(())
 }
 
-/// Returns the voters in `answer` whose disks are empty, if the others are no majority. Otherwise
+/// Returns the voters in `response` whose disks are empty, if the others are no majority. Otherwise
 /// returns nothing. `own` is the id of this node, whose disk is empty.
-fn lost_majority(own: NodeId, answer: &ProbeAnswer, answers: &Answers) -> Vec<String> {
+fn lost_majority(own: NodeId, response: &ProbeResponse, responses: &Responses) -> Vec<String> {
     let is_lost = |id: &&NodeId| {
-        let disk = answer.members.get(id).map(|member| &member.disk_id);
-        let is_new = |of: &ProbeAnswer| of.cluster_id.is_none() && Some(&of.member.disk_id) != disk;
-        **id == own || answers.get(id).is_some_and(is_new)
+        let disk = response.members.get(id).map(|member| &member.disk_id);
+        let is_new =
+            |of: &ProbeResponse| of.cluster_id.is_none() && Some(&of.member.disk_id) != disk;
+        **id == own || responses.get(id).is_some_and(is_new)
     };
-    let lost: Vec<_> = answer.voters.iter().filter(is_lost).map(NodeId::to_string).collect();
-    if 2 * lost.len() >= answer.voters.len() { lost } else { Vec::new() }
+    let lost: Vec<_> = response.voters.iter().filter(is_lost).map(NodeId::to_string).collect();
+    if 2 * lost.len() >= response.voters.len() { lost } else { Vec::new() }
 }
 
 /// Reports why this node cannot join yet, in the case that other nodes have a cluster id but know
@@ -461,14 +469,16 @@ fn lost_majority(own: NodeId, answer: &ProbeAnswer, answers: &Answers) -> Vec<St
 /// Usually the cluster is being created or its nodes are starting, and waiting is enough. But this
 /// node may be the cluster's creator, and have lost its disk before it finished. Then no node will
 /// ever initialize Raft, so the operator must act.
-fn wait_for_members(node: &LocalNode, cluster_id: &str, answers: &Answers) {
+fn wait_for_members(node: &LocalNode, cluster_id: &str, responses: &Responses) {
     let config = &node.config;
-    let all_are_new = config.cluster.0.len() == answers.len() + 1
-        && answers.values().all(|a| a.members.is_empty() && (a.running || a.cluster_id.is_none()));
+    let all_are_new = config.cluster.0.len() == responses.len() + 1
+        && responses
+            .values()
+            .all(|a| a.members.is_empty() && (a.running || a.cluster_id.is_none()));
     if config.cluster.lowest() == Some(config.node_id) && all_are_new {
-        node.report_refused(format!(
+        node.report_rejected(format!(
             "this node was creating cluster {cluster_id} when its disk was emptied. The cluster \
-             has no data yet, so nothing is lost: stop all nodes, move their data folders away and \
+             has no data yet, so nothing is lost: stop all nodes, move their data directories away and \
              start them again"
         ));
     } else {
@@ -478,15 +488,15 @@ fn wait_for_members(node: &LocalNode, cluster_id: &str, answers: &Answers) {
     }
 }
 
-/// Asks the leader to add this node as a member. Finds the leader in the other nodes' `answers`.
+/// Asks the leader to add this node as a member. Finds the leader in the other nodes' `responses`.
 ///
 /// Ignores answers that name this node as the leader. They are outdated: this node may have led
 /// before it lost its disk, and the others name their old leader until they have a new one.
-async fn request_membership(node: &LocalNode, cluster_id: &str, answers: &Answers) {
+async fn request_membership(node: &LocalNode, cluster_id: &str, responses: &Responses) {
     let own = node.config.node_id;
-    let leaders = answers.values().filter_map(|answer| {
-        let id = answer.leader.filter(|id| *id != own)?;
-        Some((id, answer.members.get(&id)?, id == answer.node))
+    let leaders = responses.values().filter_map(|response| {
+        let id = response.leader.filter(|id| *id != own)?;
+        Some((id, response.members.get(&id)?, id == response.node))
     });
     let Some((leader, member, _)) = leaders.max_by_key(|(.., names_itself)| *names_itself) else {
         return node.report_waiting(format!(
@@ -499,7 +509,7 @@ async fn request_membership(node: &LocalNode, cluster_id: &str, answers: &Answer
         cluster_id: cluster_id.into(),
         node: own,
         member: node.member(),
-        level: Binary::this().level,
+        cluster_version: Binary::this().cluster_version,
     };
     node.report_waiting(match link.call(path::ADD, &question, ADD_TIMEOUT).await {
         Ok(()) => format!("node {leader}, the leader, has added this node"),

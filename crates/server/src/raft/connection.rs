@@ -35,7 +35,7 @@ pub enum ConnectError {
     Tls(#[from] tls::HandshakeError),
     #[error(transparent)]
     Http(#[from] hyper::Error),
-    #[error("no answer within {CONNECT_TIMEOUT:?}")]
+    #[error("no response within {CONNECT_TIMEOUT:?}")]
     TimedOut,
 }
 
@@ -83,7 +83,7 @@ impl Connection for Http2 {
             .initial_connection_window_size(8 << 20)
             .max_frame_size(256 << 10)
             // h2 would remember a cancelled call for a second of real time, which a simulation cannot
-            // repeat. So it resets each late answer, and must not count that against the peer.
+            // repeat. So it resets each late response, and must not count that against the peer.
             .max_concurrent_reset_streams(0)
             .max_local_error_reset_streams(None)
             .handshake(TokioIo::new(stream))

@@ -1,6 +1,6 @@
 //! DNS lookups of peers. A slow DNS server can take longer to answer than a call waits for its
 //! connection. So a lookup continues after its caller has given up, and the next caller waits for
-//! the same lookup or reuses its answer. If each call began a new lookup, none would ever finish in
+//! the same lookup or reuses its response. If each call began a new lookup, none would ever finish in
 //! time, and more and more threads would wait for the DNS server.
 
 use std::collections::HashMap;
@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 /// Time for which a DNS answer is cached. Long enough for all waiting callers to use it, but short
 /// because a restarted node may have another address.
-const ANSWER_KEPT: Duration = Duration::from_secs(2);
+const RESPONSE_KEPT: Duration = Duration::from_secs(2);
 
 type Found = Result<Vec<SocketAddr>, Arc<io::Error>>;
 /// A DNS lookup that several callers can await. Yields the result and the time when it arrived.
@@ -56,10 +56,10 @@ impl Lookups {
     }
 }
 
-/// Returns whether a lookup can be reused: it is running, or succeeded within [`ANSWER_KEPT`].
+/// Returns whether a lookup can be reused: it is running, or succeeded within [`RESPONSE_KEPT`].
 fn is_usable(lookup: &Lookup, now: Instant) -> bool {
     let good = |(found, at): (Found, Instant)| {
-        found.is_ok() && now.saturating_duration_since(at) < ANSWER_KEPT
+        found.is_ok() && now.saturating_duration_since(at) < RESPONSE_KEPT
     };
     lookup.clone().now_or_never().is_none_or(good)
 }
@@ -84,18 +84,18 @@ mod tests {
 
     const PEER: &str = "node-1:7500";
 
-    type Answer = Result<Vec<SocketAddr>, io::ErrorKind>;
+    type Resolved = Result<Vec<SocketAddr>, io::ErrorKind>;
 
-    fn found(answer: Answer) -> Found {
-        answer.map_err(|kind| Arc::new(kind.into()))
+    fn found(response: Resolved) -> Found {
+        response.map_err(|kind| Arc::new(kind.into()))
     }
 
-    fn address(last: u8) -> Answer {
+    fn address(last: u8) -> Resolved {
         Ok(vec![([10, 0, 0, last], 7500).into()])
     }
 
-    async fn ask(lookups: &Lookups, now: Instant, answer: Answer) -> Answer {
-        let found = lookups.addresses_by(PEER, now, async move |_| found(answer)).await;
+    async fn ask(lookups: &Lookups, now: Instant, response: Resolved) -> Resolved {
+        let found = lookups.addresses_by(PEER, now, async move |_| found(response)).await;
         found.map_err(|e| e.kind())
     }
 
@@ -103,9 +103,9 @@ mod tests {
     async fn a_lookup_that_outlives_its_caller_is_not_repeated() {
         let lookups = Lookups::default();
         let now = Instant::now();
-        let (name_server, answer) = oneshot::channel();
+        let (name_server, response) = oneshot::channel();
         let slow =
-            lookups.addresses_by(PEER, now, async |_| found(answer.await.expect("it answers")));
+            lookups.addresses_by(PEER, now, async |_| found(response.await.expect("it answers")));
         timeout(Duration::ZERO, slow).await.expect_err("the name server has not answered");
         name_server.send(address(1)).expect("the look-up goes on");
         assert_eq!(ask(&lookups, now, address(2)).await, address(1));
@@ -117,7 +117,7 @@ mod tests {
         let now = Instant::now();
         assert_eq!(ask(&lookups, now, address(1)).await, address(1));
         assert_eq!(ask(&lookups, now, address(2)).await, address(1));
-        let later = Instant::now() + ANSWER_KEPT;
+        let later = Instant::now() + RESPONSE_KEPT;
         assert_eq!(ask(&lookups, later, address(2)).await, address(2));
     }
 

@@ -23,11 +23,11 @@ pub use super::connection::{Body, Http2};
 use super::dns::Lookups;
 use super::peer_timing::PeerTiming;
 use super::removal::{Dismissal, Removal};
-use super::rpc::{AnswerHead, Caller, Path, Times};
+use super::rpc::{Caller, Path, ResponseHead, Times};
 use crate::disk::identity::Identity;
 use crate::listen::CALL_BYTES_MAX;
 use crate::listen::frames::{self, Frame, Frames};
-use crate::listen::refusals::Refusals;
+use crate::listen::rejections::Rejections;
 use crate::tls::Encryption;
 
 /// Reason why a call failed. The variant tells the caller whether the request may have been
@@ -37,21 +37,21 @@ pub enum CallError {
     /// The peer did not get the request; it can be sent again safely.
     #[error("cannot connect to {0}")]
     NotSent(String),
-    /// The peer refused the whole request and did nothing.
+    /// The peer rejected the whole request and did nothing.
     #[error("{0}")]
-    Refused(String),
+    Rejected(String),
     /// The connection broke or the response was late; the request may have been executed.
     #[error("no response from {0}")]
     Unanswered(String),
 }
 
-/// State shared by all of this node's links to its peers. `refusals` and `removal` record that a
-/// peer has refused this node, or has reported that this node was removed from the cluster.
+/// State shared by all of this node's links to its peers. `rejections` and `removal` record that a
+/// peer has rejected this node, or has reported that this node was removed from the cluster.
 #[derive(Debug)]
 pub struct LinkContext {
     identity: watch::Receiver<Identity>,
     encryption: Encryption,
-    refusals: Arc<Refusals>,
+    rejections: Arc<Rejections>,
     removal: Arc<Removal>,
     lookups: Arc<Lookups>,
     timing: Arc<PeerTiming>,
@@ -61,23 +61,23 @@ impl LinkContext {
     pub fn new(
         identity: watch::Receiver<Identity>,
         encryption: Encryption,
-        refusals: Arc<Refusals>,
+        rejections: Arc<Rejections>,
         removal: Arc<Removal>,
         lookups: Arc<Lookups>,
         timing: Arc<PeerTiming>,
     ) -> Self {
-        Self { identity, encryption, refusals, removal, lookups, timing }
+        Self { identity, encryption, rejections, removal, lookups, timing }
     }
 
-    /// Creates the context of a node that has an empty data folder and no cluster yet.
+    /// Creates the context of a node that has an empty data directory and no cluster yet.
     #[cfg(test)]
-    pub fn of_new_disk(refusals: Arc<Refusals>) -> Self {
-        let folder = tempfile::tempdir().expect("a folder");
-        let data = crate::disk::identity::DataDir::open(folder.path()).expect("opens");
+    pub fn of_new_disk(rejections: Arc<Rejections>) -> Self {
+        let dir = tempfile::tempdir().expect("a directory");
+        let data = crate::disk::identity::DataDir::open(dir.path()).expect("opens");
         let identity = data.identity(1).expect("is made");
         let identity = watch::Sender::new(identity).subscribe();
         let timing = Arc::new(PeerTiming::new(Duration::from_secs(1)));
-        Self::new(identity, Encryption::Off, refusals, Arc::default(), Arc::default(), timing)
+        Self::new(identity, Encryption::Off, rejections, Arc::default(), Arc::default(), timing)
     }
 }
 
@@ -147,8 +147,8 @@ impl<C: Connection> Link<C> {
         if status.is_success() { Ok(body) } else { Err(self.status_error(status, &body)) }
     }
 
-    fn decode<A: DeserializeOwned>(&self, path: &str, answer: &[u8]) -> Result<A, CallError> {
-        rmp_serde::from_slice(answer).map_err(|e| {
+    fn decode<A: DeserializeOwned>(&self, path: &str, response: &[u8]) -> Result<A, CallError> {
+        rmp_serde::from_slice(response).map_err(|e| {
             CallError::Unanswered(format!("{self}: cannot decode its response to {path}: {e}"))
         })
     }
@@ -158,7 +158,7 @@ impl<C: Connection> Link<C> {
     }
 
     fn closing(&self) -> CallError {
-        CallError::Refused(format!(
+        CallError::Rejected(format!(
             "{self} is closing its connections, probably because it is shutting down"
         ))
     }
@@ -172,15 +172,15 @@ impl<C: Connection> Link<C> {
         let why = String::from_utf8_lossy(bytes);
         match status {
             StatusCode::FORBIDDEN => {
-                self.link_context.refusals.record(format!("{self} refuses this node: {why}"));
+                self.link_context.rejections.record(format!("{self} rejects this node: {why}"));
             }
             StatusCode::GONE => {
                 self.link_context.removal.report(Dismissal::Removed(why.to_string()));
             }
             _ => {}
         }
-        if is_refusal(status) {
-            CallError::Refused(format!("{self}: {why}"))
+        if is_rejection(status) {
+            CallError::Rejected(format!("{self}: {why}"))
         } else {
             CallError::Unanswered(format!("{self} failed with HTTP status {status}: {why}"))
         }
@@ -252,8 +252,8 @@ impl Link<Http2> {
         let request = self.as_caller(|caller| caller.add_to(request)).body(body);
         let request = request.map_err(|e| CallError::NotSent(format!("{self}: {e}")))?;
         let sender = self.take_within(limit).await?;
-        let answer = timeout(limit, self.exchange(sender, request)).await;
-        match answer.unwrap_or_else(|_| Err(self.late())) {
+        let response = timeout(limit, self.exchange(sender, request)).await;
+        match response.unwrap_or_else(|_| Err(self.late())) {
             Ok((status, times, body)) => self.accept(status, times, body),
             Err(e) => {
                 self.disconnect().await;
@@ -308,10 +308,10 @@ impl Link<Frames> {
             frames.write(&call).await?;
             frames.read().await
         };
-        self.decode(path, &self.read_answer(&self.with_frames(limit, exchange).await?).await?)
+        self.decode(path, &self.read_response(&self.with_frames(limit, exchange).await?).await?)
     }
 
-    /// Sends a frame that gets no answer.
+    /// Sends a frame that gets no response.
     pub async fn tell<Q: Serialize>(
         &self,
         path: Path<Q, ()>,
@@ -340,15 +340,15 @@ impl Link<Frames> {
         Ok(done)
     }
 
-    async fn read_answer(&self, frame: &[u8]) -> Result<Bytes, CallError> {
+    async fn read_response(&self, frame: &[u8]) -> Result<Bytes, CallError> {
         if frame.is_empty() {
             self.disconnect().await;
             return Err(self.closing());
         }
-        let answer = frames::split::<AnswerHead>(frame).and_then(|((status, times), body)| {
+        let response = frames::split::<ResponseHead>(frame).and_then(|((status, times), body)| {
             Some((StatusCode::from_u16(status).ok()?, times, body))
         });
-        let (status, times, body) = answer
+        let (status, times, body) = response
             .ok_or_else(|| CallError::Unanswered(format!("{self}: cannot decode its response")))?;
         self.accept(status, times, Bytes::copy_from_slice(body))
     }
@@ -358,10 +358,10 @@ fn encode(message: &impl Serialize) -> Result<Bytes, CallError> {
     let bytes = rmp_serde::to_vec_named(message);
     bytes
         .map(Bytes::from)
-        .map_err(|e| CallError::Refused(format!("cannot encode the request: {e}")))
+        .map_err(|e| CallError::Rejected(format!("cannot encode the request: {e}")))
 }
 
-/// Returns whether the peer said that it did not process the call: it refused the call's HTTP/2
+/// Returns whether the peer said that it did not process the call: it rejected the call's HTTP/2
 /// stream, or sent a GOAWAY that names an earlier stream as the last one it processed.
 fn was_not_processed(e: &hyper::Error) -> bool {
     let h2_error = e.source().and_then(|source| source.downcast_ref::<h2::Error>());
@@ -376,7 +376,7 @@ fn was_not_processed(e: &hyper::Error) -> bool {
 
 /// Returns whether a status means that the peer did nothing. Any other error may come after the
 /// call was executed.
-fn is_refusal(status: StatusCode) -> bool {
+fn is_rejection(status: StatusCode) -> bool {
     status.is_client_error()
         || matches!(status, StatusCode::SERVICE_UNAVAILABLE | StatusCode::INSUFFICIENT_STORAGE)
 }
@@ -408,46 +408,50 @@ mod tests {
         Frames,
     }
 
-    fn link_to<C: Connection>(peer: String, refusals: Arc<Refusals>) -> Link<C> {
-        let link_context = LinkContext::of_new_disk(refusals);
+    fn link_to<C: Connection>(peer: String, rejections: Arc<Rejections>) -> Link<C> {
+        let link_context = LinkContext::of_new_disk(rejections);
         Link::new(2, PeerNode { peer, ..PeerNode::default() }, Arc::new(link_context))
     }
 
-    fn answer(status: StatusCode, body: &[u8]) -> Frame {
+    fn respond(status: StatusCode, body: &[u8]) -> Frame {
         Frame::new(&(status.as_u16(), None::<Times>), body)
     }
 
     /// Returns the error of a call that the peer answers with `status`.
-    async fn failure(status: StatusCode, refusals: Arc<Refusals>, protocol: Protocol) -> CallError {
+    async fn failure(
+        status: StatusCode,
+        rejections: Arc<Rejections>,
+        protocol: Protocol,
+    ) -> CallError {
         let any_port = ([127, 0, 0, 1], 0).into();
         let here = Handle::current();
         let listener = bind("--peer-listen", any_port, &here).expect("a port");
         let peer = listener.local_addr().expect("its address").to_string();
         let router = Router::new().route("/call", post(async move || (status, "because")));
-        let answer = move |_| async move { Some(answer(status, b"because")) }.boxed();
+        let response = move |_| async move { Some(response(status, b"because")) }.boxed();
         let stop = CancellationToken::new();
         let _stopped = stop.clone().drop_guard();
         tokio::spawn(serve(
             listener,
             router,
-            Callers::Nodes(Arc::default(), Arc::new(answer)),
+            Callers::Nodes(Arc::default(), Arc::new(response)),
             Encryption::Off,
             stop,
         ));
         let called: Result<(), _> = match protocol {
-            Protocol::Http2 => link_to::<Http2>(peer, refusals).call(CALL, &(), LIMIT).await,
-            Protocol::Frames => link_to::<Frames>(peer, refusals).call(CALL, &(), LIMIT).await,
+            Protocol::Http2 => link_to::<Http2>(peer, rejections).call(CALL, &(), LIMIT).await,
+            Protocol::Frames => link_to::<Frames>(peer, rejections).call(CALL, &(), LIMIT).await,
         };
         called.expect_err("it is no success")
     }
 
     #[tokio::test]
-    async fn only_a_refused_call_is_guaranteed_to_have_done_nothing() {
+    async fn only_a_rejected_call_is_guaranteed_to_have_done_nothing() {
         for protocol in [Protocol::Http2, Protocol::Frames] {
             for status in [400, 403, 409, 503, 507] {
                 let status = StatusCode::from_u16(status).expect("a status");
                 let failed = failure(status, Arc::default(), protocol).await;
-                assert!(matches!(failed, CallError::Refused(_)), "{status}: {failed:?}");
+                assert!(matches!(failed, CallError::Rejected(_)), "{status}: {failed:?}");
             }
             for status in [500, 502, 504] {
                 let status = StatusCode::from_u16(status).expect("a status");
@@ -500,11 +504,11 @@ mod tests {
         let stops_after_it: &[u8] = &[0, 0, 8, 7, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0];
         let is_lost: &[u8] = &[0, 0, 8, 7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 2];
         // RST_STREAM frames for the call's stream, with REFUSED_STREAM and with INTERNAL_ERROR.
-        let refuses: &[u8] = &[0, 0, 4, 3, 0, 0, 0, 0, 1, 0, 0, 0, 7];
+        let rejects: &[u8] = &[0, 0, 4, 3, 0, 0, 0, 0, 1, 0, 0, 0, 7];
         let breaks_off: &[u8] = &[0, 0, 4, 3, 0, 0, 0, 0, 1, 0, 0, 0, 2];
-        for frame in [stops, refuses] {
+        for frame in [stops, rejects] {
             let failed = failure_after_frame(frame).await;
-            assert!(matches!(failed, CallError::Refused(_)), "{frame:?}: {failed:?}");
+            assert!(matches!(failed, CallError::Rejected(_)), "{frame:?}: {failed:?}");
         }
         for frame in [stops_after_it, is_lost, breaks_off, &[]] {
             let failed = failure_after_frame(frame).await;
@@ -513,13 +517,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_reason_of_a_refusal_is_kept() {
-        let refusals = Arc::new(Refusals::default());
-        failure(StatusCode::SERVICE_UNAVAILABLE, refusals.clone(), Protocol::Http2).await;
-        assert_eq!(refusals.recent(), None);
-        failure(StatusCode::FORBIDDEN, refusals.clone(), Protocol::Http2).await;
-        let why = refusals.recent().expect("it was refused");
-        assert!(why.starts_with("node 2 at ") && why.ends_with("refuses this node: because"));
+    async fn the_reason_of_a_rejection_is_kept() {
+        let rejections = Arc::new(Rejections::default());
+        failure(StatusCode::SERVICE_UNAVAILABLE, rejections.clone(), Protocol::Http2).await;
+        assert_eq!(rejections.recent(), None);
+        failure(StatusCode::FORBIDDEN, rejections.clone(), Protocol::Http2).await;
+        let why = rejections.recent().expect("it was rejected");
+        assert!(why.starts_with("node 2 at ") && why.ends_with("rejects this node: because"));
     }
 
     /// A peer that takes frames, and a link to it.
@@ -541,9 +545,9 @@ mod tests {
             Frames::new(accepted.expect("a connection is opened").expect("a caller").0)
         }
 
-        async fn accept_and_answer(&self) -> Frames {
+        async fn accept_and_respond(&self) -> Frames {
             let mut stream = self.accept().await;
-            answer_one(&mut stream).await;
+            handle_one(&mut stream).await;
             stream
         }
 
@@ -552,10 +556,10 @@ mod tests {
         }
     }
 
-    async fn answer_one(stream: &mut Frames) {
+    async fn handle_one(stream: &mut Frames) {
         stream.read().await.expect("a call");
         let nothing = encode(&()).expect("it is small");
-        stream.write(&answer(StatusCode::OK, &nothing)).await.expect("it is taken");
+        stream.write(&respond(StatusCode::OK, &nothing)).await.expect("it is taken");
     }
 
     /// Waits until the link can see that its connection is no longer of use.
@@ -579,7 +583,7 @@ mod tests {
             stream.serve(&handler, &stop).await
         };
         let (called, _) = tokio::join!(two.call(), stopping);
-        assert!(matches!(called, Err(CallError::Refused(_))), "{called:?}");
+        assert!(matches!(called, Err(CallError::Rejected(_))), "{called:?}");
 
         let dying = async { two.accept().await.read().await };
         let (called, _) = tokio::join!(two.call(), dying);
@@ -589,14 +593,14 @@ mod tests {
     #[tokio::test]
     async fn consecutive_calls_share_a_connection_until_it_closes() {
         let two = OneByOne::start().await;
-        let (called, mut first) = tokio::join!(two.call(), two.accept_and_answer());
+        let (called, mut first) = tokio::join!(two.call(), two.accept_and_respond());
         called.expect("answered");
-        let (called, ()) = tokio::join!(two.call(), answer_one(&mut first));
+        let (called, ()) = tokio::join!(two.call(), handle_one(&mut first));
         called.expect("answered over the same one");
 
         drop(first);
         until_noticed(&two.link).await;
-        let (called, _second) = tokio::join!(two.call(), two.accept_and_answer());
+        let (called, _second) = tokio::join!(two.call(), two.accept_and_respond());
         called.expect("answered over another one");
     }
 
@@ -609,7 +613,7 @@ mod tests {
             () = async {} => {}
         }
         let mut stream = two.accept().await;
-        let (called, ()) = tokio::join!(two.call(), answer_one(&mut stream));
+        let (called, ()) = tokio::join!(two.call(), handle_one(&mut stream));
         called.expect("answered");
     }
 
@@ -626,7 +630,7 @@ mod tests {
             stream = taken_up => stream,
         };
         stream.read().await.expect_err("it is closed");
-        let (called, _other) = tokio::join!(two.call(), two.accept_and_answer());
+        let (called, _other) = tokio::join!(two.call(), two.accept_and_respond());
         called.expect("answered");
     }
 }

@@ -15,10 +15,10 @@ use super::dns::Lookups;
 use super::link::LinkContext;
 use super::peer_timing::PeerTiming;
 use super::removal::Removal;
-use super::rpc::{CalledBy, FormCluster, Probe, ProbeAnswer};
+use super::rpc::{CalledBy, FormCluster, Probe, ProbeResponse};
 use crate::config::{ClusterList, Config};
 use crate::disk::identity::{ClusterIdentity, DataDir, Identity};
-use crate::listen::refusals::Refusals;
+use crate::listen::rejections::Rejections;
 use crate::tls::Encryption;
 
 /// The reason why this node cannot be a member.
@@ -27,7 +27,7 @@ pub enum CannotJoin {
     #[error(
         "{setting} of node {node} is {given}, but the cluster knows the node as {known}, so it calls \
          no other node and serves nothing. Start it with {known}. To move the node, start it with an \
-         empty data folder and --replace-disk; to make a copy of the cluster, restore a backup"
+         empty data directory and --replace-disk; to make a copy of the cluster, restore a backup"
     )]
     Moved { setting: &'static str, node: NodeId, given: String, known: String },
     #[error("this node's disk changed while the cluster was being created")]
@@ -54,7 +54,7 @@ pub struct LocalNode {
     /// The first member of a cluster that called this node and expected an earlier disk.
     called_by: OnceLock<CalledBy>,
     pub timing: Arc<PeerTiming>,
-    pub refusals: Arc<Refusals>,
+    pub rejections: Arc<Rejections>,
     pub removal: Arc<Removal>,
     pub encryption: Encryption,
     lookups: Arc<Lookups>,
@@ -72,7 +72,7 @@ impl LocalNode {
             other_list: Mutex::default(),
             learned_list: Mutex::default(),
             called_by: OnceLock::new(),
-            refusals: Arc::default(),
+            rejections: Arc::default(),
             removal: Arc::default(),
             encryption,
             lookups: Arc::default(),
@@ -93,7 +93,7 @@ impl LocalNode {
         LinkContext::new(
             self.identity.subscribe(),
             self.encryption.clone(),
-            self.refusals.clone(),
+            self.rejections.clone(),
             self.removal.clone(),
             self.lookups.clone(),
             self.timing.clone(),
@@ -175,7 +175,7 @@ impl LocalNode {
 
     /// Logs and stores the reason why this node cannot join the cluster. Each new reason is logged
     /// once.
-    pub fn report_refused(&self, why: String) {
+    pub fn report_rejected(&self, why: String) {
         let mut waiting = self.waiting.lock();
         if *waiting != why {
             tracing::error!("{why}");
@@ -222,7 +222,7 @@ impl LocalNode {
         })
     }
 
-    /// Records on disk that this binary uses the folder, unless a newer one has.
+    /// Records on disk that this binary uses the directory, unless a newer one has.
     pub fn record_binary(&self) -> std::io::Result<()> {
         self.change_identity(|identity| {
             let newer = identity.written_by.take().filter(|it| it.is_newer_than(&Binary::this()));
@@ -264,16 +264,16 @@ impl LocalNode {
 
     /// Answers another node's probe with this node's identity, and without what only Raft knows. If
     /// neither node belongs to a cluster yet and their `--cluster` lists differ, both must stop with
-    /// an error: the caller sees the difference in the answer, and this node stores the probe for
+    /// an error: the caller sees the difference in the response, and this node stores the probe for
     /// its bootstrap loop.
-    pub fn answer_probe(&self, question: Probe) -> ProbeAnswer {
+    pub fn handle_probe(&self, question: Probe) -> ProbeResponse {
         let both_are_new = self.identity.borrow().cluster.is_none()
             && self.identity.borrow().returns_to.is_none()
             && !question.member;
         if both_are_new && question.list != self.config.cluster {
             *self.other_list.lock() = Some(question);
         }
-        ProbeAnswer {
+        ProbeResponse {
             node: self.config.node_id,
             member: self.member(),
             list: self.config.cluster.clone(),
@@ -285,7 +285,7 @@ impl LocalNode {
             are_members_committed: false,
             leader: None,
             wall_ms: wall_ms(),
-            level: Binary::this().level,
+            cluster_version: Binary::this().cluster_version,
             restores: self.config.restore.is_some(),
             log_end: None,
             acked_ago: None,

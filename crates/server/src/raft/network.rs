@@ -176,7 +176,7 @@ impl Client {
     fn rpc_error(&self, action: RPCTypes, e: &CallError) -> RPCError<TypeConfig> {
         tracing::debug!(peer = %self.link, ?action, "{e}");
         match e {
-            CallError::NotSent(_) | CallError::Refused(_) => Unreachable::new(e).into(),
+            CallError::NotSent(_) | CallError::Rejected(_) => Unreachable::new(e).into(),
             CallError::Unanswered(_) => NetworkError::new(e).into(),
         }
     }
@@ -197,17 +197,17 @@ impl RaftNetworkV2<TypeConfig> for Client {
         let vote = rpc.vote;
         let append =
             Append { request: rpc, acknowledged: self.acknowledged.by(self.link.node(), vote) };
-        let answer = self.link.call(path::APPEND, &append, limit).await;
-        let answer: StreamAppendResult<TypeConfig> =
-            answer.map_err(|e| self.rpc_error(RPCTypes::AppendEntries, &e))?;
-        if let Ok(last) = answer {
+        let response = self.link.call(path::APPEND, &append, limit).await;
+        let response: StreamAppendResult<TypeConfig> =
+            response.map_err(|e| self.rpc_error(RPCTypes::AppendEntries, &e))?;
+        if let Ok(last) = response {
             self.acknowledged.record(self.link.node(), vote, last);
         }
-        Ok(answer.map_err(Into::into))
+        Ok(response.map_err(Into::into))
     }
 
     /// Sends one request at a time. If the peer has acknowledged one, and the next has no entries, that only
-    /// tells what is committed and needs no answer. If it is lost, the next heartbeat tells the same.
+    /// tells what is committed and needs no response. If it is lost, the next heartbeat tells the same.
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
@@ -218,7 +218,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
     {
         let link = self.link.clone();
         let reported = self.reported.clone();
-        let to_answer = input.enumerate().filter_map(move |(number, request)| {
+        let to_response = input.enumerate().filter_map(move |(number, request)| {
             reported.record(Revision(request.leader_commit.map_or(0, |id| id.index)));
             let link = link.clone();
             async move {
@@ -232,7 +232,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
                 None
             }
         });
-        stream_append_sequential(self, to_answer.boxed(), option)
+        stream_append_sequential(self, to_response.boxed(), option)
     }
 
     async fn vote(
@@ -240,8 +240,8 @@ impl RaftNetworkV2<TypeConfig> for Client {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Rpc<VoteResponse<TypeConfig>> {
-        let answer = self.elections.call(path::VOTE, &rpc, option.soft_ttl()).await;
-        answer.map_err(|e| self.rpc_error(RPCTypes::Vote, &e))
+        let response = self.elections.call(path::VOTE, &rpc, option.soft_ttl()).await;
+        response.map_err(|e| self.rpc_error(RPCTypes::Vote, &e))
     }
 
     async fn pre_vote(
@@ -250,8 +250,8 @@ impl RaftNetworkV2<TypeConfig> for Client {
         option: RPCOption,
     ) -> Rpc<VoteResponse<TypeConfig>> {
         observe!(Observed::Stands);
-        let answer = self.elections.call(path::PRE_VOTE, &rpc, option.soft_ttl()).await;
-        answer.map_err(|e| self.rpc_error(RPCTypes::Vote, &e))
+        let response = self.elections.call(path::PRE_VOTE, &rpc, option.soft_ttl()).await;
+        response.map_err(|e| self.rpc_error(RPCTypes::Vote, &e))
     }
 
     async fn full_snapshot(
@@ -274,8 +274,8 @@ impl RaftNetworkV2<TypeConfig> for Client {
         option: RPCOption,
     ) -> Rpc<TransferLeaderResponse<TypeConfig>> {
         let limit = option.soft_ttl();
-        let answer = self.elections.call(path::TRANSFER, &req, limit).await;
-        answer.map_err(|e| self.rpc_error(RPCTypes::TransferLeader, &e))
+        let response = self.elections.call(path::TRANSFER, &req, limit).await;
+        response.map_err(|e| self.rpc_error(RPCTypes::TransferLeader, &e))
     }
 
     /// Retries at a constant interval; openraft's own backoff grows to a second.
@@ -317,19 +317,19 @@ impl Client {
         let (progress, taken) = watch::channel(());
         let body = snapshot_body(&head, snapshot, progress)
             .map_err(|e| unreachable(&CallError::NotSent(e.to_string())))?;
-        let answer = tokio::select! {
-            answer = self.snapshots.send(path::SNAPSHOT.text, body, limit) => answer,
+        let response = tokio::select! {
+            response = self.snapshots.send(path::SNAPSHOT.text, body, limit) => response,
             () = stalls(taken, SNAPSHOT_STALL_TIMEOUT, one_at_a_time) => {
                 self.snapshots.disconnect().await;
                 let what = format!("{}, which stopped reading the snapshot", self.link);
                 Err(CallError::Unanswered(what))
             }
         };
-        self.is_retry = answer.is_err();
-        let answer = answer.map_err(|e| {
+        self.is_retry = response.is_err();
+        let response = response.map_err(|e| {
             self.warnings.warn(format!("cannot send a snapshot, trying again: {e}"));
             match e {
-                CallError::NotSent(_) | CallError::Refused(_) => unreachable(&e),
+                CallError::NotSent(_) | CallError::Rejected(_) => unreachable(&e),
                 CallError::Unanswered(_) => StreamingError::Timeout(Timeout {
                     action: RPCTypes::InstallSnapshot,
                     id: 0,
@@ -338,12 +338,12 @@ impl Client {
                 }),
             }
         })?;
-        let answer: SnapshotResponse<_> = rmp_serde::from_slice(&answer)
+        let response: SnapshotResponse<_> = rmp_serde::from_slice(&response)
             .map_err(|e| StreamingError::Network(NetworkError::new(&e)))?;
-        if answer.vote == vote {
+        if response.vote == vote {
             self.acknowledged.record(self.link.node(), vote, head.meta.last_log_id);
         }
-        Ok(answer)
+        Ok(response)
     }
 }
 
@@ -444,8 +444,8 @@ mod tests {
             let committed = request.leader_commit.map_or(0, |id| id.index);
             drop(hears.send((path.to_owned(), committed, known.highest().0 >= committed)));
             let success = rmp_serde::to_vec(&StreamAppendResult::<TypeConfig>::Ok(None));
-            let answer = Frame::new(&(200, None::<Times>), &success.expect("it is small"));
-            std::future::ready((path == path::APPEND.text).then_some(answer)).boxed()
+            let response = Frame::new(&(200, None::<Times>), &success.expect("it is small"));
+            std::future::ready((path == path::APPEND.text).then_some(response)).boxed()
         };
         let stop = CancellationToken::new();
         let _stopped = stop.clone().drop_guard();
@@ -466,8 +466,8 @@ mod tests {
             entries: Vec::new(),
             leader_commit: Some(LogId::new(leader, committed)),
         });
-        let answers = client.stream_append(iter(requests), RPCOption::new(APPEND_TIMEOUT)).await;
-        assert_eq!(answers.expect("it begins").count().await, 1);
+        let responses = client.stream_append(iter(requests), RPCOption::new(APPEND_TIMEOUT)).await;
+        assert_eq!(responses.expect("it begins").count().await, 1);
         for (path, committed) in
             [(path::APPEND.text, 7), (path::COMMIT.text, 9), (path::COMMIT.text, 8)]
         {

@@ -1,9 +1,9 @@
-//! What nodes tell each other about time. Every answer to a member has these:
+//! What nodes tell each other about time. Every response to a member has these:
 //!
 //! - The node's election timeout. It votes for nobody else for that long after it has acknowledged
 //!   a leader, so a leader may rely only on the shortest one.
 //! - The node's monotonic clock. The caller dates its next calls by that clock, so the node can
-//!   refuse a write that was held up on the way, and whose client has given up on it long ago.
+//!   reject a write that was held up on the way, and whose client has given up on it long ago.
 //! - Whether the node's client threads stand still. Heartbeats then wait there, so the leader does
 //!   not count that time towards TTLs.
 
@@ -57,7 +57,7 @@ pub struct PeerTiming {
     failing_since_ms: AtomicU64,
 }
 
-/// The times in a member's last answer.
+/// The times in a member's last response.
 #[derive(Clone, Copy, Debug)]
 struct Report {
     times: Times,
@@ -145,7 +145,7 @@ impl PeerTiming {
         LATE_AFTER.max(self.own_lease)
     }
 
-    /// Returns this node's times for an answer.
+    /// Returns this node's times for a response.
     pub fn report(&self) -> Times {
         // A pulse between two rare failures does not begin a new minute.
         let is_stalled = (STALLED_AFTER..STALL_REPORTED_MAX).contains(&self.since(&self.pulse_ms))
@@ -157,7 +157,7 @@ impl PeerTiming {
         }
     }
 
-    /// Records the times of a member's answer. Must be called before Raft gets the answer, which
+    /// Records the times of a member's answer. Must be called before Raft gets the response, which
     /// may renew the leader lease.
     pub fn record(&self, member: NodeId, times: Times) {
         observe!(Observed::Hears(member));
@@ -167,13 +167,13 @@ impl PeerTiming {
     }
 
     /// Dates a call by the clock of the called member. The date is early by the time that the
-    /// member's last answer took to arrive. A call has none until the member has answered once.
+    /// member's last response took to arrive. A call has none until the member has answered once.
     pub fn date(&self, member: NodeId) -> Option<u64> {
         let Report { times, received } = *self.reports.lock().get(&member)?;
         Some(times.clock_ms.saturating_add(millis(received.elapsed())))
     }
 
-    /// Returns whether a call with a body of `bytes` is dated a moment ago. If not, the refusal has
+    /// Returns whether a call with a body of `bytes` is dated a moment ago. If not, the rejection has
     /// this node's clock, so a caller that still wants the write can send it again at once.
     pub fn is_in_time(&self, date_ms: Option<u64>, bytes: usize) -> bool {
         let limit_ms = millis(self.late_after()) + (bytes / BYTES_PER_MS_MIN) as u64;

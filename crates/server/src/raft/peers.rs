@@ -1,6 +1,6 @@
 //! Connections to the other members for elections and for requests forwarded to the leader. There
 //! is one [`Link`] per member and purpose. A link is replaced when the member gets another address
-//! or a new data folder (disk id).
+//! or a new data directory (disk id).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -54,7 +54,7 @@ impl Peers {
         Self { link_context, runtime: Handle::current(), clients, http2, frames }
     }
 
-    /// Creates the links for a test node that has an empty data folder.
+    /// Creates the links for a test node that has an empty data directory.
     #[cfg(test)]
     pub fn of_new_disk() -> Arc<Self> {
         let link_context = Arc::new(LinkContext::of_new_disk(Arc::default()));

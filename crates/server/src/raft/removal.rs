@@ -1,5 +1,5 @@
 //! The news that this node cannot go on as a member. It comes with a call from another node, with
-//! the answer to a call, or with data of another version, and ends the node.
+//! the response to a call, or with data of another version, and ends the node.
 
 use roster_registry::binary::OtherVersion;
 use tokio::sync::watch;
@@ -8,7 +8,7 @@ use tokio::sync::watch;
 #[derive(Clone, Debug)]
 pub enum Dismissal {
     /// The node was removed from the cluster. The other nodes send nothing to a removed node, so it
-    /// learns this when they refuse its own calls.
+    /// learns this when they reject its own calls.
     Removed(String),
     /// The node's disk has gone back to an earlier state.
     Outdated(String),

@@ -3,7 +3,7 @@
 //! over HTTP/2.
 //!
 //! Every call carries the cluster id, the caller's node id and disk id, and the disk id that it
-//! expects of the called node. A disk id is the random id of a node's data folder. A node refuses
+//! expects of the called node. A disk id is the random id of a node's data directory. A node rejects
 //! calls whose ids do not match, so a node that lost its data or belongs to another cluster cannot
 //! take part (invariant S14). Only the calls that create or join a cluster (`PROBE`, `FORM`, `ADD`)
 //! skip this check.
@@ -19,8 +19,8 @@ use openraft::raft::{
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use roster_api::registry::{
-    Alarm, ClusterNodeAnswer, Heartbeat, HeartbeatError, LastHeartbeat, NodeChange, NodeRefusal,
-    Renewed,
+    Alarm, ClusterNodeResponse, Heartbeat, HeartbeatError, LastHeartbeat, NodeChange,
+    NodeRejection, Renewed,
 };
 use roster_api::subscribers::{Question, Report};
 use roster_registry::command::{EncodedCommand, Outcome};
@@ -32,7 +32,7 @@ use super::Raft;
 use crate::config::ClusterList;
 use crate::disk::space::Full;
 
-/// The path of a call with the question `Q` and the answer `A`. Callers can send nothing else, so
+/// The path of a call with the question `Q` and the response `A`. Callers can send nothing else, so
 /// `crates/xtask/formats` sees every change of a call.
 pub struct Path<Q: ?Sized, A> {
     pub text: &'static str,
@@ -45,7 +45,7 @@ impl<Q: ?Sized, A> Path<Q, A> {
     }
 }
 
-/// An answer that only the leader can give.
+/// A response that only the leader can give.
 type Led<T> = Result<T, NotLeader>;
 
 /// Paths of the peer port.
@@ -53,7 +53,7 @@ pub mod path {
     use super::*;
 
     pub const APPEND: Path<Append, StreamAppendResult<TypeConfig>> = Path::new("/raft/append");
-    /// An `APPEND` that only tells what is committed, and gets no answer.
+    /// An `APPEND` that only tells what is committed, and gets no response.
     pub const COMMIT: Path<Append, ()> = Path::new("/raft/commit");
     pub const VOTE: Path<VoteRequest<TypeConfig>, VoteResponse<TypeConfig>> =
         Path::new("/raft/vote");
@@ -65,19 +65,19 @@ pub mod path {
         TransferLeaderRequest<TypeConfig>,
         TransferLeaderResponse<TypeConfig>,
     > = Path::new("/raft/transfer");
-    pub const PROBE: Path<Probe, ProbeAnswer> = Path::new("/peer/hello");
+    pub const PROBE: Path<Probe, ProbeResponse> = Path::new("/peer/hello");
     pub const FORM: Path<FormCluster, ()> = Path::new("/peer/form");
     pub const ADD: Path<AddMember, ()> = Path::new("/peer/add");
-    pub const DRAIN: Path<bool, Result<(), NodeRefusal>> = Path::new("/peer/drain");
-    pub const STATUS: Path<(), StatusAnswer> = Path::new("/peer/status");
-    pub const SUBSCRIBERS: Path<Question, SubscribersAnswer> = Path::new("/peer/subscribers");
+    pub const DRAIN: Path<bool, Result<(), NodeRejection>> = Path::new("/peer/drain");
+    pub const STATUS: Path<(), StatusResponse> = Path::new("/peer/status");
+    pub const SUBSCRIBERS: Path<Question, SubscribersResponse> = Path::new("/peer/subscribers");
     pub const PROPOSE: Path<Propose, Vec<Proposed>> = Path::new("/leader/propose");
     pub const READ_INDEX: Path<(), Led<LogId>> = Path::new("/leader/read-index");
     pub const HEARTBEATS: Path<[Heartbeat], Led<Renewals>> = Path::new("/leader/heartbeats");
     pub const CHECK_IN: Path<(), Led<CheckedIn>> = Path::new("/leader/check-in");
     pub const LAST_HEARD: Path<LastHeard, Led<Vec<Option<LastHeartbeat>>>> =
         Path::new("/leader/last-heard");
-    pub const CHANGE_NODE: Path<ChangeNode, Result<Result<(), NodeRefusal>, Unchanged>> =
+    pub const CHANGE_NODE: Path<ChangeNode, Result<Result<(), NodeRejection>, Unchanged>> =
         Path::new("/leader/change-node");
 }
 
@@ -87,7 +87,7 @@ mod header {
 
     /// The caller's cluster id; empty while it has none.
     pub const CLUSTER: HeaderName = HeaderName::from_static("roster-cluster");
-    /// The caller's node id. `FROM_DISK` carries its disk id: the random id of its data folder.
+    /// The caller's node id. `FROM_DISK` carries its disk id: the random id of its data directory.
     pub const FROM: HeaderName = crate::listen::FROM;
     pub const FROM_DISK: HeaderName = HeaderName::from_static("roster-from-disk");
     /// The disk id that the caller's Raft membership lists for the called node.
@@ -96,20 +96,20 @@ mod header {
     /// caller, this index tells it why: the caller was removed if the called node's membership is
     /// newer, and was just added otherwise.
     pub const JOINED_AT: HeaderName = HeaderName::from_static("roster-joined-at");
-    /// In an answer: the election timeout of the called node, in milliseconds.
+    /// In a response: the election timeout of the called node, in milliseconds.
     pub const LEASE_MS: HeaderName = HeaderName::from_static("roster-lease-ms");
-    /// The time at which a call or an answer was sent, in milliseconds on the monotonic clock of the
+    /// The time at which a call or a response was sent, in milliseconds on the monotonic clock of the
     /// called node. See [`crate::raft::peer_timing`].
     pub const CLOCK_MS: HeaderName = HeaderName::from_static("roster-clock-ms");
-    /// In an answer: present while the called node does not serve its clients' heartbeats.
+    /// In a response: present while the called node does not serve its clients' heartbeats.
     pub const STALLED: HeaderName = HeaderName::from_static("roster-stalled");
 }
 
 /// The head of a call's frame: its path and its caller.
 pub type CallHead<'a> = (&'a str, Caller<'a>);
 
-/// The head of an answer's frame: a status as in HTTP, and the times if the caller is a member.
-pub type AnswerHead = (u16, Option<Times>);
+/// The head of a response's frame: a status as in HTTP, and the times if the caller is a member.
+pub type ResponseHead = (u16, Option<Times>);
 
 /// What every call tells about its caller. A text that it lacks is empty.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -151,7 +151,7 @@ impl<'a> Caller<'a> {
     }
 }
 
-/// What every answer to a member tells about time. See [`crate::raft::peer_timing`].
+/// What every response to a member tells about time. See [`crate::raft::peer_timing`].
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Times {
     pub lease_ms: u64,
@@ -179,7 +179,7 @@ fn number(headers: &HeaderMap, name: HeaderName) -> Option<u64> {
     headers.get(name)?.to_str().ok()?.parse().ok()
 }
 
-/// The leader's answer to a node that checks in.
+/// The leader's response to a node that checks in.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct CheckedIn {
     /// The node is in touch once it has applied this revision.
@@ -190,9 +190,9 @@ pub struct CheckedIn {
     pub majority_full: Option<Full>,
 }
 
-/// A node's answer about its subscribers.
+/// A node's response about its subscribers.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct SubscribersAnswer {
+pub struct SubscribersResponse {
     pub report: Report,
     /// From the leader: the nodes that may have served subscribers within the last lease.
     pub serving: Option<BTreeSet<NodeId>>,
@@ -211,7 +211,7 @@ pub struct Probe {
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct ProbeAnswer {
+pub struct ProbeResponse {
     pub node: NodeId,
     pub member: PeerNode,
     pub list: ClusterList,
@@ -231,7 +231,7 @@ pub struct ProbeAnswer {
     /// Wall clock of the answering node, in milliseconds since 1970.
     pub wall_ms: u64,
     /// Level of the answering node's binary.
-    pub level: u32,
+    pub cluster_version: u32,
     /// True if the answering node was started with `--restore`.
     pub restores: bool,
     /// The end of the answering node's Raft log; `None` until the node has opened it.
@@ -280,8 +280,8 @@ pub struct FormCluster {
     pub members: BTreeMap<NodeId, PeerNode>,
 }
 
-/// Asks the leader to add a node to the cluster. A member that comes back with a new data folder
-/// also sends this, so that the leader records the new folder in place of the old one.
+/// Asks the leader to add a node to the cluster. A member that comes back with a new data directory
+/// also sends this, so that the leader records the new directory in place of the old one.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct AddMember {
     /// Id of the cluster that the caller wants to join.
@@ -289,7 +289,7 @@ pub struct AddMember {
     pub node: NodeId,
     pub member: PeerNode,
     /// Level of the caller's binary.
-    pub level: u32,
+    pub cluster_version: u32,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -350,7 +350,7 @@ pub enum NotLeader {
     Stopped { node: NodeId, why: String },
 }
 
-/// The leader's answer to a batch of heartbeats.
+/// The leader's response to a batch of heartbeats.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Renewals {
     /// See [`roster_api::registry::Renewal::revision`].
@@ -398,8 +398,8 @@ pub struct LastHeard {
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct StatusAnswer {
-    pub node: ClusterNodeAnswer,
+pub struct StatusResponse {
+    pub node: ClusterNodeResponse,
     /// True if this node can become leader: its disk has space, it has caught up, and it is neither
     /// drained nor stopping.
     pub can_lead: bool,

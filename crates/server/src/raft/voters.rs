@@ -15,7 +15,7 @@ const LAG_MAX: u64 = 2_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemberStatus {
     pub votes: bool,
-    /// Time since the member's last answer; zero for the leader.
+    /// Time since the member's last response; zero for the leader.
     pub silent_for: Duration,
     /// Number of log entries that the member lacks.
     pub lag: u64,
@@ -24,9 +24,9 @@ pub struct MemberStatus {
 /// The timeouts that [`Members::next_voters`] uses to choose the voters.
 #[derive(Clone, Copy, Debug)]
 pub struct VoterLimits {
-    /// Time without an answer after which a member does not count as running.
+    /// Time without a response after which a member does not count as running.
     pub lease: Duration,
-    /// Time without an answer from a voter after which a standby replaces it.
+    /// Time without a response from a voter after which a standby replaces it.
     pub replace_after: Duration,
 }
 

@@ -36,7 +36,7 @@ pub enum Leaderless {
     NoneKnown,
     #[error("no leader has answered yet")]
     NotYet,
-    #[error("no answer from a leader with a majority within {0:?}")]
+    #[error("no response from a leader with a majority within {0:?}")]
     Silent(Duration),
     #[error("{0}")]
     Unreachable(String),
@@ -67,8 +67,8 @@ struct CatchUp {
 #[derive(Clone, Debug)]
 struct Service {
     /// `Ok` if a leader with a majority answered, else the reason why none did.
-    answered: Result<(), Leaderless>,
-    /// Time at which `answered` last changed between `Ok` and `Err`, in milliseconds since 1970.
+    responded: Result<(), Leaderless>,
+    /// Time at which `responded` last changed between `Ok` and `Err`, in milliseconds since 1970.
     since_ms: u64,
     /// True if the current lack of a leader has been logged, so that it is logged only once.
     is_logged: bool,
@@ -76,8 +76,8 @@ struct Service {
 
 impl LeaderStatus {
     pub fn new(raft: Raft, own: Arc<Leader>) -> Self {
-        let answered = Err(Leaderless::NotYet);
-        let service = RwLock::new(Service { answered, since_ms: wall_ms(), is_logged: false });
+        let responded = Err(Leaderless::NotYet);
+        let service = RwLock::new(Service { responded, since_ms: wall_ms(), is_logged: false });
         let changes = AtomicU64::new(0);
         let elections = RecentElections::default();
         Self { raft, own, changes, elections, service, catch_up: RwLock::default() }
@@ -89,8 +89,8 @@ impl LeaderStatus {
     }
 
     /// Returns `Ok` if a leader with a majority answered the last check, else the reason.
-    pub fn answered(&self) -> Result<(), Leaderless> {
-        self.service.read().answered.clone()
+    pub fn responded(&self) -> Result<(), Leaderless> {
+        self.service.read().responded.clone()
     }
 
     /// Records the leader's revision. This node has to reach it next, unless it has not reached an
@@ -116,14 +116,14 @@ impl LeaderStatus {
 
     /// Stores the result of the periodic check that a leader answers. Logs when a leader becomes
     /// available or unavailable.
-    pub fn record_check(&self, answered: Result<(), Leaderless>) {
+    pub fn record_check(&self, responded: Result<(), Leaderless>) {
         let mut service = self.service.write();
-        let was_available = service.answered.is_ok();
-        if was_available != answered.is_ok() {
+        let was_available = service.responded.is_ok();
+        if was_available != responded.is_ok() {
             service.since_ms = wall_ms();
         }
         let lasted_ms = u128::from(wall_ms().saturating_sub(service.since_ms));
-        match &answered {
+        match &responded {
             Ok(()) if !was_available => {
                 service.is_logged = false;
                 tracing::info!("leader available, cluster ready");
@@ -137,7 +137,7 @@ impl LeaderStatus {
             }
             Ok(()) | Err(_) => {}
         }
-        service.answered = answered;
+        service.responded = responded;
     }
 
     /// Returns the leader that this node reports to clients, or `None` if that leader may have lost
@@ -148,7 +148,7 @@ impl LeaderStatus {
         let serves = if leader == *self.raft.node_id() {
             self.own.has_quorum()
         } else {
-            self.service.read().answered.is_ok()
+            self.service.read().responded.is_ok()
         };
         serves.then_some(leader)
     }
@@ -207,7 +207,7 @@ impl LeaderStatus {
             return wall_ms().saturating_sub(ago.as_millis() as u64);
         }
         let service = self.service.read();
-        if service.answered.is_ok() { wall_ms() } else { service.since_ms }
+        if service.responded.is_ok() { wall_ms() } else { service.since_ms }
     }
 
     /// Logs and counts leader changes until the node stops.

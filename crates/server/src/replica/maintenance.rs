@@ -29,7 +29,7 @@ type Fatal = openraft::errors::Fatal<TypeConfig>;
 /// Interval at which a node checks that it can reach a leader.
 const LEADER_CHECK_EVERY: Duration = Duration::from_millis(500);
 
-/// Time limit for the leader's answer, as a multiple of the election timeout. The limit is longer
+/// Time limit for the leader's response, as a multiple of the election timeout. The limit is longer
 /// than an election takes, so that a node stays ready during an election.
 const LEADER_CHECK_TIMEOUTS: u32 = 4;
 
@@ -257,7 +257,7 @@ pub async fn check_leader(
     loop {
         ticks.tick().await;
         status.check_heartbeat_rate();
-        let answer = timeout(limit, forward.check_leader());
+        let response = timeout(limit, forward.check_leader());
         let check_disks = async {
             match known_leader(&replica.raft) {
                 None => replica.disk.set_majority(None),
@@ -267,9 +267,9 @@ pub async fn check_leader(
                 Some(_) => {}
             }
         };
-        let (answered, (), ()) =
-            tokio::join!(answer, check_disks, take_sample(&replica, &status, &samples));
-        let answered = match answered {
+        let (responded, (), ()) =
+            tokio::join!(response, check_disks, take_sample(&replica, &status, &samples));
+        let responded = match responded {
             Ok(Ok(revision)) => {
                 replica.leader_status.record_revision(revision);
                 Ok(())
@@ -278,13 +278,13 @@ pub async fn check_leader(
             Ok(Err(why)) => Err(Leaderless::Unavailable(why)),
             Err(_) => Err(Leaderless::Silent(limit)),
         };
-        if answered.is_err() {
+        if responded.is_err() {
             // A slow network may be the reason why no leader answers. Querying all nodes measures
             // the round trips, which raises the `slow-network` alarm if they are too long.
             let status = status.clone();
             tokio::spawn(async move { status.ask_all().await });
         }
-        replica.leader_status.record_check(answered);
+        replica.leader_status.record_check(responded);
     }
 }
 
@@ -297,7 +297,7 @@ async fn take_sample(replica: &Replica, status: &Status, samples: &Samples) {
         Some(leader) => status.ask(leader).await,
         None => None,
     };
-    let heartbeats = heartbeats.and_then(|answer| answer.heartbeats_per_second);
+    let heartbeats = heartbeats.and_then(|response| response.heartbeats_per_second);
     samples.add(wall_ms(), &replica.published.load().catalog, heartbeats);
 }
 

@@ -13,7 +13,7 @@ use openraft::raft::Precondition;
 use openraft::{ChangeMembers, Instant as _};
 use roster_api::AUDIT;
 use roster_api::log_limiter::LogLimiter;
-use roster_api::registry::{NodeChange, NodeRefusal, Unavailable};
+use roster_api::registry::{NodeChange, NodeRejection, Unavailable};
 use roster_probes::sometimes;
 use roster_registry::names::NodeId;
 use roster_storage::raft_types::{LogId, PeerNode};
@@ -27,7 +27,7 @@ use crate::disk::identity::Identity;
 use crate::leader::named;
 use crate::raft::link::Http2;
 use crate::raft::peers::{Peers, Purpose};
-use crate::raft::rpc::{AddMember, ChangeNode, Probe, StatusAnswer, Unchanged, path};
+use crate::raft::rpc::{AddMember, ChangeNode, Probe, StatusResponse, Unchanged, path};
 use crate::raft::steering::candidacy::{Candidacy, SILENT_TIMEOUTS};
 use crate::raft::voters::{MemberStatus, Members, VoterLimits};
 use crate::raft::{Raft, known_leader, leader_becomes};
@@ -93,12 +93,12 @@ fn see_members(raft: &Raft, led_for: Duration) -> Seen {
     let heard = metrics.heartbeat.as_ref();
     let matched = metrics.replication.as_ref();
     let status = |id: &NodeId| {
-        let answered = heard.and_then(|heard| *heard.get(id)?);
+        let responded = heard.and_then(|heard| *heard.get(id)?);
         let matched = matched.and_then(|matched| *matched.get(id)?);
         let is_self = *id == metrics.id;
         MemberStatus {
             votes: voters.contains(id),
-            silent_for: match answered {
+            silent_for: match responded {
                 _ if is_self => Duration::ZERO,
                 Some(at) => at.elapsed(),
                 None => led_for,
@@ -127,7 +127,7 @@ pub(super) fn followers_up(replica: &Replica, limits: VoterLimits) -> BTreeSet<N
     if !replica.leader_status.is_self() {
         return BTreeSet::new();
     }
-    // As long as a follower may miss its leader, so that a late answer changes nothing.
+    // As long as a follower may miss its leader, so that a late response changes nothing.
     let lease = limits.lease * SILENT_TIMEOUTS;
     let limits = VoterLimits { lease, ..limits };
     let members = see_members(&replica.raft, Duration::MAX).members;
@@ -216,7 +216,7 @@ impl MemberChanges {
     /// disk, the new disk replaces the old one. The node becomes a voter once it has caught up, if
     /// the cluster has too few voters.
     pub async fn add_member(&self, add: AddMember) -> Result<(), NotAdded> {
-        let AddMember { cluster_id, node: id, member: new, level } = add;
+        let AddMember { cluster_id, node: id, member: new, cluster_version } = add;
         let own = &self.cluster_id;
         if cluster_id != *own {
             return Err(NotAdded::OtherCluster { own: own.clone(), asked: cluster_id });
@@ -224,9 +224,9 @@ impl MemberChanges {
         if !self.replica.leader.has_newest_state() {
             return Err(NotAdded::NotLeader);
         }
-        let needed = self.replica.published.load().catalog.clock().level;
-        if level < needed {
-            return Err(NotAdded::OldVersion { node: id, level, needed });
+        let needed = self.replica.published.load().catalog.clock().cluster_version;
+        if cluster_version < needed {
+            return Err(NotAdded::OldVersion { node: id, cluster_version, needed });
         }
         if id == self.replica.id() {
             return Err(NotAdded::IsLeader);
@@ -251,7 +251,7 @@ impl MemberChanges {
                 new_disk_id = %new,
                 term,
                 revision = applied,
-                "node {id} rejoins with an empty data folder; its old one is refused from now on"
+                "node {id} rejoins with an empty data directory; its old one is rejected from now on"
             );
             let seen = self.see_members();
             if seen.members.all.get(&id).is_some_and(|member| member.votes) {
@@ -277,8 +277,9 @@ impl MemberChanges {
         // Uses a separate connection, because the shared link for this node id must stay connected
         // to the existing member, if there is one.
         let link = self.peers.own_link::<Http2>(id, member.clone());
-        let answer = link.call(path::PROBE, &self.probe, PROBE_TIMEOUT).await;
-        answer.is_ok_and(|answer| answer.node == id && answer.member.disk_id == member.disk_id)
+        let response = link.call(path::PROBE, &self.probe, PROBE_TIMEOUT).await;
+        response
+            .is_ok_and(|response| response.node == id && response.member.disk_id == member.disk_id)
     }
 
     /// Asks the leader to remove `node`, or to hand its leadership to `node`, as an operator
@@ -287,15 +288,15 @@ impl MemberChanges {
         &self,
         node: NodeId,
         change: NodeChange,
-    ) -> Result<Result<(), NodeRefusal>, Unavailable> {
+    ) -> Result<Result<(), NodeRejection>, Unavailable> {
         let question = ChangeNode { node, change };
         let deadline = Instant::now() + self.request_timeout;
         let was_member = self.replica.membership().membership().get_node(&node).is_some();
         let mut may_be_removed = false;
         loop {
             let why = match self.ask_leader_to_change(&question).await {
-                // An earlier attempt has removed the node, but its answer was lost.
-                Ok(Err(NodeRefusal::UnknownNode(_))) if may_be_removed => return Ok(Ok(())),
+                // An earlier attempt has removed the node, but its response was lost.
+                Ok(Err(NodeRejection::UnknownNode(_))) if may_be_removed => return Ok(Ok(())),
                 Ok(changed) => return Ok(changed),
                 Err(why) => why,
             };
@@ -310,15 +311,15 @@ impl MemberChanges {
     async fn ask_leader_to_change(
         &self,
         question: &ChangeNode,
-    ) -> Result<Result<(), NodeRefusal>, Unchanged> {
+    ) -> Result<Result<(), NodeRejection>, Unchanged> {
         let leader = known_leader(&self.replica.raft).ok_or(Unchanged::NoLeader)?;
         if leader == self.replica.id() {
             return self.change_node_as_leader(question).await;
         }
         let link = self.peers.link(&self.replica.raft, leader, Purpose::Status);
         let link = link.ok_or(Unchanged::LeaderRemoved)?;
-        let answer = link.call(path::CHANGE_NODE, question, self.request_timeout).await;
-        answer.map_err(|e| Unchanged::Failed(e.to_string())).flatten()
+        let response = link.call(path::CHANGE_NODE, question, self.request_timeout).await;
+        response.map_err(|e| Unchanged::Failed(e.to_string())).flatten()
     }
 
     /// Removes a node, or hands the leadership to that node. An error says why this node cannot
@@ -326,34 +327,34 @@ impl MemberChanges {
     pub async fn change_node_as_leader(
         &self,
         &ChangeNode { node: id, change }: &ChangeNode,
-    ) -> Result<Result<(), NodeRefusal>, Unchanged> {
+    ) -> Result<Result<(), NodeRejection>, Unchanged> {
         if self.replica.raft.leading_term().is_none() {
             return Err(Unchanged::NotLeader(self.replica.id()));
         }
         let own = self.replica.id();
-        let answers = self.status.ask_all().await;
-        let can_lead = answers.iter().any(|(member, _, answer)| {
-            *member == id && answer.as_ref().is_none_or(|answer| answer.can_lead)
+        let responses = self.status.ask_all().await;
+        let can_lead = responses.iter().any(|(member, _, response)| {
+            *member == id && response.as_ref().is_none_or(|response| response.can_lead)
         });
         let mut seen = self.see_members();
         if !seen.members.all.contains_key(&id) {
-            return Ok(Err(NodeRefusal::UnknownNode(id)));
+            return Ok(Err(NodeRejection::UnknownNode(id)));
         }
-        let able_to_lead: BTreeSet<_> = answers
+        let able_to_lead: BTreeSet<_> = responses
             .iter()
-            .filter(|(.., answer)| answer.as_ref().is_some_and(|answer| answer.can_lead))
+            .filter(|(.., response)| response.as_ref().is_some_and(|response| response.can_lead))
             .map(|(id, ..)| *id)
             .collect();
         // Updates Raft's view of the members with the status answers, which are more recent: a node
         // may have stopped or come back since Raft last heard from it.
-        for (member, _, answer) in answers {
-            seen.members.all.entry(member).and_modify(|member| match answer {
-                Some(answer) => {
+        for (member, _, response) in responses {
+            seen.members.all.entry(member).and_modify(|member| match response {
+                Some(response) => {
                     member.silent_for = Duration::ZERO;
-                    member.lag = match answer.disk_full {
+                    member.lag = match response.disk_full {
                         // A node with a full disk cannot catch up, so count it as far behind.
                         Some(_) => UNKNOWN_LAG,
-                        None => self.lag(member.lag, &answer),
+                        None => self.lag(member.lag, &response),
                     };
                 }
                 None => member.silent_for = Duration::MAX,
@@ -363,23 +364,23 @@ impl MemberChanges {
             sometimes!("an operator's request waited for a change of the members");
             return Err(Unchanged::Changing);
         }
-        let not_ready = |why: NoSuccessor| NodeRefusal::NotReady(why.to_string());
+        let not_ready = |why: NoSuccessor| NodeRejection::NotReady(why.to_string());
         match change {
             NodeChange::Lead if id == own => Ok(Ok(())),
             NodeChange::Lead if !can_lead || !seen.members.voters().contains(&id) => {
-                Ok(Err(NodeRefusal::CannotLead(format!(
+                Ok(Err(NodeRejection::CannotLead(format!(
                     "node {id} cannot lead: it is a standby, drained, stopping or catching up, or its disk is full"
                 ))))
             }
             NodeChange::Lead => Ok(self.hand_over(Some(id)).await.map_err(not_ready)),
             NodeChange::Remove { shrink } => match self.plan_removal(&seen, id, shrink) {
-                Err(refusal) => Ok(Err(refusal)),
+                Err(rejection) => Ok(Err(rejection)),
                 // Removing the only voter makes another node the voter. That node must be able to
                 // lead, or the cluster is left without a leader.
                 Ok(ChangeMembers::ReplaceAllVoters(next))
                     if seen.members.voters().len() == 1 && next.is_disjoint(&able_to_lead) =>
                 {
-                    Ok(Err(NodeRefusal::QuorumAtRisk(format!(
+                    Ok(Err(NodeRejection::QuorumAtRisk(format!(
                         "{} would vote alone, but cannot lead: it is drained, stopping or catching up",
                         named(&next)
                     ))))
@@ -403,12 +404,12 @@ impl MemberChanges {
 
     /// Returns the number of log entries that a member lacks. `known` is that number according to
     /// Raft. If it is [`UNKNOWN_LAG`], the result is estimated from the applied index that the
-    /// member reports in `answer`.
-    fn lag(&self, known: u64, answer: &StatusAnswer) -> u64 {
+    /// member reports in `response`.
+    fn lag(&self, known: u64, response: &StatusResponse) -> u64 {
         match known {
             UNKNOWN_LAG => {
                 let last = self.replica.raft.metrics().borrow_watched().last_log_index;
-                last.unwrap_or(0).saturating_sub(answer.node.applied)
+                last.unwrap_or(0).saturating_sub(response.node.applied)
             }
             known => known,
         }
@@ -422,7 +423,7 @@ impl MemberChanges {
         seen: &Seen,
         id: NodeId,
         shrink: bool,
-    ) -> Result<ChangeMembers<NodeId, PeerNode>, NodeRefusal> {
+    ) -> Result<ChangeMembers<NodeId, PeerNode>, NodeRejection> {
         let voters = seen.members.voters();
         let limits = self.voter_limits;
         if !voters.contains(&id) {
@@ -431,17 +432,17 @@ impl MemberChanges {
         let next = seen.members.voters_without(id, limits);
         if next.is_empty() {
             let why = format!("node {id} is the only one that votes; add another node first");
-            return Err(NodeRefusal::QuorumAtRisk(why));
+            return Err(NodeRejection::QuorumAtRisk(why));
         }
         if next.len() < FAULT_TOLERANT && next.len() < voters.len() && !shrink {
-            return Err(NodeRefusal::QuorumAtRisk(format!(
+            return Err(NodeRejection::QuorumAtRisk(format!(
                 "without node {id}, only {} would be left to vote, and the loss of one more stops the \
                  cluster. Add a node first, or allow this with --shrink (shrink=true in the API)",
                 named(&next)
             )));
         }
         if !seen.members.is_majority_up(&next, limits) {
-            return Err(NodeRefusal::QuorumAtRisk(format!(
+            return Err(NodeRejection::QuorumAtRisk(format!(
                 "without node {id}, {} would vote, but no majority of them runs and has caught up, so \
                  the cluster would stop",
                 named(&next)
@@ -456,23 +457,23 @@ impl MemberChanges {
         &self,
         id: NodeId,
         is_drained: bool,
-    ) -> Result<Result<(), NodeRefusal>, Unavailable> {
+    ) -> Result<Result<(), NodeRejection>, Unavailable> {
         if id == self.replica.id() {
             return Ok(self.set_drained(is_drained).await);
         }
         let Some(link) = self.peers.link(&self.replica.raft, id, Purpose::Status) else {
-            return Ok(Err(NodeRefusal::UnknownNode(id)));
+            return Ok(Err(NodeRejection::UnknownNode(id)));
         };
-        // The answer has the node's clock, by which the next call is dated.
+        // The response has the node's clock, by which the next call is dated.
         self.status.ask(id).await;
-        let answer = link.call(path::DRAIN, &is_drained, self.request_timeout).await;
-        answer.map_err(|e| Unavailable::NotReady(e.to_string()))
+        let response = link.call(path::DRAIN, &is_drained, self.request_timeout).await;
+        response.map_err(|e| Unavailable::NotReady(e.to_string()))
     }
 
     /// Drains this node, or ends its drain. A drained node hands its leadership over, stands
     /// for election only as a last resort and is not ready; it still votes and stores all data.
     /// Lasts until the node restarts.
-    pub async fn set_drained(&self, is_drained: bool) -> Result<(), NodeRefusal> {
+    pub async fn set_drained(&self, is_drained: bool) -> Result<(), NodeRejection> {
         self.candidacy.set_drained(is_drained);
         let term = self.replica.term();
         let applied = self.replica.applied();
@@ -491,7 +492,7 @@ impl MemberChanges {
         self.hand_over(None).await.map_err(|why| {
             self.candidacy.set_drained(false);
             tracing::warn!("node no longer drained, since no other one takes over the leadership");
-            NodeRefusal::NotReady(format!("no other node takes over the leadership: {why}"))
+            NodeRejection::NotReady(format!("no other node takes over the leadership: {why}"))
         })
     }
 
@@ -507,12 +508,12 @@ impl MemberChanges {
         candidates.sort_unstable();
         let mut why = only.map_or(NoSuccessor::NoVoter, NoSuccessor::Standby);
         for (lag, target) in candidates {
-            let Some(answer) = self.status.ask(target).await.filter(|answer| answer.can_lead)
+            let Some(response) = self.status.ask(target).await.filter(|response| response.can_lead)
             else {
                 why = NoSuccessor::Unable(target);
                 continue;
             };
-            if self.lag(lag, &answer) > LEADER_LAG_MAX {
+            if self.lag(lag, &response) > LEADER_LAG_MAX {
                 why = NoSuccessor::Behind(target);
                 continue;
             }
@@ -566,7 +567,7 @@ impl MemberChanges {
                 continue;
             };
             let known = || link.call(path::PROBE, &self.probe, HAND_OVER_TIMEOUT);
-            while known().await.is_ok_and(|answer| answer.leader == Some(id)) {
+            while known().await.is_ok_and(|response| response.leader == Some(id)) {
                 sleep(LEADER_POLL_INTERVAL).await;
             }
         }
@@ -612,7 +613,7 @@ impl MemberChanges {
     /// Returns the next change of the voters, if there is one.
     fn next_change(&self, seen: &Seen) -> Option<ChangeMembers<NodeId, PeerNode>> {
         // Wait until the previous change is committed and a majority acknowledges this leader.
-        // Without a majority, Raft refuses changes and logs each one as an error.
+        // Without a majority, Raft rejects changes and logs each one as an error.
         if !seen.is_committed || !self.replica.leader_status.is_self() {
             return None;
         }

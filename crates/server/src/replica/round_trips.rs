@@ -14,9 +14,9 @@ pub const SLOW_NETWORK: &str = "slow-network";
 
 /// Number of recent response times kept per node. The shortest counts as the round trip, because a
 /// busy node is slow only sometimes, whereas a distant node is always slow.
-const ANSWERS: usize = 10;
+const RESPONSES: usize = 10;
 
-/// Time after a node's last answer at which its response times are ignored as outdated. They can
+/// Time after a node's last response at which its response times are ignored as outdated. They can
 /// get old because a follower measures the other followers only while no leader answers.
 const RECENT: Duration = Duration::from_secs(60);
 
@@ -38,7 +38,7 @@ pub struct RoundTrips {
 #[derive(Debug, Default)]
 struct State {
     /// Recent response times of each node.
-    answers: BTreeMap<NodeId, Answers>,
+    responses: BTreeMap<NodeId, Responses>,
     /// Number of consecutive status requests that each node has failed to answer, and the time of the
     /// first, in milliseconds since 1970. Only the leader counts them.
     missed: BTreeMap<NodeId, (u32, u64)>,
@@ -48,10 +48,10 @@ struct State {
 }
 
 #[derive(Debug)]
-struct Answers {
+struct Responses {
     /// Latest response times, newest first. The shortest counts as the round trip, and unused slots
     /// are zero, so the alarm needs all slots filled.
-    took: [Duration; ANSWERS],
+    took: [Duration; RESPONSES],
     last: Instant,
 }
 
@@ -63,13 +63,13 @@ impl RoundTrips {
     /// Records the time that a node took to answer.
     pub fn record(&self, to: NodeId, took: Duration) {
         let mut state = self.state.lock();
-        let answers = state
-            .answers
+        let responses = state
+            .responses
             .entry(to)
-            .or_insert_with(|| Answers { took: Default::default(), last: Instant::now() });
-        answers.took.rotate_right(1);
-        answers.took[0] = took;
-        answers.last = Instant::now();
+            .or_insert_with(|| Responses { took: Default::default(), last: Instant::now() });
+        responses.took.rotate_right(1);
+        responses.took[0] = took;
+        responses.last = Instant::now();
         match (self.problem(&state), state.too_long_since_ms) {
             (Some(problem), None) => {
                 tracing::warn!("{problem}");
@@ -87,9 +87,9 @@ impl RoundTrips {
 
     /// Records whether a node answered the leader's periodic status request. Logs when the node
     /// becomes unreachable and when it is back.
-    pub fn record_answer(&self, node: NodeId, answered: bool) {
+    pub fn record_response(&self, node: NodeId, responded: bool) {
         let mut state = self.state.lock();
-        if answered {
+        if responded {
             if state.missed.remove(&node).is_some_and(|(missed, _)| missed >= LOST_AFTER) {
                 tracing::info!(node, "a node answers the leader again");
             }
@@ -116,11 +116,12 @@ impl RoundTrips {
     }
 
     fn problem(&self, state: &State) -> Option<String> {
-        let recent = state.answers.iter().filter(|(_, answers)| answers.last.elapsed() < RECENT);
-        let fastest = recent.map(|(to, answers)| (answers.took.iter().min(), to));
+        let recent =
+            state.responses.iter().filter(|(_, responses)| responses.last.elapsed() < RECENT);
+        let fastest = recent.map(|(to, responses)| (responses.took.iter().min(), to));
         let (longest, to) = fastest.max()?;
         let longest = *longest?;
-        // A Raft heartbeat may have to wait for the answer to the previous one, so two round trips
+        // A Raft heartbeat may have to wait for the response to the previous one, so two round trips
         // must fit into the election timeout, with some margin. The alarm clears only at a lower
         // threshold, so that it does not flap.
         let limit = self.election_timeout * 2 / 5;
@@ -148,7 +149,7 @@ mod tests {
     fn a_distant_node_raises_an_alarm_and_a_late_answer_does_not() {
         let round_trips = RoundTrips::new(1, Duration::from_millis(500));
         let after = |to, fastest_ms, others_ms| {
-            for ms in [[fastest_ms].as_slice(), &[others_ms; ANSWERS - 1]].concat() {
+            for ms in [[fastest_ms].as_slice(), &[others_ms; RESPONSES - 1]].concat() {
                 round_trips.record(to, Duration::from_millis(ms));
             }
             round_trips.alarm().map(|alarm| alarm.detail)

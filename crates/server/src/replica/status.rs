@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::future::join_all;
-use roster_api::registry::{Alarm, ClusterNodeAnswer};
+use roster_api::registry::{Alarm, ClusterNodeResponse};
 use roster_api::subscribers::Question;
 use roster_api::traffic::Traffic;
 use roster_registry::binary::Binary;
@@ -26,16 +26,16 @@ use crate::leader::heartbeat_alarm::HeartbeatAlarm;
 use crate::leases::Leases;
 use crate::raft::local_node::LocalNode;
 use crate::raft::peers::{Peers, Purpose};
-use crate::raft::rpc::{StatusAnswer, SubscribersAnswer, path};
+use crate::raft::rpc::{StatusResponse, SubscribersResponse, path};
 use crate::raft::steering::candidacy::Candidacy;
 use crate::raft::voters::VoterLimits;
 use crate::tls::Certificates;
 
-/// Time limit for another node's answer to a status request.
+/// Time limit for another node's response to a status request.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Time after which the alarm `disk-healed` ends by itself, since a container may have no way to delete
-/// a folder.
+/// a directory.
 const HEALED_ALARM_LASTS: Duration = Duration::from_hours(7 * 24);
 
 /// Reports this node's status, and asks the other members for theirs.
@@ -87,20 +87,20 @@ impl Status {
         self.stopping.store(true, Ordering::Relaxed);
     }
 
-    /// Returns whether the member answers at its address and still has the data folder (disk id)
+    /// Returns whether the member answers at its address and still has the data directory (disk id)
     /// that the membership records for it.
     pub(super) async fn is_running(&self, id: NodeId, member: &PeerNode) -> bool {
         let link = self.peers.link_to(id, member.clone(), Purpose::Status);
         link.call(path::STATUS, &(), STATUS_TIMEOUT).await.is_ok()
     }
 
-    pub fn answer(&self) -> StatusAnswer {
+    pub fn respond(&self) -> StatusResponse {
         // Measures the free space again, because a leader whose disk has become full uses this
         // answer to choose the next leader.
         self.replica.disk.measure();
         let disk_full = self.replica.disk.full().own;
-        StatusAnswer {
-            node: self.own_answer(),
+        StatusResponse {
+            node: self.own_response(),
             can_lead: disk_full.is_none()
                 && self.replica.commit().saturating_sub(self.replica.applied()) <= CAUGHT_UP_WITHIN
                 && !self.candidacy.is_drained()
@@ -138,14 +138,14 @@ impl Status {
 
     /// Returns an alarm if this node has healed itself lately, until an operator deletes its old files.
     pub fn healed_alarm(&self) -> Option<Alarm> {
-        let (FormerCluster { left_at_ms, problem, .. }, folder) = self.healed.as_ref()?;
+        let (FormerCluster { left_at_ms, problem, .. }, dir) = self.healed.as_ref()?;
         let ago = Duration::from_millis(wall_ms().saturating_sub(*left_at_ms));
-        (ago < HEALED_ALARM_LASTS && folder.exists()).then(|| {
+        (ago < HEALED_ALARM_LASTS && dir.exists()).then(|| {
             let detail = format!(
                 "node {} has healed itself from the others, because {problem}. Its disk may be \
                  failing: check it, then delete {} to end this alarm",
                 self.replica.id(),
-                folder.display()
+                dir.display()
             );
             Alarm::new("disk-healed", *left_at_ms, detail)
         })
@@ -158,42 +158,42 @@ impl Status {
         self.replica.leader_status.is_self().then_some(silent)
     }
 
-    fn own_answer(&self) -> ClusterNodeAnswer {
+    fn own_response(&self) -> ClusterNodeResponse {
         let version = self.replica.published.load();
-        ClusterNodeAnswer {
+        ClusterNodeResponse {
             role: self.replica.leader_status.role(),
             commit: self.replica.commit(),
             applied: version.revision().0,
             state_hash: version.catalog.state_hash(),
             version: VERSION.into(),
-            level: Binary::this().level,
+            cluster_version: Binary::this().cluster_version,
             is_drained: self.candidacy.is_drained(),
             backup_served_at_ms: self.traffic.backup_served_at_ms(),
         }
     }
 
     /// Returns all members, each with its status; `None` if it does not answer.
-    pub async fn ask_all(&self) -> Vec<(NodeId, PeerNode, Option<StatusAnswer>)> {
+    pub async fn ask_all(&self) -> Vec<(NodeId, PeerNode, Option<StatusResponse>)> {
         let asked = self.replica.members().into_iter().map(|(id, member)| async move {
-            let answer = self.ask(id).await;
-            (id, member, answer)
+            let response = self.ask(id).await;
+            (id, member, response)
         });
         join_all(asked).await
     }
 
-    pub async fn ask(&self, id: NodeId) -> Option<StatusAnswer> {
+    pub async fn ask(&self, id: NodeId) -> Option<StatusResponse> {
         if id == self.replica.id() {
-            return Some(self.answer());
+            return Some(self.respond());
         }
         let link = self.peers.link(&self.replica.raft, id, Purpose::Status)?;
         link.connect().await.ok()?;
         let asked = Instant::now();
-        let answer: StatusAnswer = link.call(path::STATUS, &(), STATUS_TIMEOUT).await.ok()?;
+        let response: StatusResponse = link.call(path::STATUS, &(), STATUS_TIMEOUT).await.ok()?;
         self.round_trips.record(id, asked.elapsed());
-        for (term, ago) in &answer.elections {
+        for (term, ago) in &response.elections {
             self.replica.leader_status.elections.record(*term, *ago);
         }
-        Some(answer)
+        Some(response)
     }
 
     /// Asks another member about its subscribers; `None` if it does not answer.
@@ -201,7 +201,7 @@ impl Status {
         &self,
         id: NodeId,
         question: &Question,
-    ) -> Option<SubscribersAnswer> {
+    ) -> Option<SubscribersResponse> {
         let link = self.peers.link(&self.replica.raft, id, Purpose::Subscribers)?;
         link.call(path::SUBSCRIBERS, question, STATUS_TIMEOUT).await.ok()
     }
@@ -209,14 +209,15 @@ impl Status {
     /// Checks whether full disks leave the cluster without a majority that can store entries, and
     /// returns the explanation if so. For the leader, which tells the others when they check in.
     pub async fn find_full_majority(&self) -> Option<Full> {
-        let answers = self.ask_all().await;
-        for (id, _, answer) in &answers {
-            self.round_trips.record_answer(*id, answer.is_some());
+        let responses = self.ask_all().await;
+        for (id, _, response) in &responses {
+            self.round_trips.record_response(*id, response.is_some());
         }
-        let answers = answers.into_iter();
-        let full = self.replica.disk.find_full_nodes(
-            answers.map(|(id, _, answer)| (id, answer.map(|answer| answer.disk_full.is_some()))),
-        );
+        let responses = responses.into_iter();
+        let full =
+            self.replica.disk.find_full_nodes(responses.map(|(id, _, response)| {
+                (id, response.map(|response| response.disk_full.is_some()))
+            }));
         let why = self.replica.leader.blocked_by(&full)?;
         let since_ms =
             self.replica.disk.full().majority.map_or_else(wall_ms, |known| known.since_ms);

@@ -14,13 +14,17 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 use super::Replica;
 use super::status::Status;
 use crate::leader::forward::Forward;
-use crate::raft::rpc::SubscribersAnswer;
+use crate::raft::rpc::SubscribersResponse;
 
 const CHECK_IN_EVERY: Duration = Duration::from_millis(500);
 
 /// Checks in with the leader again and again, and tells `subscribers` whether this node is in touch
 /// (rule 6 in ARCHITECTURE.md).
-pub async fn keep_in_touch(replica: Arc<Replica>, forward: Arc<Forward>, subscribers: Subscribers) {
+pub async fn renew_node_lease(
+    replica: Arc<Replica>,
+    forward: Arc<Forward>,
+    subscribers: Subscribers,
+) {
     let mut ticks = interval(CHECK_IN_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut until = Instant::now();
@@ -29,18 +33,18 @@ pub async fn keep_in_touch(replica: Arc<Replica>, forward: Arc<Forward>, subscri
             ticks.tick().await;
             replica.leader.serving_nodes();
             let sent = Instant::now();
-            let answer = forward.check_in().await.ok()?;
-            subscribers.were_last_served(answer.last_ago);
+            let response = forward.check_in().await.ok()?;
+            subscribers.were_last_served(response.last_ago);
             if replica.raft.leading_term().is_none() {
-                replica.disk.set_majority(answer.majority_full);
+                replica.disk.set_majority(response.majority_full);
             }
             // There is no limit, so that a node that gets no entries does not check in either.
-            replica.wait_applied(answer.revision.0, Duration::MAX).await.ok()?;
+            replica.wait_applied(response.revision.0, Duration::MAX).await.ok()?;
             Some(sent + SILENCE_MAX)
         };
         let lapse = async {
             sleep_until(until).await;
-            subscribers.set_in_touch(false);
+            subscribers.set_lease_expiry(false);
             std::future::pending().await
         };
         let renewed = tokio::select! {
@@ -49,19 +53,19 @@ pub async fn keep_in_touch(replica: Arc<Replica>, forward: Arc<Forward>, subscri
             never = lapse => never,
         };
         until = renewed.unwrap_or(until);
-        subscribers.set_in_touch(Instant::now() < until);
+        subscribers.set_lease_expiry(Instant::now() < until);
     }
 }
 
 /// Run it on the client threads, which also change the subscribers.
-pub async fn answer_about_subscribers(
+pub async fn respond_about_subscribers(
     replica: &Replica,
     subscribers: &Subscribers,
     question: &Question,
-) -> SubscribersAnswer {
+) -> SubscribersResponse {
     let (serving, is_certain) = replica.leader.serving_nodes();
     let report = subscribers.report(replica.id(), question).await;
-    SubscribersAnswer { report, serving: is_certain.then_some(serving) }
+    SubscribersResponse { report, serving: is_certain.then_some(serving) }
 }
 
 /// Asks all members at once. As soon as the leader has answered, no longer waits for those that have
@@ -74,7 +78,7 @@ pub async fn ask_about_subscribers(
 ) -> Vec<(NodeId, Asked)> {
     let ask = async |node| {
         if node == replica.id() {
-            return (node, Some(answer_about_subscribers(replica, subscribers, question).await));
+            return (node, Some(respond_about_subscribers(replica, subscribers, question).await));
         }
         (node, status.ask_subscribers(node, question).await)
     };
@@ -82,10 +86,10 @@ pub async fn ask_about_subscribers(
     let mut calls = FuturesUnordered::from_iter(members.iter().copied().map(ask));
     let mut reports = BTreeMap::new();
     let mut serving = None;
-    while let Some((node, answer)) = calls.next().await {
-        let Some(answer) = answer else { continue };
-        reports.insert(node, answer.report);
-        serving = serving.or(answer.serving);
+    while let Some((node, response)) = calls.next().await {
+        let Some(response) = response else { continue };
+        reports.insert(node, response.report);
+        serving = serving.or(response.serving);
         if serving.as_ref().is_some_and(|all| all.iter().all(|it| reports.contains_key(it))) {
             break;
         }
@@ -93,7 +97,7 @@ pub async fn ask_about_subscribers(
     let serving = serving.unwrap_or_else(|| &replica.leader.serving_nodes().0 | &members);
     let outcome = |node: &NodeId| match reports.remove(node) {
         _ if !serving.contains(node) => (*node, Asked::Lapsed),
-        Some(report) => (*node, Asked::Answered(report)),
+        Some(report) => (*node, Asked::Responded(report)),
         None => (*node, Asked::Silent),
     };
     members.union(&serving).map(outcome).collect()

@@ -1,7 +1,7 @@
 //! Runs slow work, such as searches, on the background threads, a few tasks at a time. A task is
-//! refused before it starts if too many tasks are waiting or if it has waited too long.
+//! rejected before it starts if too many tasks are waiting or if it has waited too long.
 //!
-//! Some short tasks are never refused, such as producing the next part of a streaming response that
+//! Some short tasks are never rejected, such as producing the next part of a streaming response that
 //! has already started, or parsing a filter. They have a separate concurrency limit, so they and
 //! the slow tasks do not queue behind each other.
 
@@ -36,12 +36,12 @@ const WAITING_MAX: usize = 64;
 pub struct BackgroundPool {
     runtime: Handle,
     slots: Semaphore,
-    /// Slots for parts of streaming responses, which are never refused and wait as long as needed.
+    /// Slots for parts of streaming responses, which are never rejected and wait as long as needed.
     response_slots: Semaphore,
     waiting: Semaphore,
-    /// Maximum time that a task with [`IfBusy::Refuse`] waits for a slot before it is refused.
+    /// Maximum time that a task with [`IfBusy::Reject`] waits for a slot before it is rejected.
     wait_max: Duration,
-    refused: AtomicU64,
+    rejected: AtomicU64,
     /// Total number of permits in `slots` and `response_slots`, free or taken.
     slots_max: usize,
 }
@@ -55,8 +55,8 @@ pub struct BackgroundLoad {
     pub running_max: usize,
     /// Tasks waiting for a slot.
     pub waiting: usize,
-    /// Tasks refused since the start.
-    pub refused: u64,
+    /// Tasks rejected since the start.
+    pub rejected: u64,
 }
 
 impl BackgroundPool {
@@ -68,7 +68,7 @@ impl BackgroundPool {
             response_slots: Semaphore::new(count * limit!(RESPONSE_PARTS_PER_THREAD)),
             waiting: Semaphore::new(limit!(WAITING_MAX)),
             wait_max,
-            refused: AtomicU64::new(0),
+            rejected: AtomicU64::new(0),
             slots_max: count * (TASKS_PER_THREAD + limit!(RESPONSE_PARTS_PER_THREAD)),
         }
     }
@@ -79,7 +79,7 @@ impl BackgroundPool {
             running: self.slots_max.saturating_sub(free),
             running_max: self.slots_max,
             waiting: limit!(WAITING_MAX).saturating_sub(self.waiting.available_permits()),
-            refused: self.refused.load(Ordering::Relaxed),
+            rejected: self.rejected.load(Ordering::Relaxed),
         }
     }
 
@@ -91,8 +91,8 @@ impl BackgroundPool {
         if_busy: IfBusy,
     ) -> Result<(), Unavailable> {
         let _slot = match if_busy {
-            IfBusy::Refuse => self.acquire_slot_or_refuse().await.inspect_err(|_| {
-                self.refused.fetch_add(1, Ordering::Relaxed);
+            IfBusy::Reject => self.acquire_slot_or_reject().await.inspect_err(|_| {
+                self.rejected.fetch_add(1, Ordering::Relaxed);
             })?,
             IfBusy::Wait => acquire_slot(&self.response_slots).await?,
         };
@@ -101,7 +101,7 @@ impl BackgroundPool {
         ended.map_err(|e| Unavailable::Unknown(format!("this node failed to answer: {e}")))
     }
 
-    async fn acquire_slot_or_refuse(&self) -> Result<SemaphorePermit<'_>, Unavailable> {
+    async fn acquire_slot_or_reject(&self) -> Result<SemaphorePermit<'_>, Unavailable> {
         if let Ok(slot) = self.slots.try_acquire() {
             return Ok(slot);
         }
@@ -152,7 +152,7 @@ mod tests {
             let pool = pool.clone();
             let end = end.clone();
             let work = Box::pin(async move { end.notified().await });
-            tokio::spawn(async move { pool.run(work, IfBusy::Refuse).await });
+            tokio::spawn(async move { pool.run(work, IfBusy::Reject).await });
         }
         while pool.slots.available_permits() > 0 {
             yield_now().await;
@@ -165,22 +165,22 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn work_is_refused_at_once_when_too_many_tasks_are_waiting() {
+    async fn work_is_rejected_at_once_when_too_many_tasks_are_waiting() {
         let pool = pool(LONG);
         let end = occupy(&pool).await;
         let waiting: Vec<_> = (0..WAITING_MAX)
             .map(|_| {
                 let pool = pool.clone();
-                tokio::spawn(async move { pool.run(nothing(), IfBusy::Refuse).await })
+                tokio::spawn(async move { pool.run(nothing(), IfBusy::Reject).await })
             })
             .collect();
         while pool.waiting.available_permits() > 0 {
             yield_now().await;
         }
-        let refused = pool.run(nothing(), IfBusy::Refuse).await;
-        assert!(matches!(refused, Err(Unavailable::Overloaded(_))), "{refused:?}");
+        let rejected = pool.run(nothing(), IfBusy::Reject).await;
+        assert!(matches!(rejected, Err(Unavailable::Overloaded(_))), "{rejected:?}");
         let load = pool.load();
-        let seen = (load.running, load.waiting, load.refused);
+        let seen = (load.running, load.waiting, load.rejected);
         assert_eq!(seen, (TASKS_PER_THREAD, WAITING_MAX, 1));
         end.notify_waiters();
         for one in waiting {
@@ -192,8 +192,8 @@ mod tests {
     async fn refusable_work_waits_for_a_limited_time() {
         let pool = pool(Duration::from_millis(1));
         let end = occupy(&pool).await;
-        let refused = pool.run(nothing(), IfBusy::Refuse).await;
-        assert!(matches!(refused, Err(Unavailable::Overloaded(_))), "{refused:?}");
+        let rejected = pool.run(nothing(), IfBusy::Reject).await;
+        assert!(matches!(rejected, Err(Unavailable::Overloaded(_))), "{rejected:?}");
         end.notify_waiters();
     }
 
@@ -222,7 +222,7 @@ mod tests {
             }
         };
         timeout(LONG, all_taken).await.expect("each takes a slot");
-        let search = pool.run(nothing(), IfBusy::Refuse);
+        let search = pool.run(nothing(), IfBusy::Reject);
         assert_eq!(timeout(LONG, search).await.expect("it has slots of its own"), Ok(()));
         end.notify_waiters();
     }
@@ -244,7 +244,7 @@ mod tests {
         });
         let client = tokio::spawn({
             let pool = pool.clone();
-            async move { pool.run(endless, IfBusy::Refuse).await }
+            async move { pool.run(endless, IfBusy::Reject).await }
         });
         while pool.slots.available_permits() == TASKS_PER_THREAD {
             yield_now().await;
@@ -259,7 +259,7 @@ mod tests {
     #[tokio::test]
     async fn work_that_panics_returns_its_slot() {
         let pool = pool(LONG);
-        let failed = pool.run(Box::pin(async { panic!("on purpose") }), IfBusy::Refuse).await;
+        let failed = pool.run(Box::pin(async { panic!("on purpose") }), IfBusy::Reject).await;
         assert!(matches!(failed, Err(Unavailable::Unknown(_))), "{failed:?}");
         assert_eq!(pool.slots.available_permits(), TASKS_PER_THREAD);
     }

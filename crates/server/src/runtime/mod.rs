@@ -135,7 +135,7 @@ mod tests {
     fn a_hanging_thread_does_not_delay_the_end_of_a_node() {
         let one_each = ThreadCounts { core: 1, clients: 1, background: 1 };
         let threads = Threads::start(one_each).expect("they start");
-        let (answer, name_server) = mpsc::channel::<()>();
+        let (response, name_server) = mpsc::channel::<()>();
         let (sender, ended) = mpsc::channel();
         #[expect(clippy::disallowed_methods, reason = "the test is about real threads")]
         std::thread::spawn(move || {
@@ -145,6 +145,6 @@ mod tests {
             sender.send(())
         });
         ended.recv_timeout(Duration::from_secs(60)).expect("it ends");
-        drop(answer);
+        drop(response);
     }
 }

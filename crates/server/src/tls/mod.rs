@@ -3,7 +3,7 @@
 //! Clients verify a node's certificate against the node's address. Nodes verify each other's
 //! certificates against the name [`NODE_NAME`], which the CA must issue to nodes only.
 
-mod folder;
+mod dir;
 mod reload;
 
 use std::io;
@@ -26,7 +26,7 @@ use tokio::time::sleep;
 use tokio_rustls::{LazyConfigAcceptor, TlsConnector, client, server};
 use webpki::EndEntityCert;
 
-use self::folder::{CertificateSet, Unusable};
+use self::dir::{CertificateSet, Unusable};
 use crate::config::{ConfigError, Security};
 
 /// DNS name that marks a certificate as a node's. No other certificate of the same CA may have it.
@@ -82,9 +82,9 @@ impl Encryption {
 /// Certificates of a node, which are loaded again when their files change.
 #[derive(Debug)]
 pub struct Certificates {
-    folder: PathBuf,
+    dir: PathBuf,
     current: ArcSwap<CertificateSet>,
-    /// Set while the folder has new files that were rejected, so that the node keeps its earlier
+    /// Set while the directory has new files that were rejected, so that the node keeps its earlier
     /// certificates. Holds the time of the first rejection (milliseconds since 1970) and the latest
     /// reason, for an alarm.
     unused: Mutex<Option<(u64, String)>>,
@@ -95,13 +95,13 @@ pub struct Certificates {
 }
 
 impl Certificates {
-    /// Reads and checks the folder. Waits while a certificate is not valid yet: the clock of its
+    /// Reads and checks the directory. Waits while a certificate is not valid yet: the clock of its
     /// issuer may be ahead, or that of this machine may not be set yet.
-    async fn load(folder: &Path) -> Result<Self, ConfigError> {
-        let setting = format!("--certs {}", folder.display());
+    async fn load(dir: &Path) -> Result<Self, ConfigError> {
+        let setting = format!("--certs {}", dir.display());
         let warnings = LogLimiter::default();
         let set = loop {
-            match CertificateSet::read(folder) {
+            match CertificateSet::read(dir) {
                 Ok(set) => break set,
                 Err(Unusable::Wrong(problem)) => return Err(ConfigError { setting, problem }),
                 Err(why @ Unusable::NotValidYet { .. }) => {
@@ -111,7 +111,7 @@ impl Certificates {
             sleep(READ_EVERY).await;
         };
         Ok(Self {
-            folder: folder.to_owned(),
+            dir: dir.to_owned(),
             current: ArcSwap::from_pointee(set),
             unused: Mutex::default(),
             client_key_exchanges: Semaphore::new(KEY_EXCHANGES),
@@ -140,8 +140,8 @@ impl Certificates {
         (since_ms <= wall_ms()).then(|| {
             let detail = format!(
                 "a certificate of node {node} expires on {}; replace the files in {} there",
-                folder::date(due.until),
-                self.folder.display()
+                dir::date(due.until),
+                self.dir.display()
             );
             Alarm::new("certificate-expires", since_ms, detail)
         })

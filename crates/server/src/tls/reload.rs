@@ -8,7 +8,7 @@ use roster_registry::names::NodeId;
 use roster_world::wall_ms;
 use tokio::time::sleep;
 
-use super::folder::{self, CertificateSet, Files};
+use super::dir::{self, CertificateSet, Files};
 use super::{Certificates, READ_EVERY};
 
 impl Certificates {
@@ -19,7 +19,7 @@ impl Certificates {
         loop {
             sleep(READ_EVERY).await;
             let this = self.clone();
-            let Ok(read) = roster_world::blocking(move || Files::read(&this.folder)).await else {
+            let Ok(read) = roster_world::blocking(move || Files::read(&this.dir)).await else {
                 continue;
             };
             // The files may be replaced one after another. They are used only if two consecutive
@@ -35,15 +35,15 @@ impl Certificates {
             }
             match read.and_then(CertificateSet::new) {
                 Ok(set) => {
-                    let expires = folder::date(set.expires_at());
-                    tracing::info!(folder = %self.folder.display(), expires, "using new certificates");
+                    let expires = dir::date(set.expires_at());
+                    tracing::info!(dir = %self.dir.display(), expires, "using new certificates");
                     self.current.store(Arc::new(set));
                     *self.unused.lock() = None;
                 }
                 Err(why) => {
                     let why = why.to_string();
-                    let folder = self.folder.display();
-                    let message = format!("--certs {folder}: the new files are not used: {why}");
+                    let dir = self.dir.display();
+                    let message = format!("--certs {dir}: the new files are not used: {why}");
                     self.unused.lock().get_or_insert_with(|| (wall_ms(), String::new())).1 = why;
                     warnings.warn(message);
                 }
@@ -51,12 +51,12 @@ impl Certificates {
         }
     }
 
-    /// Returns an alarm if the folder has new certificates that were rejected.
+    /// Returns an alarm if the directory has new certificates that were rejected.
     pub(super) fn unused_alarm(&self, node: NodeId) -> Option<Alarm> {
         let (since_ms, why) = self.unused.lock().clone()?;
-        let folder = self.folder.display();
+        let dir = self.dir.display();
         let detail = format!(
-            "node {node} does not use the new certificates in {folder}: {why}. It keeps the earlier ones \
+            "node {node} does not use the new certificates in {dir}: {why}. It keeps the earlier ones \
              until it stops, and would not start again"
         );
         Some(Alarm::new("certificate-unused", since_ms, detail))

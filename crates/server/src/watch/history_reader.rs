@@ -149,7 +149,7 @@ mod tests {
     #[tokio::test]
     async fn later_changes_are_found_although_their_leaders_clock_is_behind() {
         const MINUTES: [u64; 7] = [10, 11, 12, 8, 9, 14, 15];
-        let temp_dir = tempfile::tempdir().expect("a folder");
+        let temp_dir = tempfile::tempdir().expect("a directory");
         let cache = WatchCacheLimits { changes_max: 4, bytes_max: u64::MAX };
         let limits =
             WatchLimits { watchers_max: 1, queue_changes_max: 1, queue_bytes_max: 1, cache };
@@ -204,7 +204,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_flood_of_ordinary_changes_erases_no_administrative_one() {
-        let data = tempfile::tempdir().expect("a folder");
+        let data = tempfile::tempdir().expect("a directory");
         let watches = cramped(data.path(), 1);
         let name = "ci".parse().expect("a name");
         let revoked = Event::TokenDeleted { name, reason: Reason::Operator };
@@ -232,7 +232,7 @@ mod tests {
     /// 13 is in the watch cache.
     #[tokio::test]
     async fn a_cursor_stops_at_a_gap_in_both_directions_and_says_where_it_ends() {
-        let data = tempfile::tempdir().expect("a folder");
+        let data = tempfile::tempdir().expect("a directory");
         let cache = WatchCacheLimits { changes_max: 1, bytes_max: u64::MAX };
         let trail = Trail::new(cache, Handle::current(), CancellationToken::new());
         let unlimited = HistoryLimits { bytes_max: u64::MAX, age_max_ms: u64::MAX };
@@ -271,7 +271,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_reader_does_not_wait_for_a_history_without_changes() {
-        let data = tempfile::tempdir().expect("a folder");
+        let data = tempfile::tempdir().expect("a directory");
         let watches = cramped(data.path(), 50);
         watches.before_snapshot(Revision(50)).await;
         assert!(administrative(&watches, Revision(50)).await.is_empty());

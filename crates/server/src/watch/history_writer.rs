@@ -59,18 +59,18 @@ const SNAPSHOT_WAIT_MAX: Duration = Duration::from_secs(30);
 /// Maximum time that a stopping node waits for the history's final sync to disk.
 const STOP_WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// Maximum time to wait for an earlier process to release its lock on the history folder.
+/// Maximum time to wait for an earlier process to release its lock on the history directory.
 const BUSY_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// The most recent changes, kept in memory so that watches can resume. Shared by the watches and
 /// the history's writer.
 pub type SharedWatchCache = Arc<Mutex<WatchCache>>;
 
-/// Spawns the writer thread, which opens the histories in `folder`, one for each of `sources`, and
+/// Spawns the writer thread, which opens the histories in `dir`, one for each of `sources`, and
 /// keeps copying new changes into each from its cache, the recent changes in memory.
 pub fn start(
     volume: Arc<dyn Volume>,
-    folder: PathBuf,
+    dir: PathBuf,
     sources: Vec<(SharedWatchCache, HistoryLimits)>,
     removal: Arc<Removal>,
 ) -> Vec<HistoryHandle> {
@@ -79,7 +79,7 @@ pub fn start(
     let handles = writers.iter().map(|it| HistoryHandle { shared: it.shared.clone() }).collect();
     let started = roster_world::thread("history", 0, async move {
         let is_stopping = || writers.iter().any(|it| it.shared.state.borrow().stopping);
-        match open(&*volume, &folder, &limits, is_stopping).await {
+        match open(&*volume, &dir, &limits, is_stopping).await {
             Ok(histories) => {
                 join_all(writers.into_iter().zip(histories).map(|(it, of)| it.run(of))).await;
             }
@@ -96,16 +96,16 @@ pub fn start(
     handles
 }
 
-/// Opens the histories, as soon as an earlier process has released their folder.
+/// Opens the histories, as soon as an earlier process has released their directory.
 async fn open(
     volume: &dyn Volume,
-    folder: &Path,
+    dir: &Path,
     limits: &[HistoryLimits],
     is_stopping: impl Fn() -> bool,
 ) -> Result<Vec<History>, HistoryError> {
     let deadline = Instant::now() + BUSY_WAIT_MAX;
     loop {
-        match History::open(volume, folder, limits, Sizes::default()) {
+        match History::open(volume, dir, limits, Sizes::default()) {
             Err(HistoryError::Busy { .. }) if Instant::now() < deadline && !is_stopping() => {
                 sleep(SHORT_PAUSE).await;
             }
@@ -435,8 +435,8 @@ mod tests {
 
     const LIMITS: HistoryLimits = HistoryLimits { bytes_max: u64::MAX, age_max_ms: u64::MAX };
 
-    fn start_one(folder: PathBuf, cache: SharedWatchCache) -> HistoryHandle {
-        start(Arc::new(FileSystem), folder, vec![(cache, LIMITS)], Arc::default()).remove(0)
+    fn start_one(dir: PathBuf, cache: SharedWatchCache) -> HistoryHandle {
+        start(Arc::new(FileSystem), dir, vec![(cache, LIMITS)], Arc::default()).remove(0)
     }
 
     fn new_cache(after: u64, changes_max: usize) -> SharedWatchCache {
@@ -480,10 +480,10 @@ mod tests {
 
     #[tokio::test]
     async fn changes_before_a_snapshot_survive_a_restart() {
-        let temp_dir = tempfile::tempdir().expect("a folder");
-        let folder = temp_dir.path().join("history");
+        let temp_dir = tempfile::tempdir().expect("a directory");
+        let dir = temp_dir.path().join("history");
         let shared = new_cache(10, 100);
-        let handle = start_one(folder.clone(), shared.clone());
+        let handle = start_one(dir.clone(), shared.clone());
         push(&shared, 11..=30);
         handle.wake();
         handle.before_snapshot(Revision(30)).await;
@@ -494,7 +494,7 @@ mod tests {
         // The node starts again from a snapshot at revision 30 and replays the log after it.
         let shared = new_cache(30, 100);
         push(&shared, 31..=50);
-        let handle = start_one(folder, shared);
+        let handle = start_one(dir, shared);
         handle.before_snapshot(Revision(50)).await;
         let history = reader(&handle).await;
         assert_eq!(history.covered_ranges(), [(Revision(11), Revision(50))]);
@@ -503,14 +503,14 @@ mod tests {
 
     #[tokio::test]
     async fn a_gap_at_the_end_is_reported_to_readers_at_once() {
-        let temp_dir = tempfile::tempdir().expect("a folder");
-        let folder = temp_dir.path().join("history");
+        let temp_dir = tempfile::tempdir().expect("a directory");
+        let dir = temp_dir.path().join("history");
         let shared = new_cache(10, 100);
-        let handle = start_one(folder.clone(), shared.clone());
+        let handle = start_one(dir.clone(), shared.clone());
         push(&shared, 11..=30);
         handle.stop().await;
         // The node starts again from a snapshot at revision 60, and there are no changes after it.
-        let handle = start_one(folder, new_cache(60, 100));
+        let handle = start_one(dir, new_cache(60, 100));
         let history = reader(&handle).await;
         while history.appended() < Some(Revision(60)) {
             yield_now().await;
@@ -526,7 +526,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_snapshot_waits_for_changes_that_are_not_yet_in_the_watch_cache() {
-        let temp_dir = tempfile::tempdir().expect("a folder");
+        let temp_dir = tempfile::tempdir().expect("a directory");
         let shared = new_cache(0, 100);
         let handle = start_one(temp_dir.path().join("history"), shared.clone());
         let history = reader(&handle).await;
@@ -547,21 +547,21 @@ mod tests {
 
     #[tokio::test]
     async fn a_stop_writes_the_remaining_changes() {
-        let temp_dir = tempfile::tempdir().expect("a folder");
-        let folder = temp_dir.path().join("history");
+        let temp_dir = tempfile::tempdir().expect("a directory");
+        let dir = temp_dir.path().join("history");
         let shared = new_cache(0, 100);
-        let handle = start_one(folder.clone(), shared.clone());
+        let handle = start_one(dir.clone(), shared.clone());
         // Waits until the history is open, so that `stop` can write to it.
         drop(reader(&handle).await);
         push(&shared, 1..=40);
         handle.stop().await;
-        let handle = start_one(folder, new_cache(40, 100));
+        let handle = start_one(dir, new_cache(40, 100));
         assert_eq!(reader(&handle).await.covered_ranges(), [(Revision(1), Revision(40))]);
     }
 
     #[apply(simulated)]
     async fn a_change_is_written_soon_without_a_request() {
-        let temp_dir = tempfile::tempdir().expect("a folder");
+        let temp_dir = tempfile::tempdir().expect("a directory");
         let shared = new_cache(0, 100);
         let handle = start_one(temp_dir.path().join("history"), shared.clone());
         let history = reader(&handle).await;
@@ -576,7 +576,7 @@ mod tests {
 
     #[tokio::test]
     async fn changes_dropped_from_the_watch_cache_become_a_gap_with_a_reason() {
-        let temp_dir = tempfile::tempdir().expect("a folder");
+        let temp_dir = tempfile::tempdir().expect("a directory");
         let shared = new_cache(0, 100);
         let handle = start_one(temp_dir.path().join("history"), shared.clone());
         push(&shared, 1..=10);
@@ -606,10 +606,10 @@ mod tests {
 
     #[tokio::test]
     async fn a_history_that_cannot_be_opened_blocks_nobody() {
-        let temp_dir = tempfile::tempdir().expect("a folder");
-        let folder = temp_dir.path().join("history");
-        std::fs::write(&folder, "not a folder").expect("it is written");
-        let handle = start_one(folder, new_cache(0, 100));
+        let temp_dir = tempfile::tempdir().expect("a directory");
+        let dir = temp_dir.path().join("history");
+        std::fs::write(&dir, "not a directory").expect("it is written");
+        let handle = start_one(dir, new_cache(0, 100));
         handle.before_snapshot(Revision(5)).await;
         assert!(handle.reader().is_none());
         handle.wake();

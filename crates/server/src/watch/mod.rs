@@ -303,7 +303,7 @@ impl Watches {
         self.all.cache()
     }
 
-    /// Starts writing the on-disk event history, in the node's data folder. A history of another
+    /// Starts writing the on-disk event history, in the node's data directory. A history of another
     /// version is reported to `removal`.
     pub fn keep_history(
         &self,

@@ -48,16 +48,16 @@ impl Trail {
         &self.cache
     }
 
-    /// Starts writing the changes of each trail to its on-disk event history in `folder`.
+    /// Starts writing the changes of each trail to its on-disk event history in `dir`.
     pub fn keep_histories(
         volume: Arc<dyn Volume>,
-        folder: PathBuf,
+        dir: PathBuf,
         trails: &[(&Self, HistoryLimits)],
         removal: Arc<Removal>,
     ) {
         let sources = trails.iter().map(|(trail, limits)| (trail.cache.clone(), *limits)).collect();
         for ((trail, _), handle) in
-            trails.iter().zip(history_writer::start(volume, folder, sources, removal))
+            trails.iter().zip(history_writer::start(volume, dir, sources, removal))
         {
             // Cannot fail, since this function is called only once, at startup.
             drop(trail.history.set(handle));

@@ -43,7 +43,7 @@ impl SessionView {
             instances: instances.collect(),
             locks,
             elections,
-            left_off: None,
+            omitted: None,
         }
     }
 }
@@ -55,7 +55,7 @@ impl SessionView {
         let lock_requests = catalog.lock_requests_of(id).take(SHOWN_IN_LIST);
         let mut view = Self::new(id, session, instances, lock_requests);
         let shown = view.instances.len() + view.locks.len() + view.elections.len();
-        view.left_off = Some(usize::from(session.attachments) - shown);
+        view.omitted = Some(usize::from(session.attachments) - shown);
         view
     }
 }

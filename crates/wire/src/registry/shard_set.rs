@@ -95,7 +95,7 @@ impl PlanView {
                     to: id(&m.to),
                 })
                 .collect(),
-            moves_left_off: moves.len().saturating_sub(MOVES_MAX),
+            moves_omitted: moves.len().saturating_sub(MOVES_MAX),
             voluntary: *voluntary,
             fewest: *fewest,
             loads: loads

@@ -78,7 +78,7 @@ spec:
             - { name: dns, containerPort: 8600, protocol: UDP }
             - { name: dns-tcp, containerPort: 8600, protocol: TCP }
             - { name: metrics, containerPort: 7600 }
-          # Not /readyz: that fails on all agents while no node answers, and the service would lose their cached answers.
+          # Not /readyz: that fails on all agents while no node answers, and the service would lose their cached responses.
           readinessProbe:
             tcpSocket: { port: dns-tcp }
             periodSeconds: 2

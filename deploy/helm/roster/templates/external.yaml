@@ -3,7 +3,7 @@
 {{- if not $.Values.tls.enabled }}{{ fail "external.enabled needs tls.enabled: without tokens, everybody outside could do everything" }}{{ end }}
 {{- if not .sourceRanges }}{{ fail "name the networks of the clients in external.sourceRanges, or 0.0.0.0/0 for all" }}{{ end }}
 {{- if not (or $.Values.tls.secretName $.Values.tls.extraNames) }}
-{{- fail "clients outside would refuse the certificate: put the name or address by which they call into tls.extraNames" }}
+{{- fail "clients outside would reject the certificate: put the name or address by which they call into tls.extraNames" }}
 {{- end }}
 apiVersion: v1
 kind: Service

@@ -14,7 +14,7 @@ without any change to nova's files::
     driver = roster
     endpoints = 10.0.0.1:7401,10.0.0.2:7401,10.0.0.3:7401
 
-If this fails, nova refuses ``servicegroup_driver = roster`` as an unknown choice and the service
+If this fails, nova rejects ``servicegroup_driver = roster`` as an unknown choice and the service
 does not start. It never falls back to a different driver.
 
 This module may be loaded before eventlet's monkey patching, so it must only import modules that

@@ -3,7 +3,7 @@ date, and regular checks confirm that it is.
 
 A watch alone does not show how old its data is: a node that is partitioned from the others
 continues to send bookmarks, the watch's keep-alive events. So a check asks for changes after the
-revision of the copy, which requires an answer from a majority of the nodes. Nearly always, the
+revision of the copy, which requires a response from a majority of the nodes. Nearly always, the
 answer is small and says that there are no changes.
 """
 

@@ -34,7 +34,7 @@ OPTIONS: List[Any] = [
     ),
     cfg.StrOpt(
         "token_file",
-        help="File with the token of a secured cluster. It is read again when a node refuses the "
+        help="File with the token of a secured cluster. It is read again when a node rejects the "
         "token, so the token can be replaced while the service runs. Turns TLS on, except for "
         "endpoints that begin with http://.",
     ),

@@ -18,7 +18,7 @@ use crate::callers::Mark;
 /// Shortest pause between two acknowledgements that only tell of new callers.
 const ANNOUNCE_EVERY: Duration = Duration::from_millis(100);
 
-/// Time for which the answers of further callers are awaited before the nodes are told.
+/// Time for which the responses of further callers are awaited before the nodes are told.
 const GATHER_FOR: Duration = Duration::from_millis(10);
 
 /// The time after its acknowledgement in which a caller may still begin a call by its old list. gRPC for

@@ -11,7 +11,7 @@ use super::tree::{Node, Shape};
 use crate::file::At;
 
 /// HCL 1 has no templates, and `${HOME:-/}` or `%{http_code}` are no valid ones of HCL 2. So the parser
-/// sees this character, which HCL 1 refuses, in place of their `{`.
+/// sees this character, which HCL 1 rejects, in place of their `{`.
 const MASK: char = '\0';
 
 /// It shows no backslash, since the command line would double it.

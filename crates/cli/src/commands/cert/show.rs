@@ -57,11 +57,11 @@ fn certificate_files(path: &Path) -> Result<Vec<PathBuf>, String> {
     if path.is_file() {
         return Ok(vec![path.to_owned()]);
     }
-    let list = |folder: &Path| {
-        let entries = fs::read_dir(folder).and_then(|entries| {
+    let list = |dir: &Path| {
+        let entries = fs::read_dir(dir).and_then(|entries| {
             entries.map(|entry| entry.map(|entry| entry.path())).collect::<Result<Vec<_>, _>>()
         });
-        let mut entries = entries.map_err(|e| format!("{}: {e}", folder.display()))?;
+        let mut entries = entries.map_err(|e| format!("{}: {e}", dir.display()))?;
         entries.sort();
         Ok::<_, String>(entries)
     };

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use indicatif::ProgressBar;
 use roster_client::{
-    Call, Client, Code, Ended, Error, Incarnation, KeptSession, Outcome, Registered, Registration,
-    SessionSettings, Status,
+    Call, Client, Code, Ended, Error, Incarnation, Outcome, Registered, Registration,
+    SessionHandle, SessionSettings, Status,
 };
 use roster_registry::duration::Span;
 use roster_registry::names::{AppName, InstanceId};
@@ -27,21 +27,21 @@ use crate::commands::session::report_heartbeats;
 use crate::commands::target::Target;
 use crate::show::escape::escaped;
 use crate::show::output::{
-    CONFLICT, CommandError, Output, confirm, json_line, note, print, print_answer, print_json,
-    print_name, qualified,
+    CONFLICT, CommandError, Output, confirm, json_line, note, print, print_json, print_name,
+    print_response, qualified,
 };
 use crate::show::progress;
 use crate::supervise::shutdown;
 
-/// Maximum number of instances per `POST /v1/instances:batch`. The nodes refuse larger batches.
+/// Maximum number of instances per `POST /v1/instances:batch`. The nodes reject larger batches.
 const ITEMS_MAX: usize = 5_000;
 
 /// Maximum size of a batch in bytes, below the nodes' default limit for requests.
 const BYTES_MAX: usize = 2 << 20;
 
-/// Maximum number of refused lines of `--file` that are reported individually. Further ones are
+/// Maximum number of rejected lines of `--file` that are reported individually. Further ones are
 /// only counted.
-const REFUSALS_SHOWN_MAX: u64 = 20;
+const REJECTIONS_SHOWN_MAX: u64 = 20;
 
 /// Default TTL of the session that `register --file --keep-alive` opens for its instances.
 const KEPT_TTL: Duration = Duration::from_secs(15);
@@ -197,10 +197,10 @@ impl Register {
         let which = self.which();
         let (app, id) = which.key()?;
         let call = self.registration().call(&app, &id)?;
-        let answer = self.target.client()?.send(call).await?;
-        print_answer(self.target.output, &answer, &which.name()?, || {
-            let was = if answer.status == 201 { "registered" } else { "updated" };
-            Ok(description(&answer.json()?, was))
+        let response = self.target.client()?.send(call).await?;
+        print_response(self.target.output, &response, &which.name()?, || {
+            let was = if response.status == 201 { "registered" } else { "updated" };
+            Ok(description(&response.json()?, was))
         })
     }
 
@@ -223,7 +223,7 @@ impl Register {
                     note(&format!("heartbeat failed, retrying: {why}"));
                 }
                 Status::Ended(Ended::Left) => break,
-                Status::Ended(Ended::Refused(error)) => ended = Err(error.into()),
+                Status::Ended(Ended::Rejected(error)) => ended = Err(error.into()),
                 Status::Ended(Ended::Replaced { detail, .. }) => {
                     let name = qualified(&app, &id);
                     note(&format!("another process took over {name}: {detail}"));
@@ -289,8 +289,8 @@ impl Register {
             registered = self.register_all(file, Some(session.id())) => registered,
             () = stop.cancelled() => Ok(()),
         };
-        // Even if some lines of the file were refused, keep the other instances registered.
-        if matches!(kept, Ok(()) | Err(CommandError::PartlyRefused(_))) && !stop.is_cancelled() {
+        // Even if some lines of the file were rejected, keep the other instances registered.
+        if matches!(kept, Ok(()) | Err(CommandError::PartlyRejected(_))) && !stop.is_cancelled() {
             tokio::select! {
                 lost = Self::wait_until_lost(&session) => kept = lost,
                 () = stop.cancelled() => {}
@@ -302,7 +302,7 @@ impl Register {
 
     /// Waits until the session is lost, reporting failed heartbeats meanwhile. Always returns an
     /// error.
-    async fn wait_until_lost(session: &KeptSession) -> Result<(), CommandError> {
+    async fn wait_until_lost(session: &SessionHandle) -> Result<(), CommandError> {
         note("the instances stay registered until Ctrl-C");
         Err(session.wait_until_ended(|status| report_heartbeats(session.id(), status)).await.into())
     }
@@ -451,13 +451,13 @@ impl<'a> Batches<'a> {
         let call = call.idempotency_key(&roster_client::new_idempotency_key())?;
         let first = items.first().map_or(0, |item| item.line);
         let sent = self.client.send(call).await;
-        let answer = sent.inspect_err(|why| self.report_stop(first, why.outcome()))?;
-        let BatchView { results, .. } = answer.json()?;
+        let response = sent.inspect_err(|why| self.report_stop(first, why.outcome()))?;
+        let BatchView { results, .. } = response.json()?;
         for (item, result) in items.iter().zip(&results) {
             self.take(item, result)?;
         }
         for item in items.iter().skip(results.len()) {
-            self.refused(item.line, &format!("{}: no result in the answer", item.name));
+            self.rejected(item.line, &format!("{}: no result in the response", item.name));
         }
         self.progress.set_position(self.succeeded + self.failed);
         Ok(())
@@ -485,7 +485,7 @@ impl<'a> Batches<'a> {
 
     fn take(&mut self, item: &Item, result: &ItemView) -> Result<(), CommandError> {
         if let ItemView::Failed(ItemFailed { code, detail, .. }) = result {
-            self.refused(item.line, &format!("{}: {code}: {detail}", item.name));
+            self.rejected(item.line, &format!("{}: {code}: {detail}", item.name));
         } else {
             self.succeeded += 1;
         }
@@ -499,7 +499,7 @@ impl<'a> Batches<'a> {
     /// Reports a line that cannot be sent. JSON output has a result for it, in the order of the
     /// lines.
     async fn invalid(&mut self, line: u64, detail: String) -> Result<(), CommandError> {
-        self.refused(line, &detail);
+        self.rejected(line, &detail);
         if !matches!(self.output, Output::Json) {
             return Ok(());
         }
@@ -508,9 +508,9 @@ impl<'a> Batches<'a> {
         self.progress.suspend(|| print_json(&json_line(&failed)?))
     }
 
-    fn refused(&mut self, line: u64, problem: &str) {
+    fn rejected(&mut self, line: u64, problem: &str) {
         self.failed += 1;
-        if self.failed <= REFUSALS_SHOWN_MAX {
+        if self.failed <= REJECTIONS_SHOWN_MAX {
             self.progress.suspend(|| note(&format!("line {line}: {problem}")));
         }
     }
@@ -518,8 +518,8 @@ impl<'a> Batches<'a> {
     fn end(self) -> Result<(), CommandError> {
         let Self { succeeded, failed, done, output, progress, .. } = self;
         drop(progress);
-        if failed > REFUSALS_SHOWN_MAX {
-            note(&format!("{} more lines were refused", failed - REFUSALS_SHOWN_MAX));
+        if failed > REJECTIONS_SHOWN_MAX {
+            note(&format!("{} more lines were rejected", failed - REJECTIONS_SHOWN_MAX));
         }
         match output {
             Output::Table | Output::Wide => print(&format!("{succeeded} instances were {done}"))?,
@@ -527,8 +527,8 @@ impl<'a> Batches<'a> {
         }
         match failed {
             0 => Ok(()),
-            _ => Err(CommandError::PartlyRefused(
-                "some lines were refused; all others were processed",
+            _ => Err(CommandError::PartlyRejected(
+                "some lines were rejected; all others were processed",
             )),
         }
     }

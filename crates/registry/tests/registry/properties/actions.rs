@@ -13,14 +13,14 @@ use proptest::sample::select;
 use roster_registry::access::{Digest, Grants, SessionKey};
 use roster_registry::catalog::{At, Catalog, HashedRecords, Restore, Restorer};
 use roster_registry::command::{
-    AcquireLock, AppPolicy, Batch, BatchItem, BreakLock, ClearEvictionOverride, ClearOverride,
-    CloseSession, Command, CompactRing, Condition, CoveredApps, DeleteApp, DeleteDocument,
-    DeleteRing, DeleteShardSet, DeleteToken, Deregister, EncodedCommand, Evict, Eviction, LEVEL,
-    LeaveQueue, MetadataPatch, OpenSession, OverrideState, Patch, Profile, PutApp, PutDocument,
-    PutEvictionOverride, PutOverride, PutRing, PutShardSet, PutToken, RaiseLevel, Rebalance,
-    Register, Release, ReleaseLock, ReleasedBy, Request, SelfPreservationChange,
-    SelfPreservationEnd, SetSelfPreservation, SetVoters, ShardSetConfig, Stamp, StaticShards,
-    Suspect, SuspectChange,
+    AcquireLock, AppPolicy, Batch, BatchItem, BreakLock, CLUSTER_VERSION, ClearEvictionOverride,
+    ClearOverride, CloseSession, Command, CompactRing, Condition, CoveredApps, DeleteApp,
+    DeleteDocument, DeleteRing, DeleteShardSet, DeleteToken, Deregister, EncodedCommand, Evict,
+    Eviction, LeaveQueue, MetadataPatch, OpenSession, OverrideState, Patch, Profile, PutApp,
+    PutDocument, PutEvictionOverride, PutOverride, PutRing, PutShardSet, PutToken,
+    RaiseClusterVersion, Rebalance, Register, Release, ReleaseLock, ReleasedBy, Request,
+    SelfPreservationChange, SelfPreservationEnd, SetSelfPreservation, SetVoters, ShardSetConfig,
+    Stamp, StaticShards, Suspect, SuspectChange,
 };
 use roster_registry::eviction::{EvictionMode, Scope};
 use roster_registry::health::{Health, HealthStatus};
@@ -190,7 +190,7 @@ enum Kind {
         overlap_ms: u64,
     },
     DeleteToken(TokenName),
-    RaiseLevel,
+    RaiseClusterVersion,
     SetVoters(u32),
 }
 
@@ -442,7 +442,9 @@ impl World {
             Kind::DeleteToken(name) => {
                 Command::DeleteToken(DeleteToken { name, condition: Condition::Any })
             }
-            Kind::RaiseLevel => Command::RaiseLevel(RaiseLevel { level: LEVEL }),
+            Kind::RaiseClusterVersion => Command::RaiseClusterVersion(RaiseClusterVersion {
+                cluster_version: CLUSTER_VERSION,
+            }),
             Kind::SetVoters(count) => Command::SetVoters(SetVoters { count }),
         }
     }
@@ -828,7 +830,7 @@ fn token_kind() -> impl Strategy<Value = Kind> {
             Kind::Token { name, grant, secret, expires_in_ms, overlap_ms }
         }),
         2 => name().prop_map(Kind::DeleteToken),
-        1 => Just(Kind::RaiseLevel),
+        1 => Just(Kind::RaiseClusterVersion),
         1 => (1_u32..6).prop_map(Kind::SetVoters),
     ]
 }

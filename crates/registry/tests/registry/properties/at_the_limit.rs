@@ -39,7 +39,7 @@ fn a_full_session_accepts_only_updates_of_its_instances() {
     let more = Command::Register(on_session_1(next));
     let (outcome, events) = catalog.apply(at(next), more);
     let limit = SESSION_ATTACHMENTS_MAX as u64;
-    let full = Refusal::SessionFull { session: SessionId(1), limit };
+    let full = Rejection::SessionFull { session: SessionId(1), limit };
     assert_eq!((outcome.result, events), (Err(full), vec![]));
     let restart = Command::Register(Register { takeover: true, ..on_session_1(7) });
     let (outcome, _) = catalog.apply(at(next + 1), restart);
@@ -82,7 +82,7 @@ fn answers_to_request_keys_are_kept_up_to_a_limit() {
         builder.add(record).expect("fits");
     }
     let mut catalog = builder.finish();
-    assert_eq!(catalog.apply(at(2), open("L")).0.result, Err(Refusal::TooManyKeys));
+    assert_eq!(catalog.apply(at(2), open("L")).0.result, Err(Rejection::TooManyKeys));
     assert_eq!(catalog.apply(at(3), open("K")).0, first);
 }
 
@@ -95,7 +95,7 @@ fn a_command_that_is_too_large_is_not_encoded() {
 }
 
 #[test]
-fn records_that_contradict_each_other_are_refused() {
+fn records_that_contradict_each_other_are_rejected() {
     let (catalog, _) = full_session();
     let records: Vec<_> = catalog.records().take(4).collect();
     for twice in &records {
@@ -110,7 +110,7 @@ fn records_that_contradict_each_other_are_refused() {
 }
 
 #[test]
-fn a_document_record_without_its_app_or_a_duplicate_is_refused() {
+fn a_document_record_without_its_app_or_a_duplicate_is_rejected() {
     let mut catalog = Catalog::default();
     catalog.apply(at(1), Command::PutDocument(actions::document("pay", "flow")));
     let records: Vec<_> = catalog.records().collect();
@@ -223,7 +223,7 @@ fn the_number_of_shard_sets_is_limited() {
     }
     let before = catalog.clone();
     let (outcome, events) = catalog.apply(at(limit + 2), Command::PutShardSet(shard_set("more")));
-    assert_eq!((outcome.result, events), (Err(Refusal::TooManyShardSets { limit }), vec![]));
+    assert_eq!((outcome.result, events), (Err(Rejection::TooManyShardSets { limit }), vec![]));
     assert!(catalog == before);
     let (outcome, _) = catalog.apply(at(limit + 3), Command::PutShardSet(shard_set("7")));
     assert!(outcome.result.is_ok(), "those that are there can be changed: {outcome}");
@@ -243,8 +243,8 @@ fn the_number_of_apps_with_metrics_is_limited() {
         catalog.apply(at(n + 1), put(n.to_string(), true));
     }
     let mut result = |n, command| catalog.apply(at(limit + n), command).0.result;
-    let refused = Err(Refusal::TooManyAppsWithMetrics { limit });
-    assert_eq!(result(1, put("more".into(), true)), refused);
+    let rejected = Err(Rejection::TooManyAppsWithMetrics { limit });
+    assert_eq!(result(1, put("more".into(), true)), rejected);
     assert!(result(2, put("more".into(), false)).is_ok());
     assert!(result(3, put("7".into(), true)).is_ok(), "one of them can be changed");
     assert!(result(4, put("7".into(), false)).is_ok());
@@ -252,7 +252,7 @@ fn the_number_of_apps_with_metrics_is_limited() {
 }
 
 #[test]
-fn inconsistent_records_of_rings_and_shard_sets_are_refused() {
+fn inconsistent_records_of_rings_and_shard_sets_are_rejected() {
     let mut catalog = Catalog::default();
     catalog.apply(at(1), Command::Register(actions::register("work", "w")));
     catalog.apply(at(2), Command::Register(actions::register("pay", "a")));
@@ -323,7 +323,7 @@ fn the_number_of_requests_for_a_lock_is_limited() {
     }
     let before = catalog.clone();
     let (outcome, events) = catalog.apply(at(limit + 4), lock_request("data", 3, 1, Mode::Shared));
-    let full = Refusal::LockQueueFull { lock: lock("data"), limit };
+    let full = Rejection::LockQueueFull { lock: lock("data"), limit };
     assert_eq!((outcome.result, events), (Err(full), vec![]));
     assert!(catalog == before);
     let (outcome, _) = catalog.apply(at(limit + 5), lock_request("data", 2, 1, Mode::Shared));
@@ -356,7 +356,7 @@ fn a_full_session_gets_no_more_locks_and_releases_all_when_it_ends() {
     }
     let (outcome, events) =
         catalog.apply(at(limit + 3), lock_request("more", 1, 0, Mode::Exclusive));
-    let full = Refusal::SessionFull { session: SessionId(1), limit };
+    let full = Rejection::SessionFull { session: SessionId(1), limit };
     assert_eq!((outcome.result, events), (Err(full.clone()), vec![]));
     let (outcome, _) = catalog.apply(at(limit + 4), Command::Register(on_session_1(1)));
     assert_eq!(outcome.result, Err(full), "claims count like instances");
@@ -390,7 +390,7 @@ fn a_thousand_waiters_expire_in_one_entry_and_the_remaining_one_gets_the_lock() 
 }
 
 #[test]
-fn inconsistent_records_of_locks_are_refused() {
+fn inconsistent_records_of_locks_are_rejected() {
     let mut catalog = sessions(2);
     catalog.apply(at(3), lock_request("data", 1, 0, Mode::Shared));
     catalog.apply(at(4), lock_request("data", 2, 0, Mode::Exclusive));

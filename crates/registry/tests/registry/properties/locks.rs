@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use roster_registry::catalog::{At, Catalog};
 use roster_registry::command::{
-    AcquireLock, Acquisition, BreakLock, Command, LeaveQueue, Outcome, QueueExit, Refusal,
+    AcquireLock, Acquisition, BreakLock, Command, LeaveQueue, Outcome, QueueExit, Rejection,
     ReleaseLock, Reply,
 };
 use roster_registry::lock::{LockRequest, Mode};
@@ -24,7 +24,7 @@ enum No {
     UnknownLock,
 }
 
-type Answer = Result<Reply, No>;
+type Expected = Result<Reply, No>;
 
 #[derive(Default)]
 pub struct Model {
@@ -42,9 +42,9 @@ impl Model {
         (before, after): (&Catalog, &Catalog),
     ) {
         let first_time = outcome.revision == at.revision;
-        if first_time && outcome.result != Err(Refusal::KeyReused) {
+        if first_time && outcome.result != Err(Rejection::KeyReused) {
             let expected = self.decide(at, command, before);
-            assert_eq!(expected, expected.as_ref().and(answer(&outcome.result)), "{command:?}");
+            assert_eq!(expected, expected.as_ref().and(respond(&outcome.result)), "{command:?}");
         }
         self.queues.values_mut().for_each(|queue| {
             queue.retain(|lock_request| after.session(lock_request.by.session).is_some());
@@ -66,7 +66,7 @@ impl Model {
     }
 
     /// Applies a lock command and returns the expected answer; `None` for other commands.
-    fn decide(&mut self, at: At, command: &Command, before: &Catalog) -> Option<Answer> {
+    fn decide(&mut self, at: At, command: &Command, before: &Catalog) -> Option<Expected> {
         let exists = |session: SessionId| before.session(session).is_some();
         let shared = |session| before.session(session).is_some_and(|s| !s.is_private());
         match command {
@@ -80,7 +80,7 @@ impl Model {
         }
     }
 
-    fn lock_request(&mut self, at: At, c: &AcquireLock) -> Answer {
+    fn lock_request(&mut self, at: At, c: &AcquireLock) -> Expected {
         let queue = self.queues.entry(c.lock.clone()).or_default();
         let given_up = |lock_request: &LockRequest| {
             lock_request.by == c.by && lock_request.fencing_token.is_none() && !c.waits
@@ -115,7 +115,7 @@ impl Model {
         Ok(Reply::AcquireLock(Acquisition::queued(fencing_token)))
     }
 
-    fn withdraw(&mut self, c: &LeaveQueue) -> Answer {
+    fn withdraw(&mut self, c: &LeaveQueue) -> Expected {
         let queue = self.queues.entry(c.lock.clone()).or_default();
         let Some(position) = queue.iter().position(|lock_request| lock_request.by == c.by) else {
             return Ok(Reply::LeaveQueue(QueueExit::NotQueued));
@@ -134,7 +134,7 @@ impl Model {
         Ok(Reply::LeaveQueue(QueueExit::Left))
     }
 
-    fn release(&mut self, c: &ReleaseLock) -> Answer {
+    fn release(&mut self, c: &ReleaseLock) -> Expected {
         let queue = self.queues.entry(c.lock.clone()).or_default();
         let is_target = |lock_request: &LockRequest| {
             lock_request.fencing_token == Some(c.fencing_token)
@@ -150,7 +150,7 @@ impl Model {
         }
     }
 
-    fn break_lock(&mut self, c: &BreakLock) -> Answer {
+    fn break_lock(&mut self, c: &BreakLock) -> Expected {
         let queue = self.queues.get_mut(&c.lock).ok_or(No::UnknownLock)?;
         let is_target = |lock_request: &LockRequest| {
             lock_request.fencing_token.is_some()
@@ -180,14 +180,14 @@ fn grant_lock(at: At, queue: &mut [LockRequest]) {
     }
 }
 
-fn answer(result: &Result<Reply, Refusal>) -> Option<Answer> {
+fn respond(result: &Result<Reply, Rejection>) -> Option<Expected> {
     Some(Err(match result {
         Ok(reply) => return Some(Ok(reply.clone())),
-        Err(Refusal::UnknownSession(_)) => No::UnknownSession,
-        Err(Refusal::LockHeld { fencing_token, .. }) if *fencing_token > Revision(0) => No::Held,
-        Err(Refusal::StaleLockToken { .. }) => No::Stale,
-        Err(Refusal::TokenShared { .. }) => No::Shared,
-        Err(Refusal::UnknownLock { .. }) => No::UnknownLock,
+        Err(Rejection::UnknownSession(_)) => No::UnknownSession,
+        Err(Rejection::LockHeld { fencing_token, .. }) if *fencing_token > Revision(0) => No::Held,
+        Err(Rejection::StaleLockToken { .. }) => No::Stale,
+        Err(Rejection::TokenShared { .. }) => No::Shared,
+        Err(Rejection::UnknownLock { .. }) => No::UnknownLock,
         Err(_) => return None,
     }))
 }

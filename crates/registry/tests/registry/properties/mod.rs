@@ -15,8 +15,8 @@ use roster_registry::catalog::{
     At, Catalog, CatalogBuilder, Record, ShardSetRecord, recomputed_hash,
 };
 use roster_registry::command::{
-    self, BatchItem, Command, EncodedCommand, LEVEL, Outcome, QueueExit, Refusal, Reply, RingPut,
-    SessionsChanged,
+    self, BatchItem, CLUSTER_VERSION, Command, EncodedCommand, Outcome, QueueExit, Rejection,
+    Reply, RingPut, SessionsChanged,
 };
 use roster_registry::events::{Change, Event};
 use roster_registry::names::{InstanceKey, Revision};
@@ -95,8 +95,8 @@ fn check_numbers(record: &Value, began_after: Revision) {
     }
 }
 
-/// Returns whether the answer says that nothing changed.
-fn refused(command: &Command, outcome: &Outcome) -> bool {
+/// Returns whether the response says that nothing changed.
+fn rejected(command: &Command, outcome: &Outcome) -> bool {
     match &outcome.result {
         Err(_)
         | Ok(
@@ -108,7 +108,7 @@ fn refused(command: &Command, outcome: &Outcome) -> bool {
         Ok(Reply::Suspect(SessionsChanged { changed, .. })) => *changed == 0,
         Ok(Reply::Release(each)) => each.iter().all(Result::is_err),
         Ok(Reply::LeaveQueue(QueueExit::NotQueued)) => true,
-        // Without `if_acquired`, the answer tells the token, and the lock request records that.
+        // Without `if_acquired`, the response tells the token, and the lock request records that.
         Ok(Reply::LeaveQueue(QueueExit::Holds { .. })) => {
             matches!(command, Command::LeaveQueue(c) if c.if_acquired)
         }
@@ -182,7 +182,7 @@ proptest! {
     ) {
         let began_after = Revision(1_000_000);
         let mut world = World::default();
-        world.catalog = Catalog::of_new_cluster(Revision(0), LEVEL, SessionKey::new([1; 16]));
+        world.catalog = Catalog::of_new_cluster(Revision(0), CLUSTER_VERSION, SessionKey::new([1; 16]));
         for (n, action) in actions.iter().enumerate() {
             if n == split {
                 let before = world;
@@ -407,17 +407,17 @@ proptest! {
             let before = table(&before);
             let now = table(&world.catalog);
             let mut freed = Vec::new();
-            for ((shard, fencing_token), answer) in release.shards.iter().zip(each) {
+            for ((shard, fencing_token), response) in release.shards.iter().zip(each) {
                 let known = before.shard(shard);
                 let right = known.is_some_and(|known| {
                     known.fencing_token == *fencing_token && may_release(&release.by, known)
                 });
-                prop_assert_eq!(answer.is_ok(), right && !freed.contains(shard), "{}", shard);
-                if answer.is_ok() {
+                prop_assert_eq!(response.is_ok(), right && !freed.contains(shard), "{}", shard);
+                if response.is_ok() {
                     freed.push(shard.clone());
                 }
-                let stale = matches!(answer, Ok(()) | Err(Refusal::StaleToken { .. }));
-                prop_assert!(stale, "{:?}", answer);
+                let stale = matches!(response, Ok(()) | Err(Rejection::StaleToken { .. }));
+                prop_assert!(stale, "{:?}", response);
             }
             for (shard, known) in before.shards() {
                 if freed.contains(shard) {
@@ -488,7 +488,7 @@ proptest! {
 
     /// A rejected command only advances the clock, and removes what expires by then.
     #[test]
-    fn a_refused_command_changes_nothing(actions in actions(80)) {
+    fn a_rejected_command_changes_nothing(actions in actions(80)) {
         let mut world = World::default();
         for action in actions {
             let step = world.step(&action);
@@ -496,7 +496,7 @@ proptest! {
             let (_, due) = ticked.apply(step.at, Command::Tick);
             let (outcome, events) = apply(&mut world.catalog, &step);
             let replayed = outcome.revision != step.at.revision;
-            if refused(&step.command, &outcome) || replayed {
+            if rejected(&step.command, &outcome) || replayed {
                 prop_assert_eq!(events, due, "{:?}: {}", step.command, outcome);
                 let hashes = (hash_without_clock(&ticked), hash_without_clock(&world.catalog));
                 prop_assert_eq!(hashes.0, hashes.1, "{:?}: {}", step.command, outcome);
@@ -508,7 +508,7 @@ proptest! {
 
     /// A batch with rejected items gives the same state as that batch without them.
     #[test]
-    fn refused_items_of_a_batch_change_nothing(actions in actions(80)) {
+    fn rejected_items_of_a_batch_change_nothing(actions in actions(80)) {
         let mut world = World::default();
         for action in actions {
             let step = world.step(&action);
@@ -551,7 +551,7 @@ proptest! {
 
     /// Invalid bytes result in an error, never in a panic.
     #[test]
-    fn invalid_commands_are_refused(bytes in garbage()) {
+    fn invalid_commands_are_rejected(bytes in garbage()) {
         let wrapped = rmp_serde::to_vec(&serde_bytes::Bytes::new(&bytes)).expect("bytes encode");
         let command: EncodedCommand = rmp_serde::from_slice(&wrapped).expect("any bytes");
         let _ = command.decode();

@@ -13,7 +13,7 @@ use roster_registry::names::{LockKey, LockKind, Revision, SessionId};
 /// The way in which a call for the lock ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fate {
-    /// The call does not wait: its client gets the first answer.
+    /// The call does not wait: its client gets the first response.
     Tries,
     /// The client waits until it is told a token, or until its request leaves the queue.
     Listens,

@@ -16,7 +16,7 @@ fn ring_of(workers: u32) -> Ring {
 }
 
 #[test]
-fn a_full_ring_refuses_more_weight_and_still_works() {
+fn a_full_ring_rejects_more_weight_and_still_works() {
     let mut ring = Ring::new(0, 1);
     let heavy = RING_SLOTS_MAX / usize::from(WEIGHT_MAX);
     for number in 1..heavy {

@@ -7,5 +7,5 @@ mod formats;
 mod limits;
 mod model;
 mod properties;
-mod refusals;
+mod rejections;
 mod vectors;

@@ -20,7 +20,7 @@ pub struct Vectors {
     jump: Vec<JumpVector>,
     keys: Vec<Key>,
     rings: Vec<RingVector>,
-    pub refuse: Vec<Value>,
+    pub reject: Vec<Value>,
 }
 
 #[derive(Deserialize)]
@@ -200,8 +200,8 @@ fn rings_match_the_vectors() {
 }
 
 #[test]
-fn invalid_descriptions_in_the_vectors_are_refused() {
-    for description in &vectors().refuse {
+fn invalid_descriptions_in_the_vectors_are_rejected() {
+    for description in &vectors().reject {
         let read: Description = serde_json::from_value(description.clone()).expect("the shape");
         assert!(View::try_from(read).is_err(), "{description}");
     }

@@ -64,10 +64,10 @@ use roster_registry::command::{
     CloseSession, Command, CompactRing, Condition, CoveredApps, DeleteApp, DeleteDocument,
     DeleteRing, DeleteShardSet, DeleteToken, Deregister, Displace, DrainHost, Evict, Eviction,
     LeaveQueue, MetadataPatch, OpenSession, OverrideState, Patch, Profile, PutApp, PutDocument,
-    PutEvictionOverride, PutOverride, PutRing, PutShardSet, PutToken, RaiseLevel, Rebalance,
-    Register, Release, ReleaseLock, ReleasedBy, Request, ResumeHost, SelfPreservationChange,
-    SelfPreservationEnd, SetSelfPreservation, SetVoters, ShardSetConfig, StaticShards, Suspect,
-    SuspectChange,
+    PutEvictionOverride, PutOverride, PutRing, PutShardSet, PutToken, RaiseClusterVersion,
+    Rebalance, Register, Release, ReleaseLock, ReleasedBy, Request, ResumeHost,
+    SelfPreservationChange, SelfPreservationEnd, SetSelfPreservation, SetVoters, ShardSetConfig,
+    StaticShards, Suspect, SuspectChange,
 };
 use roster_registry::eviction::{EvictionMode, Scope};
 use roster_registry::health::{Health, HealthStatus};
@@ -266,7 +266,9 @@ impl<'a> Words<'a> {
                 name: parsed(self.first()?)?,
                 condition: self.condition()?,
             }),
-            "raise-level" => Command::RaiseLevel(RaiseLevel { level: parsed(self.first()?)? }),
+            "raise-level" => Command::RaiseClusterVersion(RaiseClusterVersion {
+                cluster_version: parsed(self.first()?)?,
+            }),
             "set-voters" => Command::SetVoters(SetVoters { count: parsed(self.first()?)? }),
             verb => return Err(format!("unknown command: {verb}")),
         })
@@ -400,7 +402,8 @@ impl<'a> Words<'a> {
     fn put_token(&self) -> Result<PutToken, String> {
         let others = ["secret", "expires", "overlap", "if"];
         let grants = self.pairs.iter().filter(|(name, _)| !others.contains(name));
-        let grants = grants.map(|(level, pattern)| parsed(&format!("{level} {pattern}")));
+        let grants = grants
+            .map(|(cluster_version, pattern)| parsed(&format!("{cluster_version} {pattern}")));
         Ok(PutToken {
             name: parsed(self.first()?)?,
             grants: Grants(grants.collect::<Result<_, _>>()?),

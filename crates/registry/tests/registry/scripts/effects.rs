@@ -1,12 +1,12 @@
-//! Formats the effects of a command as the `*.script` test files show them: the answer and then the
+//! Formats the effects of a command as the `*.script` test files show them: the response and then the
 //! events, or the state for the script command `show`.
 
 use std::fmt::Write;
 
 use roster_registry::catalog::{Catalog, Document, Instance, ShardSet, State};
 use roster_registry::command::{
-    Acquisition, CoveredApps, Effect, ItemReply, Outcome, Put, QueueExit, Refusal, Removed, Reply,
-    RingPut, SessionOpened, SessionsChanged,
+    Acquisition, CoveredApps, Effect, ItemReply, Outcome, Put, QueueExit, Rejection, Removed,
+    Reply, RingPut, SessionOpened, SessionsChanged,
 };
 use roster_registry::events::{Event, Reason, ShardHolder};
 use roster_registry::eviction::SelfPreservation;
@@ -16,9 +16,9 @@ use roster_registry::names::{InstanceKey, LockKey, LockKind, Revision, ShardSetN
 use roster_registry::ring::Ring;
 use roster_registry::shards::Shard;
 
-/// Formats the answer to a command, then the events that the command caused, one per line.
+/// Formats the response to a command, then the events that the command caused, one per line.
 pub fn format_result(revision: Revision, outcome: &Outcome, events: &[Event]) -> String {
-    let mut text = answer(&outcome.result);
+    let mut text = respond(&outcome.result);
     if outcome.revision != revision {
         let _ = write!(text, " (first answered at r{})", outcome.revision);
     }
@@ -41,9 +41,9 @@ pub fn format_result(revision: Revision, outcome: &Outcome, events: &[Event]) ->
     text
 }
 
-fn answer(result: &Result<Reply, Refusal>) -> String {
+fn respond(result: &Result<Reply, Rejection>) -> String {
     match result {
-        Err(refusal) => format!("refused: {refusal}"),
+        Err(rejection) => format!("rejected: {rejection}"),
         Ok(
             Reply::Done
             | Reply::SetSelfPreservation(Effect::Unchanged)
@@ -120,22 +120,22 @@ fn answer(result: &Result<Reply, Refusal>) -> String {
         Ok(Reply::PutToken(Put { created: true })) => "token created".into(),
         Ok(Reply::PutToken(Put { created: false })) => "token changed".into(),
         Ok(Reply::DeleteToken(())) => "token deleted".into(),
-        Ok(Reply::RaiseLevel(level)) => format!("level={level}"),
+        Ok(Reply::RaiseClusterVersion(cluster_version)) => format!("level={cluster_version}"),
         Ok(Reply::SetVoters(())) => "number of voters set".into(),
     }
 }
 
-fn format_item(item: &Result<ItemReply, Refusal>) -> String {
-    answer(&item.clone().map(|reply| match reply {
+fn format_item(item: &Result<ItemReply, Rejection>) -> String {
+    respond(&item.clone().map(|reply| match reply {
         ItemReply::Registered(registered) => Reply::Register(registered),
         ItemReply::Deregistered(incarnation) => Reply::Deregister(incarnation),
     }))
 }
 
-fn format_release(item: &Result<(), Refusal>) -> String {
+fn format_release(item: &Result<(), Rejection>) -> String {
     match item {
         Ok(()) => "released".into(),
-        Err(refusal) => format!("refused: {refusal}"),
+        Err(rejection) => format!("rejected: {rejection}"),
     }
 }
 

@@ -32,8 +32,8 @@ fn every_script_shows_the_actual_effects() {
 }
 
 fn script_files() -> Vec<PathBuf> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scripts");
-    let entries = fs::read_dir(folder).expect("tests/scripts is there");
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scripts");
+    let entries = fs::read_dir(dir).expect("tests/scripts is there");
     let mut files: Vec<_> = entries.map(|entry| entry.expect("readable").path()).collect();
     files.retain(|file| file.extension().is_some_and(|e| e == "script"));
     files.sort();

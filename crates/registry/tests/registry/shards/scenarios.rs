@@ -42,10 +42,10 @@ impl Set {
 
     fn entry<T>(&mut self, change: impl FnOnce(&mut ShardTable, Revision) -> T) -> T {
         self.at += 1;
-        let answer = change(&mut self.table, Revision(self.at));
+        let response = change(&mut self.table, Revision(self.at));
         self.table.finish(Revision(self.at));
         assert_eq!(self.table.verify(), Ok(()));
-        answer
+        response
     }
 
     fn rebalance(&mut self) -> bool {

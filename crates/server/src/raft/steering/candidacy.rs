@@ -106,13 +106,13 @@ impl Candidacy {
             return Err(Abstention::OwesLease);
         }
         if self.required_log.get().is_some_and(|required| request.last_log_id < *required) {
-            sometimes!("a node that had lost entries refused its vote");
+            sometimes!("a node that had lost entries rejected its vote");
             return Err(Abstention::LostEntries);
         }
         Ok(())
     }
 
-    /// Remembers a candidate whose log is shorter than this node's. openraft refuses it without taking
+    /// Remembers a candidate whose log is shorter than this node's. openraft rejects it without taking
     /// its term, and learns that only from its own next pre-vote. If this node then waited as long as
     /// after an election of its own, it would be a term behind each time, although it may be the only
     /// one that can win (invariant L5).
@@ -266,7 +266,7 @@ mod tests {
 
     use roster_registry::access::SessionKey;
     use roster_registry::catalog::Catalog;
-    use roster_registry::command::LEVEL;
+    use roster_registry::command::CLUSTER_VERSION;
     use roster_registry::names::Revision;
     use roster_storage::disk::{Disk, LogOptions};
     use roster_storage::raft_types::PeerNode;
@@ -283,20 +283,20 @@ mod tests {
 
     /// Starts a node with the disk `disk_id`, whose membership has [`LISTED_DISK`] as its only
     /// voter. Returns whether the node stands for election within many election timeouts.
-    async fn stands_for_election(folder: &Path, disk_id: &str) -> bool {
+    async fn stands_for_election(dir: &Path, disk_id: &str) -> bool {
         let mut settings = Settings {
             node_id: Some(1),
-            data_dir: Some(folder.into()),
+            data_dir: Some(dir.into()),
             cluster: Some("1=a:1".into()),
             ..Settings::default()
         };
         let config = settings.resolve().expect("complete");
         let member = PeerNode { disk_id: LISTED_DISK.into(), ..PeerNode::default() };
-        let catalog = Catalog::of_new_cluster(Revision(1), LEVEL, SessionKey::new([1; 16]));
+        let catalog =
+            Catalog::of_new_cluster(Revision(1), CLUSTER_VERSION, SessionKey::new([1; 16]));
         let state = AppliedState::of_new_cluster(catalog, [(1, member)].into());
-        let first = Disk::create(folder, state, None).expect("an empty folder");
-        let disk =
-            Disk::open(&FileSystem, folder, LogOptions::default(), Arc::new(()), Some(first));
+        let first = Disk::create(dir, state, None).expect("an empty directory");
+        let disk = Disk::open(&FileSystem, dir, LogOptions::default(), Arc::new(()), Some(first));
         let disk = disk.expect("it opens");
         let network = Network::new(Peers::of_new_disk(), ReportedCommit::default());
         let timing = raft_config(&config, 1).expect("valid");
@@ -319,7 +319,7 @@ mod tests {
     /// Invariant S14.
     #[tokio::test(start_paused = true)]
     async fn a_node_does_not_stand_for_election_by_the_membership_of_an_earlier_disk() {
-        let [same, other] = [(); 2].map(|()| tempfile::tempdir().expect("a folder"));
+        let [same, other] = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
         assert!(stands_for_election(same.path(), LISTED_DISK).await);
         assert!(!stands_for_election(other.path(), "new").await, "a new disk stood");
     }

@@ -44,7 +44,7 @@ const GIVE_UP_AFTER: Duration = Duration::from_secs(3);
 
 /// Time within which a connection attempt must fail to count as a sign that the leader's process is
 /// dead. A slower failure suggests a busy machine.
-const REFUSED_WITHIN: Duration = Duration::from_millis(400);
+const REJECTED_WITHIN: Duration = Duration::from_millis(400);
 
 /// Delay before the next attempt to connect to the leader.
 const RECONNECT: Duration = Duration::from_millis(100);
@@ -124,7 +124,7 @@ async fn elect_if_down(raft: &Raft, link: &Link, candidacy: &Candidacy, round_tr
         }
         // If the leader's process is dead, its machine refuses connections immediately. A slow
         // failure more likely means that the machine is busy, so it triggers no election.
-        if asked.elapsed() >= REFUSED_WITHIN {
+        if asked.elapsed() >= REJECTED_WITHIN {
             continue;
         }
         // Read the vote from Raft's core, not from the metrics: the core does not answer while it

@@ -21,7 +21,7 @@ pub fn raft_config(config: &Config, members: usize) -> Result<Arc<RaftConfig>, C
     let raft = RaftConfig {
         cluster_name: "roster".into(),
         // openraft uses this value both as the interval of its heartbeats and as the time limit for
-        // their answers. Roster needs a long limit but a short interval, so openraft's heartbeat
+        // their responses. Roster needs a long limit but a short interval, so openraft's heartbeat
         // timer is disabled and `send_heartbeats` triggers the heartbeats.
         heartbeat_interval: ms(election * 3 / 4),
         enable_heartbeat: false,

@@ -20,7 +20,7 @@ pub struct Transfers {
 }
 
 impl Transfers {
-    /// Begins to hand over to `target`, if this node leads. Raft refuses all writes until there is a new
+    /// Begins to hand over to `target`, if this node leads. Raft rejects all writes until there is a new
     /// leader, so this node stands for election again if it still leads after `limit`.
     pub async fn hand_over(
         &self,

@@ -32,10 +32,10 @@ pub enum NotAdded {
     #[error("this node is not the leader, or was just elected and is not ready")]
     NotLeader,
     #[error(
-        "the cluster has level {needed}, and node {node} runs a version of level {level}; start the \
+        "the cluster has level {needed}, and node {node} runs a version of level {cluster_version}; start the \
          version of the other nodes there"
     )]
-    OldVersion { node: NodeId, level: u32, needed: u32 },
+    OldVersion { node: NodeId, cluster_version: u32, needed: u32 },
     #[error("the leader cannot replace its own disk")]
     IsLeader,
     #[error(

@@ -50,7 +50,7 @@ public final class Driver {
             switch (words[0]) {
                 // Runs the command that follows in another thread, which answers it.
                 case "aside" -> (driver.aside = new Thread(() -> driver.answer(Arrays.copyOfRange(words, 1, words.length)))).start();
-                // Interrupts that thread, and has no answer.
+                // Interrupts that thread, and has no response.
                 case "interrupt" -> driver.aside.interrupt();
                 default -> driver.answer(words);
             }
@@ -131,9 +131,9 @@ public final class Driver {
                 hangWhile(new File(words[1]));
             });
             case "old" -> {
-                return cache.isOld();
+                return cache.isStale();
             }
-            case "refused" -> {
+            case "rejected" -> {
                 return cache.failure().isPresent();
             }
             case "choose" -> {

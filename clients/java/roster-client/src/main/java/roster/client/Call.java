@@ -31,7 +31,7 @@ final class Call {
     private long retryMs = RETRY_MS;
     private long endMs = Long.MAX_VALUE;
     private BooleanSupplier isWanted = () -> true;
-    /** The revision of the answer. */
+    /** The revision of the response. */
     String revision;
 
     Call(Nodes nodes, String method, String path) {
@@ -118,16 +118,16 @@ final class Call {
                     revision = response.revision;
                     return answer;
                 }
-                failure = refusal(node, response, answer);
+                failure = rejection(node, response, answer);
             } catch (InterruptedException e) {
-                throw interrupted("an answer of " + node, e);
+                throw interrupted("a response of " + node, e);
             } catch (IOException e) {
                 failure = unanswered(node + ": " + Nodes.reason(e), e);
             } catch (RuntimeException e) {
                 failure = unanswered(node + " does not answer like Roster: " + response, e);
             }
             mayHaveApplied |= failure.mayHaveApplied;
-            // A refusal says more than a connection that failed.
+            // A rejection says more than a connection that failed.
             reported = reported == null || failure.status != 0 || reported.status == 0 ? failure : reported;
             reported.mayHaveApplied = mayHaveApplied;
             if (!failure.isRetryable || nowMs() >= endMs || !isWanted.getAsBoolean() || Thread.currentThread().isInterrupted()) {
@@ -169,12 +169,12 @@ final class Call {
         return Background.interruptibly(() -> nodes.sendTo(node, method, target, timeoutMs, "application/json", text, headers));
     }
 
-    static RosterException refusal(String node, Nodes.Response response, JsonObject problem) {
-        RosterException refusal = new RosterException(node + ": " + response, problem.get("code").getAsString(),
+    static RosterException rejection(String node, Nodes.Response response, JsonObject problem) {
+        RosterException rejection = new RosterException(node + ": " + response, problem.get("code").getAsString(),
             response.status, problem.get("retryable").getAsBoolean(), null);
-        refusal.mayHaveApplied = problem.get("outcome").getAsString().equals("unknown");
-        refusal.revision = response.revision;
-        return refusal;
+        rejection.mayHaveApplied = problem.get("outcome").getAsString().equals("unknown");
+        rejection.revision = response.revision;
+        return rejection;
     }
 
     static RosterException unanswered(String message, Exception cause) {

@@ -69,9 +69,9 @@ final class Credentials {
     }
 
     /**
-     * Rereads the token file after a node refused a token. Returns whether the token now differs from the refused one.
+     * Rereads the token file after a node rejected a token. Returns whether the token now differs from the rejected one.
      */
-    boolean readAgain(String refused) {
+    boolean readAgain(String rejected) {
         if (tokenFile != null) {
             try {
                 token = readToken();
@@ -79,7 +79,7 @@ final class Credentials {
                 // The file may be in the middle of being replaced, so keep the previous token.
             }
         }
-        return !Objects.equals(token, refused);
+        return !Objects.equals(token, rejected);
     }
 
     private String readToken() throws IOException {

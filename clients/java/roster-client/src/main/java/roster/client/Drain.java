@@ -21,12 +21,12 @@ public final class Drain {
 
     /** Returns up to 100 subscribers that lack the change, each as the JSON of the API. */
     public List<String> lacking() {
-        return texts("lacking");
+        return texts("lagging");
     }
 
     /** Returns the nodes whose subscribers are unknown. */
-    public List<String> unansweredNodes() {
-        return texts("unanswered_nodes");
+    public List<String> unresponsiveNodes() {
+        return texts("unresponsive_nodes");
     }
 
     private List<String> texts(String field) {
@@ -41,6 +41,6 @@ public final class Drain {
 
     @Override
     public String toString() {
-        return isComplete() ? "complete" : "not known to the subscribers " + lacking() + " and the nodes " + unansweredNodes();
+        return isComplete() ? "complete" : "not known to the subscribers " + lacking() + " and the nodes " + unresponsiveNodes();
     }
 }

@@ -194,7 +194,7 @@ public final class Instances implements AutoCloseable {
     }
 
     /** Returns whether no node has confirmed the list for 5 s, so that drains may have passed this cache over. */
-    public boolean isOld() {
+    public boolean isStale() {
         return Call.nowMs() - watch.confirmedMs > Watch.LEASE_MS;
     }
 

@@ -19,12 +19,12 @@ final class Lease {
     private volatile long intervalMs;
     volatile long ttlMs;
 
-    /** Begins a lease with the answer to a request that was sent at that time. */
+    /** Begins a lease with the response to a request that was sent at that time. */
     Lease(long sentMs, JsonObject answer) {
         take(sentMs, answer);
     }
 
-    /** Returns false if the answer comes too late. */
+    /** Returns false if the response comes too late. */
     synchronized boolean renew(long sentMs, JsonObject answer) {
         if (isSafe()) {
             take(sentMs, answer);

@@ -72,7 +72,7 @@ public final class Lock implements AutoCloseable {
 
     /**
      * Returns a number that is higher than those of all earlier holders; 0 before the lock is held. Send it with each
-     * write, and let the receiver refuse lower ones.
+     * write, and let the receiver reject lower ones.
      */
     public long fencingToken() {
         return fencingToken;

@@ -29,7 +29,7 @@ import javax.net.ssl.SSLHandshakeException;
  *
  * <p>{@link Roster} is built on this. Use it directly for the parts of the HTTP API that have no method there.
  *
- * <p>If a node refuses the token, the client rereads the token file, and retries once if the token has changed. If a
+ * <p>If a node rejects the token, the client rereads the token file, and retries once if the token has changed. If a
  * TLS handshake fails, it rereads the CA file before the next handshake.
  */
 public final class Nodes {
@@ -94,7 +94,7 @@ public final class Nodes {
         /** Formats the status and the error detail for a log line or an error message. */
         @Override
         public String toString() {
-            return refusal(status, body);
+            return rejection(status, body);
         }
     }
 
@@ -131,7 +131,7 @@ public final class Nodes {
                 describe(failures, url, reason(e));
             }
         }
-        throw new IOException("no answer from " + failures);
+        throw new IOException("no response from " + failures);
     }
 
     /** Sends a request to one node. */
@@ -168,13 +168,13 @@ public final class Nodes {
      * Opens a streaming response, such as a watch, on the first node that accepts the request. Reading from the stream
      * fails if no data arrives for {@code silenceMs}.
      *
-     * @throws RosterException if none accepts it, and one has refused it for good
+     * @throws RosterException if none accepts it, and one has rejected it for good
      */
     InputStream open(String path, int silenceMs, String... headers) throws IOException {
         List<String> urls = this.urls;
         int first = current;
         StringBuilder failures = new StringBuilder();
-        RosterException refusal = null;
+        RosterException rejection = null;
         for (int i = 0; i < urls.size(); i++) {
             int node = (first + i) % urls.size();
             String url = urls.get(node);
@@ -192,19 +192,19 @@ public final class Nodes {
                 Response response = new Response(connection.getResponseCode(), read(connection.getErrorStream()), null, 0);
                 describe(failures, url, response.toString());
                 // The others are still asked: a node that is cut off does not know the newest tokens.
-                refusal = refusal == null ? finalRefusal(url, response) : refusal;
+                rejection = rejection == null ? finalRejection(url, response) : rejection;
             } catch (IOException e) {
                 describe(failures, url, reason(e));
             }
         }
-        throw refusal != null ? refusal : new IOException("no answer from " + failures);
+        throw rejection != null ? rejection : new IOException("no response from " + failures);
     }
 
     /** Returns null if the same request may succeed later, or if the response is not Roster's. */
-    private static RosterException finalRefusal(String url, Response response) {
+    private static RosterException finalRejection(String url, Response response) {
         try {
-            RosterException refusal = Call.refusal(url, response, JsonParser.parseString(response.body).getAsJsonObject());
-            return refusal.isRetryable ? null : refusal;
+            RosterException rejection = Call.rejection(url, response, JsonParser.parseString(response.body).getAsJsonObject());
+            return rejection.isRetryable ? null : rejection;
         } catch (RuntimeException e) {
             return null;
         }
@@ -329,8 +329,8 @@ public final class Nodes {
                 }
             }
             int status = connection.getResponseCode();
-            boolean isRefused = status == HttpURLConnection.HTTP_UNAUTHORIZED || status == HttpURLConnection.HTTP_FORBIDDEN;
-            if (!isRefused || isRepeated || !credentials.readAgain(token)) {
+            boolean isRejected = status == HttpURLConnection.HTTP_UNAUTHORIZED || status == HttpURLConnection.HTTP_FORBIDDEN;
+            if (!isRejected || isRepeated || !credentials.readAgain(token)) {
                 return connection;
             }
             read(connection.getErrorStream());
@@ -347,7 +347,7 @@ public final class Nodes {
         }
     }
 
-    private static String refusal(int status, String body) {
+    private static String rejection(int status, String body) {
         String text = body;
         try {
             text = JsonParser.parseString(body).getAsJsonObject().get("detail").getAsString();

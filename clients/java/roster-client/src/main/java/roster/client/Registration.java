@@ -17,7 +17,7 @@ public final class Registration implements AutoCloseable {
     private final String path;
     private final AtomicReference<Instance> instance;
     private final CountDownLatch closed = new CountDownLatch(1);
-    private final CompletableFuture<RosterException> refusal = new CompletableFuture<>();
+    private final CompletableFuture<RosterException> rejection = new CompletableFuture<>();
     private final Thread heartbeats;
     private long recordRevision;
     /** The detail with which this process has drained the instance; null if its last word was another health. */
@@ -57,12 +57,12 @@ public final class Registration implements AutoCloseable {
     }
 
     /**
-     * Calls the listener, in a thread of its own, if the cluster refuses the instance for good. The code is
+     * Calls the listener, in a thread of its own, if the cluster rejects the instance for good. The code is
      * {@code stale-incarnation} or {@code instance-exists} if another process has taken its id. Do not register again
      * then: the two would replace each other for ever.
      */
     public void onEnded(Consumer<RosterException> listener) {
-        refusal.thenAcceptAsync(why -> Background.notify(() -> listener.accept(why)), Background.THREADS);
+        rejection.thenAcceptAsync(why -> Background.notify(() -> listener.accept(why)), Background.THREADS);
     }
 
     /** Returns the number of the instance's incarnation, which changes when it registers again after an eviction. */
@@ -186,7 +186,7 @@ public final class Registration implements AutoCloseable {
                 if (e.status == 400 || e.code().equals("stale-incarnation") || e.status == 412 && Call.nowMs() >= ownUntil) {
                     current.lease.end();
                     Background.LOG.severe(instance.get() + " is no longer registered: " + e.getMessage());
-                    refusal.complete(e);
+                    rejection.complete(e);
                     break;
                 }
                 if (failure == null) {

@@ -84,7 +84,7 @@ public final class Roster {
     /**
      * Keeps the instances of an app in memory, and returns once it has them. The app need not exist yet.
      *
-     * @throws RosterException if no node answers. A refusal, such as {@code forbidden}, comes after one request to each
+     * @throws RosterException if no node answers. A rejection, such as {@code forbidden}, comes after one request to each
      */
     public Instances follow(String app) throws RosterException {
         return new Instances(nodes, app, this.app, zone);
@@ -174,7 +174,7 @@ public final class Roster {
                 (view, failure) -> (failure == null || failure.status == 404) && Background.notify(() -> reader.accept(view))));
         }
 
-        /** Returns null before the first answer of a node. */
+        /** Returns null before the first response of a node. */
         @Override
         public T get() {
             return newest.get();

@@ -2,13 +2,13 @@ package roster.client;
 
 import java.io.IOException;
 
-/** The failure of a call: the refusal of a node, or the lack of an answer. */
+/** The failure of a call: the rejection of a node, or the lack of a response. */
 public final class RosterException extends IOException {
     private final String code;
     final int status;
     final boolean isRetryable;
     boolean mayHaveApplied;
-    /** The revision of a refusal, or null. */
+    /** The revision of a rejection, or null. */
     String revision;
 
     RosterException(String message, String code, int status, boolean isRetryable, Throwable cause) {
@@ -18,7 +18,7 @@ public final class RosterException extends IOException {
         this.isRetryable = isRetryable;
     }
 
-    /** Returns the name of the refusal, such as {@code lock-held}; empty if no node answered. */
+    /** Returns the name of the rejection, such as {@code lock-held}; empty if no node answered. */
     public String code() {
         return code;
     }

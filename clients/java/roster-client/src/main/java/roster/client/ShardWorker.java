@@ -27,7 +27,7 @@ public final class ShardWorker implements AutoCloseable {
          * Starts the work on a shard in another thread. Must not block.
          *
          * @param shard        the name of a static shard, or {@code app/instance}
-         * @param fencingToken higher than those of all earlier holders; let receivers of writes refuse lower ones
+         * @param fencingToken higher than those of all earlier holders; let receivers of writes reject lower ones
          */
         void start(String shard, long fencingToken);
 
@@ -97,7 +97,7 @@ public final class ShardWorker implements AutoCloseable {
         this.path = Call.path("shard-sets", set, "workers", worker.id());
         this.listener = listener;
         registration = new Registration(nodes, worker);
-        registration.onEnded(refusal -> isClosed = true);
+        registration.onEnded(rejection -> isClosed = true);
         calls.setKeepAliveTime(10, TimeUnit.SECONDS);
         calls.allowCoreThreadTimeOut(true);
         Background.start("shards", this::run);

@@ -32,7 +32,7 @@ public final class Watch implements AutoCloseable {
         void changed(List<String> events, boolean isInitial);
     }
 
-    /** Complete after the first initial state; fails if none has come in time, or if a subscriber is refused. */
+    /** Complete after the first initial state; fails if none has come in time, or if a subscriber is rejected. */
     final CompletableFuture<Void> loaded = new CompletableFuture<>();
     volatile IOException failure;
     /** The last time at which a node said that no change is lacking. */

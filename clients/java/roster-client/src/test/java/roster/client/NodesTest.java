@@ -110,15 +110,15 @@ class NodesTest {
     }
 
     @Test
-    void a_running_client_trusts_the_next_ca_of_the_cluster(@TempDir Path folder) throws Exception {
-        Path caFile = folder.resolve("ca.crt");
-        HttpsServer node = startCertified(0, folder.resolve("first"), caFile);
+    void a_running_client_trusts_the_next_ca_of_the_cluster(@TempDir Path directory) throws Exception {
+        Path caFile = directory.resolve("ca.crt");
+        HttpsServer node = startCertified(0, directory.resolve("first"), caFile);
         try {
             String url = "https://" + address(node);
             Nodes nodes = new Nodes(url + "," + url, null, caFile.toString());
             assertEquals(200, nodes.send("GET", "/", 2_000).status);
             node.stop(0);
-            node = startCertified(node.getAddress().getPort(), folder.resolve("second"), caFile);
+            node = startCertified(node.getAddress().getPort(), directory.resolve("second"), caFile);
             assertEquals(200, nodes.send("GET", "/", 2_000).status);
         } finally {
             node.stop(0);
@@ -126,12 +126,12 @@ class NodesTest {
     }
 
     @Test
-    void a_ca_file_with_only_the_issuing_intermediate_is_enough(@TempDir Path folder) throws Exception {
-        Path keys = folder.resolve("keys");
+    void a_ca_file_with_only_the_issuing_intermediate_is_enough(@TempDir Path directory) throws Exception {
+        Path keys = directory.resolve("keys");
         certify(keys, "root", "-ext", "bc:c");
         certify(keys, "intermediate", "-ext", "bc:c", "-signer", "root");
         certify(keys, "node", "-ext", "san=ip:127.0.0.1", "-signer", "intermediate");
-        Path caFile = folder.resolve("ca.crt");
+        Path caFile = directory.resolve("ca.crt");
         HttpsServer node = start(0, keys, "intermediate", caFile);
         try {
             assertEquals(200, new Nodes(address(node), null, caFile.toString()).send("GET", "/", 20_000).status);

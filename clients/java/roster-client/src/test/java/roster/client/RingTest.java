@@ -22,8 +22,8 @@ class RingTest {
 
     @BeforeAll
     static void read() throws Exception {
-        String folder = System.getenv().getOrDefault("ROSTER_VECTORS", "../../../crates/registry/tests/vectors");
-        vectors = JsonParser.parseString(Files.readString(Path.of(folder, "ring.json"))).getAsJsonObject();
+        String directory = System.getenv().getOrDefault("ROSTER_VECTORS", "../../../crates/registry/tests/vectors");
+        vectors = JsonParser.parseString(Files.readString(Path.of(directory, "ring.json"))).getAsJsonObject();
     }
 
     private static List<JsonObject> all(JsonObject object, String field) {
@@ -60,8 +60,8 @@ class RingTest {
     }
 
     @Test
-    void malformed_rings_are_refused() {
-        for (JsonObject description : all(vectors, "refuse")) {
+    void malformed_rings_are_rejected() {
+        for (JsonObject description : all(vectors, "reject")) {
             assertThrows(RuntimeException.class, () -> new Ring(description), description.toString());
         }
     }

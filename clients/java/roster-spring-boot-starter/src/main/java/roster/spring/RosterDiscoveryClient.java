@@ -104,7 +104,7 @@ public final class RosterDiscoveryClient implements DiscoveryClient, AutoCloseab
 
     @Override
     public List<ServiceInstance> getInstances(String app) {
-        // `block` would refuse an event loop, even if the list is in memory.
+        // `block` would reject an event loop, even if the list is in memory.
         return follow(app).map(RosterDiscoveryClient::found).defaultIfEmpty(List.of()).toFuture().join();
     }
 

@@ -12,7 +12,7 @@ import org.springframework.boot.context.properties.bind.DefaultValue;
  * @param endpoint       the nodes, separated by commas
  * @param drainWait      the longest wait for the app's subscribers before the graceful shutdown; 0 for none
  * @param healthInterval the time between two looks at the actuator's readiness
- * @param healthTimeout  the time after which a look without an answer counts as failed
+ * @param healthTimeout  the time after which a look without a response counts as failed
  */
 @ConfigurationProperties("roster")
 public record RosterProperties(

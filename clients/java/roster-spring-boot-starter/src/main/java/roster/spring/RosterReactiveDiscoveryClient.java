@@ -5,7 +5,7 @@ import org.springframework.cloud.client.discovery.ReactiveDiscoveryClient;
 import reactor.core.publisher.Flux;
 import reactor.core.publisher.Mono;
 
-/** Gives the answers of {@link RosterDiscoveryClient}, from the same caches, and blocks no thread. */
+/** Gives the responses of {@link RosterDiscoveryClient}, from the same caches, and blocks no thread. */
 public final class RosterReactiveDiscoveryClient implements ReactiveDiscoveryClient {
     private final RosterDiscoveryClient discovery;
 

@@ -109,7 +109,7 @@ final class RosterRegistration implements SmartLifecycle, AutoCloseable {
 
     @EventListener
     void changed(AvailabilityChangeEvent<ReadinessState> event) {
-        // Spring also refuses traffic when it begins to shut down, which the drain says better.
+        // Spring also rejects traffic when it begins to shut down, which the drain says better.
         if (event.getState() == ReadinessState.ACCEPTING_TRAFFIC && instance != null) {
             reporter.execute(this::report);
         }

@@ -12,7 +12,7 @@ import roster.client.RosterException;
 /** Gives Roster's steps of a shutdown {@code roster.drain-wait} and 2 s together. A step that fails or is late is logged. */
 final class ShutdownLimit {
     private static final Log LOG = LogFactory.getLog(ShutdownLimit.class);
-    /** The time for the answer to a drain that has used its whole wait. */
+    /** The time for the response to a drain that has used its whole wait. */
     private static final Duration ANSWER = Duration.ofMillis(500);
     /** The least time for the steps after the drain. */
     private static final Duration REST = Duration.ofMillis(1_500);

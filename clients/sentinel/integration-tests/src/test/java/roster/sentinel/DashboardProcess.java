@@ -119,14 +119,14 @@ final class DashboardProcess implements AutoCloseable {
     }
 
     /**
-     * Returns an authority rule as the dashboard's web UI sends it. The rule blocks the caller named {@code refused}.
+     * Returns an authority rule as the dashboard's web UI sends it. The rule blocks the caller named {@code rejected}.
      * Each resource can have one such rule.
      */
-    static JSONObject authorityRule(SampleProcess machine, String resource, String refused) {
+    static JSONObject authorityRule(SampleProcess machine, String resource, String rejected) {
         return new JSONObject().fluentPut("app", machine.app).fluentPut("ip", "127.0.0.1")
             .fluentPut("port", machine.port)
             .fluentPut("rule", new JSONObject().fluentPut("resource", resource)
-                .fluentPut("limitApp", refused).fluentPut("strategy", 1));
+                .fluentPut("limitApp", rejected).fluentPut("strategy", 1));
     }
 
     void awaitMachines(String app, int count) throws Exception {

@@ -112,9 +112,9 @@ class DashboardTest {
 
         String path = "/authority/rule/" + id;
         assertEquals(0, second.call("PUT", path, authorityRule(machine, resource, "newer")).getIntValue("code"));
-        JSONObject refusal = first.call("PUT", path, authorityRule(machine, resource, "older"));
-        assertEquals(-1, refusal.getIntValue("code"));
-        assertTrue(refusal.getString("msg").startsWith("Roster: this rule was changed"), refusal.toString());
+        JSONObject rejection = first.call("PUT", path, authorityRule(machine, resource, "older"));
+        assertEquals(-1, rejection.getIntValue("code"));
+        assertTrue(rejection.getString("msg").startsWith("Roster: this rule was changed"), rejection.toString());
         assertEquals("newer", first.authorityRules(machine).getJSONObject(0).getJSONObject("rule").get("limitApp"));
     }
 
@@ -301,12 +301,12 @@ class DashboardTest {
         long lost = System.currentTimeMillis() / 1000 * 1000;
         assertEquals(known, second.machines("shop"));
         assertEquals(5, second.authorityRules(services.get(0)).size());
-        JSONObject refusal = second.call("POST", "/authority/rule", authorityRule(services.get(0), "late", "x"));
-        String message = refusal.getString("msg");
-        assertTrue(message.startsWith("Roster: nothing was saved: no answer from http://"), message);
+        JSONObject rejection = second.call("POST", "/authority/rule", authorityRule(services.get(0), "late", "x"));
+        String message = rejection.getString("msg");
+        assertTrue(message.startsWith("Roster: nothing was saved: no response from http://"), message);
         assertFalse(message.contains("Exception"), message);
-        refusal = second.call("POST", "/app/shop/machine/remove.json?ip=127.0.0.1&port=" + known.get(0), null);
-        assertTrue(refusal.getString("msg").startsWith("Roster: no answer from http://"), refusal.toString());
+        rejection = second.call("POST", "/app/shop/machine/remove.json?ip=127.0.0.1&port=" + known.get(0), null);
+        assertTrue(rejection.getString("msg").startsWith("Roster: no response from http://"), rejection.toString());
         eventually("pages say how old the state is", Duration.ofSeconds(30), () -> second
             .send("GET", "/app/shop/machines.json", null).headers().firstValue("Roster-Silent-Since").isPresent());
         // It goes on polling after its TTL has passed.

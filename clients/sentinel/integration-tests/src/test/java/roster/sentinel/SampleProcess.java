@@ -107,7 +107,7 @@ final class SampleProcess implements AutoCloseable {
         start();
     }
 
-    /** Sends a command to the HTTP port that Sentinel opens in the service, and returns the answer. */
+    /** Sends a command to the HTTP port that Sentinel opens in the service, and returns the response. */
     String command(String command) throws Exception {
         URI uri = URI.create("http://" + id() + "/" + command);
         HttpRequest request = HttpRequest.newBuilder(uri).timeout(Duration.ofSeconds(3)).build();

@@ -25,7 +25,7 @@ final class SecuredNode implements AutoCloseable {
 
     final String url;
     final Path caFile;
-    private final Path folder;
+    private final Path directory;
     private final Process process;
     /** Calls the node with a token that may do everything. */
     private final Nodes admin;
@@ -33,9 +33,9 @@ final class SecuredNode implements AutoCloseable {
     SecuredNode() throws Exception {
         String binary = System.getenv("ROSTER_BINARY");
         assumeTrue(binary != null, "ROSTER_BINARY is not set");
-        folder = Files.createTempDirectory(Path.of("target"), "secured");
-        Path log = folder.resolve("node.log");
-        Path data = folder.resolve("data").toAbsolutePath();
+        directory = Files.createTempDirectory(Path.of("target"), "secured");
+        Path log = directory.resolve("node.log");
+        Path data = directory.resolve("data").toAbsolutePath();
         process = new ProcessBuilder(binary, "dev", "--secure", "--nodes=1", "--no-agent", "--api-port=0", "--log=warn",
             "--data-dir=" + data).redirectErrorStream(true).redirectOutput(log.toFile()).start();
         Runtime.getRuntime().addShutdownHook(new Thread(process::destroy));
@@ -67,8 +67,8 @@ final class SecuredNode implements AutoCloseable {
 
     /** Creates a token with these grants and returns its file. If there is one of this name, its secret is replaced. */
     Path token(String name, String... grants) throws Exception {
-        Path file = folder.resolve(name + ".token").toAbsolutePath();
-        // Write the file before sending the request, so that a client whose old token is refused finds the new one.
+        Path file = directory.resolve(name + ".token").toAbsolutePath();
+        // Write the file before sending the request, so that a client whose old token is rejected finds the new one.
         send("PUT", "/v1/tokens/" + name, body(writeToken(file, name), grants));
         return file;
     }

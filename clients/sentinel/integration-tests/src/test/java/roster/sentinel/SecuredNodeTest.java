@@ -35,8 +35,8 @@ class SecuredNodeTest {
         }
     }
 
-    private static void putRule(String app, String refused) throws Exception {
-        String rule = "[{\"resource\":\"checkout\",\"limitApp\":\"" + refused + "\",\"strategy\":1}]";
+    private static void putRule(String app, String rejected) throws Exception {
+        String rule = "[{\"resource\":\"checkout\",\"limitApp\":\"" + rejected + "\",\"strategy\":1}]";
         node.send("PUT", "/v1/apps/" + app + "/documents/authority", rule);
     }
 
@@ -85,8 +85,8 @@ class SecuredNodeTest {
             eventually("the machine gets the rules", Duration.ofSeconds(60),
                 () -> JSON.parseArray(shop.command("getRules?type=authority")).size() == 2);
 
-            JSONObject refusal = dashboard.call("POST", "/authority/rule", rule.fluentPut("app", "cart"));
-            assertTrue(refusal.getString("msg").contains("\"operate cart\""), refusal.toString());
+            JSONObject rejection = dashboard.call("POST", "/authority/rule", rule.fluentPut("app", "cart"));
+            assertTrue(rejection.getString("msg").contains("\"operate cart\""), rejection.toString());
         }
     }
 }

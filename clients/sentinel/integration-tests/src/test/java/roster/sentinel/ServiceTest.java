@@ -72,10 +72,10 @@ class ServiceTest {
             eventually("a change arrives", Duration.ofSeconds(10), () -> limit(service) == 8);
 
             // This rule has the format of Sentinel for Go: threshold instead of count. Sentinel for Java would read its
-            // limit as 0, so the service must refuse it.
+            // limit as 0, so the service must reject it.
             cluster.putDocument("shop", "flow", "[{'resource':'checkout','threshold':9}]".replace('\'', '"'));
             cluster.putDocument("shop", "flow", "\"\"");
-            // This rule's strategy needs a refResource. Sentinel would drop the rule, so the service must refuse it.
+            // This rule's strategy needs a refResource. Sentinel would drop the rule, so the service must reject it.
             cluster.putDocument("shop", "flow", "[{'resource':'a','count':9,'strategy':1}]".replace('\'', '"'));
             cluster.putDocument("shop", "degrade",
                 "[{'resource':'checkout','count':100,'timeWindow':5}]".replace('\'', '"'));

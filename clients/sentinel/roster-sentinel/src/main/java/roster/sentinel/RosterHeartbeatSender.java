@@ -57,9 +57,9 @@ public final class RosterHeartbeatSender implements HeartbeatSender {
         try {
             Nodes.Response response = nodes.send("POST", TransportConfig.getHeartbeatApiPath(), TIMEOUT_MS,
                 "application/x-www-form-urlencoded; charset=UTF-8", form());
-            String refusal = refusal(response);
-            if (refusal != null) {
-                RecordLog.warn("[Roster] Heartbeat refused, so this machine is in no dashboard: {}", refusal);
+            String rejection = rejection(response);
+            if (rejection != null) {
+                RecordLog.warn("[Roster] Heartbeat rejected, so this machine is in no dashboard: {}", rejection);
                 return false;
             }
             registered = true;
@@ -83,10 +83,10 @@ public final class RosterHeartbeatSender implements HeartbeatSender {
     }
 
     /**
-     * Returns the reason why a heartbeat was refused, or null if it was accepted. The status alone does not tell:
-     * Sentinel's protocol reports a refusal as HTTP 200 with {@code "success": false} in the body.
+     * Returns the reason why a heartbeat was rejected, or null if it was accepted. The status alone does not tell:
+     * Sentinel's protocol reports a rejection as HTTP 200 with {@code "success": false} in the body.
      */
-    static String refusal(Nodes.Response response) {
+    static String rejection(Nodes.Response response) {
         try {
             JSONObject body = JSON.parseObject(response.body);
             if (response.status == 200 && (body == null || !Boolean.FALSE.equals(body.getBoolean("success")))) {

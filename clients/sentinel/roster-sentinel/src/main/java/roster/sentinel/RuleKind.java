@@ -75,7 +75,7 @@ public enum RuleKind {
      * Parses the text of a document.
      *
      * <p>Sentinel reads a missing {@code count} as 0, which blocks every call, and drops rules that are not valid. So
-     * such rules are refused here.
+     * such rules are rejected here.
      *
      * @throws IllegalArgumentException if Sentinel could not use the rules; the message names the rule and the field
      */
@@ -126,7 +126,7 @@ public enum RuleKind {
     }
 
     /**
-     * Explains why a rule was refused. Finds the faulty field by trial: first adds {@code refResource}, then removes
+     * Explains why a rule was rejected. Finds the faulty field by trial: first adds {@code refResource}, then removes
      * one field at a time, until the rule is accepted.
      */
     private static String explain(JSONObject rule, Predicate<JSONObject> accepts) {

@@ -24,10 +24,10 @@ class RuleKindTest {
         "{} | flow rules are not a JSON array: {}",
         "null | flow rules are not a JSON array: null",
     })
-    void a_broken_text_is_refused_with_the_rule_and_the_field(String text, String message) {
+    void a_broken_text_is_rejected_with_the_rule_and_the_field(String text, String message) {
         String json = text.replace('\'', '"');
-        Exception refusal = assertThrows(IllegalArgumentException.class, () -> RuleKind.FLOW.parse(json));
-        assertEquals(message, refusal.getMessage());
+        Exception rejection = assertThrows(IllegalArgumentException.class, () -> RuleKind.FLOW.parse(json));
+        assertEquals(message, rejection.getMessage());
     }
 
     @ParameterizedTest
@@ -39,18 +39,18 @@ class RuleKindTest {
         "PARAM_FLOW   | 'durationInSec':0    | param-flow rule 1: \"durationInSec\" cannot be 0",
         "GATEWAY_FLOW | 'intervalSec':0      | gw-flow rule 1: \"intervalSec\" cannot be 0",
     })
-    void a_rule_that_sentinel_would_drop_is_refused(RuleKind kind, String field, String message) {
+    void a_rule_that_sentinel_would_drop_is_rejected(RuleKind kind, String field, String message) {
         String valid = "{'resource':'a','count':1,'timeWindow':1,'limitApp':'x','paramIdx':0";
         kind.parse(("[" + valid + "}]").replace('\'', '"'));
         String dropped = ("[" + valid + "," + field + "}]").replace('\'', '"');
-        Exception refusal = assertThrows(IllegalArgumentException.class, () -> kind.parse(dropped));
-        assertEquals(message, refusal.getMessage());
+        Exception rejection = assertThrows(IllegalArgumentException.class, () -> kind.parse(dropped));
+        assertEquals(message, rejection.getMessage());
     }
 
     @Test
     void an_api_group_needs_an_array_of_patterns() {
-        Exception refusal = assertThrows(IllegalArgumentException.class,
+        Exception rejection = assertThrows(IllegalArgumentException.class,
             () -> RuleKind.GATEWAY_API.parse("[{\"apiName\":\"pay\",\"predicateItems\":\"/pay\"}]"));
-        assertEquals("gw-api-group rule 1: \"predicateItems\" must be an array, not /pay", refusal.getMessage());
+        assertEquals("gw-api-group rule 1: \"predicateItems\" must be an array, not /pay", rejection.getMessage());
     }
 }

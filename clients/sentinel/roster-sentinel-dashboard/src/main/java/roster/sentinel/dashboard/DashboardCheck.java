@@ -35,16 +35,16 @@ public final class DashboardCheck implements ApplicationContextInitializer<Confi
 
     @Override
     public void initialize(ConfigurableApplicationContext context) {
-        String refusal = refusal(context);
-        if (refusal != null) {
-            LOG.error(refusal);
+        String rejection = rejection(context);
+        if (rejection != null) {
+            LOG.error(rejection);
             // Exit instead of throwing, because Sentinel's threads would keep the process running after an exception.
             System.exit(1);
         }
     }
 
     /** Returns why the dashboard cannot start, and what to do about it; null if it can. */
-    static String refusal(ConfigurableApplicationContext context) {
+    static String rejection(ConfigurableApplicationContext context) {
         if (!Binder.get(context.getEnvironment()).bind("roster.nodes", String.class).isBound()) {
             return "No Roster node is configured. Set roster.nodes or ROSTER_NODES, for example to "
                 + "host1:7400,host2:7400,host3:7400.";

@@ -62,7 +62,7 @@ class MachineClient {
         request.setEntity(body);
         return send(request).thenAccept(answer -> {
             if (!answer.startsWith("success")) {
-                throw new IllegalStateException(address + " refused " + kind.document + " rules: " + answer);
+                throw new IllegalStateException(address + " rejected " + kind.document + " rules: " + answer);
             }
         });
     }

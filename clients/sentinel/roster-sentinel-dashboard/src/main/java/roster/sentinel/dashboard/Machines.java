@@ -36,7 +36,7 @@ class Machines extends SimpleMachineDiscovery {
     /** Time of each machine's last heartbeat, in ms since 1970, as read from Roster at {@link #heardAt}. */
     private volatile Map<String, Long> heartbeats = new HashMap<>();
     /**
-     * Times in ms at which the machines last answered a dashboard's poll. Such an answer counts as a heartbeat, so
+     * Times in ms at which the machines last answered a dashboard's poll. Such a response counts as a heartbeat, so
      * that a running machine shows as healthy even if its own heartbeats reach no node.
      */
     private volatile Map<String, Long> answers = new HashMap<>();
@@ -112,7 +112,7 @@ class Machines extends SimpleMachineDiscovery {
     }
 
     /**
-     * Returns the time of Roster's last answer, in ms since 1970, or 0 if that answer is at most {@link #SILENT_MS}
+     * Returns the time of Roster's last response, in ms since 1970, or 0 if that answer is at most {@link #SILENT_MS}
      * old.
      */
     long silentSince() {
@@ -186,7 +186,7 @@ class Machines extends SimpleMachineDiscovery {
             send("POST", "/registry/machine", "application/x-www-form-urlencoded", form.toString());
         JSONObject answer = JSON.parseObject(response.body);
         if (response.status != 200 || !answer.getBooleanValue("success")) {
-            throw new IllegalStateException("Roster refused the heartbeat: " + response);
+            throw new IllegalStateException("Roster rejected the heartbeat: " + response);
         }
         return 1;
     }

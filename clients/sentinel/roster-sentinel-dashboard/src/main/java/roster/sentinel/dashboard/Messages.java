@@ -28,8 +28,8 @@ class Messages implements ResponseBodyAdvice<Object> {
 
     /** Reports the error in the body of an HTTP 200 response, as the dashboard's own controllers do. */
     @ExceptionHandler(NotSaved.class)
-    Result<Void> explain(NotSaved refusal) {
-        return Result.ofFail(-1, refusal.getMessage());
+    Result<Void> explain(NotSaved rejection) {
+        return Result.ofFail(-1, rejection.getMessage());
     }
 
     @Override

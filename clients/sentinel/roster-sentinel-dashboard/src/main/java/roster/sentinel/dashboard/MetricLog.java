@@ -126,7 +126,7 @@ final class MetricLog {
     }
 
     /**
-     * Returns the last line before the timestamps in a response jump back. If processes of one app share a log folder,
+     * Returns the last line before the timestamps in a response jump back. If processes of one app share a log directory,
      * a response concatenates several log files, and only the first file can be relied on.
      */
     private static MetricNode last(List<MetricNode> answer) {

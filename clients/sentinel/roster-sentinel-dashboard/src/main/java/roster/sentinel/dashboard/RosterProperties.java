@@ -10,7 +10,7 @@ public class RosterProperties {
     /** Nodes of the Roster cluster, separated by commas, such as https://host1:7400,https://host2:7400. */
     private String nodes;
 
-    /** File with this dashboard's token. It is read again when a node refuses the token. */
+    /** File with this dashboard's token. It is read again when a node rejects the token. */
     private String tokenFile;
 
     /**

@@ -103,7 +103,7 @@ final class RuleInterceptor implements BeanPostProcessor {
         if (saved != null) {
             return isAsync ? CompletableFuture.completedFuture(saved) : saved;
         }
-        // The dashboard's own answer is only shown: its entities lack fields, so the rules are read again for saving.
+        // The dashboard's own response is only shown: its entities lack fields, so the rules are read again for saving.
         String address = Nodes.address((String) arguments[1], (Integer) arguments[2]);
         Function<Object, CompletableFuture<Object>> remember = list -> list == null
             ? CompletableFuture.completedFuture(null)

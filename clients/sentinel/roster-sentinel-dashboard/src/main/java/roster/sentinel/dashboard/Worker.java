@@ -174,10 +174,10 @@ final class Worker implements ShardWorker.Listener {
         }
     }
 
-    private void ended(IOException refusal) {
+    private void ended(IOException rejection) {
         registration = null;
         LOG.error("This dashboard polls no machines any more: {}. If another one has registered with the same address "
-            + "{}, set roster.address to an address of its own and restart it", refusal.getMessage(), id);
+            + "{}, set roster.address to an address of its own and restart it", rejection.getMessage(), id);
     }
 
     /** Creates the shard set of all machines. If it exists, its settings stay as they are. */

@@ -9,7 +9,7 @@ import org.springframework.context.support.GenericApplicationContext;
 import org.springframework.core.env.MapPropertySource;
 
 class DashboardCheckTest {
-    private static String refusal(String missingClass) {
+    private static String rejection(String missingClass) {
         GenericApplicationContext context = new GenericApplicationContext();
         context.getEnvironment().getPropertySources()
             .addFirst(new MapPropertySource("test", Collections.singletonMap("roster.nodes", "host1:7400")));
@@ -22,13 +22,13 @@ class DashboardCheckTest {
                 return super.loadClass(name, resolve);
             }
         });
-        return DashboardCheck.refusal(context);
+        return DashboardCheck.rejection(context);
     }
 
     @Test
-    void a_dashboard_with_an_older_servlet_api_is_refused() {
-        assertNull(refusal(null));
-        String refusal = refusal("javax.servlet.http.PushBuilder");
-        assertTrue(refusal.contains("lacks javax.servlet.http.PushBuilder."), refusal);
+    void a_dashboard_with_an_older_servlet_api_is_rejected() {
+        assertNull(rejection(null));
+        String rejection = rejection("javax.servlet.http.PushBuilder");
+        assertTrue(rejection.contains("lacks javax.servlet.http.PushBuilder."), rejection);
     }
 }

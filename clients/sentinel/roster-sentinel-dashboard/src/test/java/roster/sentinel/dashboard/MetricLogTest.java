@@ -68,7 +68,7 @@ class MetricLogTest {
     }
 
     @Test
-    void the_last_line_is_in_the_first_file_if_processes_share_a_folder() {
+    void the_last_line_is_in_the_first_file_if_processes_share_a_directory() {
         log.read(Stream.concat(lines(1, 2).stream(), lines(1, 3).stream()).toList(), 500, 4_000);
         assertEquals(2_000, log.second());
     }

@@ -11,13 +11,13 @@ MENTION = re.compile(r'(docs/[\w/.-]+\.md)(?:#([\w-]+)|`?,?\s+\(?\\?"([A-Z][^"]*
 
 
 def files():
-    for folder, folders, names in os.walk(ROOT):
-        folders[:] = [name for name in folders if name not in (".git", "target", "__pycache__")]
-        yield from (Path(folder, name) for name in names)
+    for directory, directories, names in os.walk(ROOT):
+        directories[:] = [name for name in directories if name not in (".git", "target", "__pycache__")]
+        yield from (Path(directory, name) for name in names)
 
 
 def follow_links(pages, *options):
-    """A link to a folder needs a README there, because the book and the package cannot show a folder."""
+    """A link to a directory needs a README there, because the book and the package cannot show a directory."""
     lychee = subprocess.run(["lychee", "--offline", "--no-progress", "--include-fragments", *options, *pages], capture_output=True, text=True)
     assert pages and lychee.returncode == 0, lychee.stdout + lychee.stderr
 

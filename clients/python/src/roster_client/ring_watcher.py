@@ -27,18 +27,18 @@ _UNCHANGED_INTERVAL_SECONDS = 1.0
 _NO_RING = ("no-ring", "unknown-app")
 
 
-class RingFollower:
+class RingWatcher:
     """Follows the ring of an app with long polls, in a thread that the constructor starts.
 
     :attr:`view` is replaced as a whole, never by an older version, so reading it needs no lock.
-    Read it once for a batch of keys, not once per key. ``view`` is ``None`` before the first answer
+    Read it once for a batch of keys, not once per key. ``view`` is ``None`` before the first response
     and while the app has no ring.
 
     Each callback runs in a thread of its own, after ``view`` is replaced. Its exceptions are logged.
     A slow callback skips to the newest view, and holds up nothing else.
 
     A forked child gets a thread of its own when it first uses the follower. Until that thread has
-    an answer, the view is the parent's last one.
+    a response, the view is the parent's last one.
     """
 
     def __init__(

@@ -24,8 +24,8 @@ use roster_registry::version::Version;
 use tokio::time::Instant;
 
 use crate::error::ApiError;
-use crate::http::answer::{Answer, HandlerResult};
 use crate::http::frames::Frames;
+use crate::http::response::{ApiResponse, HandlerResult};
 use crate::http::weak_map::WeakMap;
 use crate::reads::background::{self, INLINE_ITEMS_MAX, YieldTimer};
 use crate::registry::IfBusy;
@@ -61,74 +61,74 @@ impl<S: Send + Sync> FromRequestParts<S> for Compression {
 
 /// A request for a list.
 pub struct Question {
-    /// Names the route, and everything but the state on which the answer depends.
+    /// Names the route, and everything but the state on which the response depends.
     text: String,
     compression: Compression,
     if_busy: IfBusy,
 }
 
 impl Question {
-    /// Returns a question that is refused if too much long work waits.
+    /// Returns a question that is rejected if too much long work waits.
     pub fn long(text: String, compression: Compression) -> Self {
-        Self { text, compression, if_busy: IfBusy::Refuse }
+        Self { text, compression, if_busy: IfBusy::Reject }
     }
 
-    /// Returns a question about a number of instances. One about few is never refused, since a
+    /// Returns a question about a number of instances. One about few is never rejected, since a
     /// single client may ask about each of a thousand apps at once.
     pub fn about(instances: usize, text: String, compression: Compression) -> Self {
-        let if_busy = if instances <= INLINE_ITEMS_MAX { IfBusy::Wait } else { IfBusy::Refuse };
+        let if_busy = if instances <= INLINE_ITEMS_MAX { IfBusy::Wait } else { IfBusy::Reject };
         Self { text, compression, if_busy }
     }
 }
 
-/// The last answer to a question, or the last error.
-struct LastAnswer {
+/// The last response to a question, or the last error.
+struct LastResponse {
     revision: Revision,
     ended: Instant,
     result: Result<Response<Vec<Bytes>>, ApiError>,
 }
 
 /// The requests with one question take this lock in turn.
-type Queue = tokio::sync::Mutex<Option<LastAnswer>>;
+type Queue = tokio::sync::Mutex<Option<LastResponse>>;
 
-/// The questions that requests are asking. An answer is freed with the last of its requests.
+/// The questions that requests are asking. A response is freed with the last of its requests.
 type Questions = WeakMap<(String, Compression), Queue>;
 
-/// Makes an answer. It is boxed, so that the code that shares answers is compiled only once.
+/// Makes a response. It is boxed, so that the code that shares answers is compiled only once.
 type Render = dyn FnOnce(Api, Arc<Version>) -> BoxFuture<'static, HandlerResult> + Send;
 
 impl Api {
-    /// Runs `answer` in the background, unless another request with the same question has an answer
+    /// Runs `response` in the background, unless another request with the same question has a response
     /// that is at least as new as `read`, the state that this request was permitted to read.
     ///
-    /// `answer` may get a newer state than `read`. It must not depend on the caller, and must not
+    /// `response` may get a newer state than `read`. It must not depend on the caller, and must not
     /// wait for the leader or for a change.
-    pub fn shared_answer<F: Future<Output = HandlerResult> + Send + 'static>(
+    pub fn shared_response<F: Future<Output = HandlerResult> + Send + 'static>(
         &self,
         question: Question,
         read: Arc<Version>,
-        answer: impl FnOnce(Api, Arc<Version>) -> F + Send + 'static,
+        respond: impl FnOnce(Api, Arc<Version>) -> F + Send + 'static,
     ) -> BoxFuture<'_, HandlerResult> {
-        self.share(question, read, Box::new(|api, version| answer(api, version).boxed())).boxed()
+        self.share(question, read, Box::new(|api, version| response(api, version).boxed())).boxed()
     }
 
     async fn share(
         &self,
         Question { text, compression, if_busy }: Question,
         read: Arc<Version>,
-        answer: Box<Render>,
+        response: Box<Render>,
     ) -> HandlerResult {
         let asked = Instant::now();
         let wanted = read.revision();
         let access = read.catalog.access().clone();
         // A request may wait long, and must not keep all that changes meanwhile.
-        let kept = self.kept_versions().keep(&read);
+        let kept = self.pinned_versions().keep(&read);
         drop(read);
         let queue = self.cache::<Questions>().get_or_make((text, compression), Queue::default);
         // This comes first, so that other tokens do not wait behind one that has used up its share.
         let _seat = self.registry.budget.seat(if_busy.into()).await?;
         let mut last = queue.lock().await;
-        let is_good = |last: &&LastAnswer| {
+        let is_good = |last: &&LastResponse| {
             last.revision >= wanted && (last.result.is_ok() || last.ended > asked)
         };
         let result = if let Some(last) = last.as_ref().filter(is_good) {
@@ -141,28 +141,28 @@ impl Api {
                 let version = kept.and_then(|kept| kept.get());
                 let version = version.unwrap_or_else(|| api.registry.newest());
                 let revision = version.revision();
-                let result = match answer(api, version).await {
-                    Ok(answer) => Ok(buffered(answer.at(revision), compression).await),
-                    Err(refused) => Err(refused),
+                let result = match respond(api, version).await {
+                    Ok(response) => Ok(buffered(response.at(revision), compression).await),
+                    Err(rejected) => Err(rejected),
                 };
                 (revision, result)
             };
             let (revision, result) = background::run(&*self.registry, work, if_busy)
                 .await
                 .unwrap_or_else(|busy| (self.registry.newest().revision(), Err(busy)));
-            *last = Some(LastAnswer { revision, ended: Instant::now(), result: result.clone() });
+            *last = Some(LastResponse { revision, ended: Instant::now(), result: result.clone() });
             result
         };
         if last.as_ref().is_some_and(|last| last.revision > wanted) {
             self.registry.require_same_grants(&access)?;
         }
-        Ok(Answer::from(result?.map(|frames| Body::new(Frames::new(frames)))))
+        Ok(ApiResponse::from(result?.map(|frames| Body::new(Frames::new(frames)))))
     }
 }
 
-/// Returns an answer in a form that can be sent many times, compressed if that is worth it.
-async fn buffered(answer: Answer, compression: Compression) -> Response<Vec<Bytes>> {
-    let (mut parts, body) = answer.into_response().into_parts();
+/// Returns a response in a form that can be sent many times, compressed if that is worth it.
+async fn buffered(response: ApiResponse, compression: Compression) -> Response<Vec<Bytes>> {
+    let (mut parts, body) = response.into_response().into_parts();
     // The bodies of lists are in memory, so reading them cannot fail.
     let mut frames: Vec<Bytes> = body.into_data_stream().try_collect().await.unwrap_or_default();
     let bytes: usize = frames.iter().map(Bytes::len).sum();

@@ -12,9 +12,9 @@ use serde::Serialize;
 use crate::error::ApiError;
 use crate::registry::{Consistency, Encoding};
 
-pub type HandlerResult = Result<Answer, ApiError>;
+pub type HandlerResult = Result<ApiResponse, ApiError>;
 
-pub struct Answer(Response);
+pub struct ApiResponse(Response);
 
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 const MSGPACK: HeaderValue = HeaderValue::from_static("application/msgpack");
@@ -23,7 +23,7 @@ const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
 /// Initial capacity of the header map, large enough that most responses need no reallocation.
 const HEADERS: usize = 8;
 
-impl Answer {
+impl ApiResponse {
     fn new(content_type: HeaderValue, body: Body) -> Self {
         let mut response = Response::new(body);
         response.headers_mut().reserve(HEADERS);
@@ -51,11 +51,11 @@ impl Answer {
 
     /// 200 with an endless body, which proxies must neither cache nor buffer.
     pub fn stream(content_type: &'static str, body: Body) -> Self {
-        let mut answer = Self::new(HeaderValue::from_static(content_type), body);
-        let headers = answer.0.headers_mut();
+        let mut response = Self::new(HeaderValue::from_static(content_type), body);
+        let headers = response.0.headers_mut();
         headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
         headers.insert("x-accel-buffering", HeaderValue::from_static("no"));
-        answer
+        response
     }
 
     pub fn xml(body: Body) -> Self {
@@ -117,13 +117,13 @@ impl Answer {
     }
 }
 
-impl From<Response> for Answer {
+impl From<Response> for ApiResponse {
     fn from(response: Response) -> Self {
         Self(response)
     }
 }
 
-impl IntoResponse for Answer {
+impl IntoResponse for ApiResponse {
     fn into_response(self) -> Response {
         self.0
     }

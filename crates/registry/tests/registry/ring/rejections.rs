@@ -12,7 +12,7 @@ fn good() -> Value {
 }
 
 /// Returns the error message for a description that is valid except for `value` in `field`.
-fn refusal(field: &str, value: Value) -> String {
+fn rejection(field: &str, value: Value) -> String {
     let mut description = good();
     description[field] = value;
     let read =
@@ -25,7 +25,7 @@ fn refusal(field: &str, value: Value) -> String {
 
 #[test]
 fn each_error_says_what_is_wrong_and_where() {
-    let refusals = [
+    let rejections = [
         ("v", json!(2)),
         ("kind", json!("maglev")),
         ("epoch", json!(1_u64 << 53)),
@@ -43,7 +43,8 @@ fn each_error_says_what_is_wrong_and_where() {
         ("slots", json!([0, 1, -1, 1.5])),
         ("slots", Value::Array(vec![json!(-1); (1 << 20) + 1])),
     ];
-    let errors: Vec<_> = refusals.into_iter().map(|(field, value)| refusal(field, value)).collect();
+    let errors: Vec<_> =
+        rejections.into_iter().map(|(field, value)| rejection(field, value)).collect();
     insta::assert_snapshot!(errors.join("\n"), @r#"
     the ring's description has version 2; this program reads version 1: update it
     the ring is of kind "maglev"; this program computes "jump-probe-1" only: update it
@@ -66,12 +67,12 @@ fn each_error_says_what_is_wrong_and_where() {
 
 #[test]
 fn unknown_fields_are_ignored() {
-    assert_eq!(refusal("later_field", json!(41)), "accepted");
-    assert_eq!(refusal("addresses", json!({"a": ["10.0.0.1", 80]})), "accepted");
+    assert_eq!(rejection("later_field", json!(41)), "accepted");
+    assert_eq!(rejection("addresses", json!({"a": ["10.0.0.1", 80]})), "accepted");
 }
 
 /// Returns the error message for a ring in a snapshot that is valid except for `value` in `field`.
-fn state_refusal(field: &str, value: Value) -> String {
+fn state_rejection(field: &str, value: Value) -> String {
     let mut ring = Ring::new(0, 1);
     for name in ["a", "b", "c"] {
         ring.join(&id(name), 1);
@@ -91,8 +92,8 @@ fn state_refusal(field: &str, value: Value) -> String {
 
 #[test]
 fn an_invalid_ring_in_a_snapshot_is_rejected() {
-    assert_eq!(state_refusal("epoch", json!(7)), "accepted");
-    let refusals = [
+    assert_eq!(state_rejection("epoch", json!(7)), "accepted");
+    let rejections = [
         ("seed", json!(1_u64 << 53)),
         ("replicas", json!(17)),
         ("workers", json!([["c", 2]])),
@@ -103,8 +104,8 @@ fn an_invalid_ring_in_a_snapshot_is_rejected() {
         ("vacant", json!([[1, "b"], [2, "a"]])),
         ("vacant", json!([[1, "b"], [0, "a"], [3, "a"]])),
     ];
-    let refusals = refusals.into_iter().map(|(field, value)| state_refusal(field, value));
-    insta::assert_snapshot!(refusals.collect::<Vec<_>>().join("\n"), @r#"
+    let rejections = rejections.into_iter().map(|(field, value)| state_rejection(field, value));
+    insta::assert_snapshot!(rejections.collect::<Vec<_>>().join("\n"), @r#"
     the ring's seed must be 0 to 9007199254740991, not 9007199254740992
     the ring's replicas must be 1 to 16, not 17
     worker "c" of the ring holds 1 slots, but its weight is 2
@@ -121,7 +122,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 256, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_description_with_one_slot_changed_is_refused(
+    fn a_description_with_one_slot_changed_is_rejected(
         ring in any_ring(),
         at in any::<prop::sample::Index>(),
         holder in -3_i64..10,
@@ -135,7 +136,7 @@ proptest! {
     }
 
     #[test]
-    fn a_description_with_workers_in_another_order_is_refused(
+    fn a_description_with_workers_in_another_order_is_rejected(
         ring in any_ring(),
         at in any::<prop::sample::Index>(),
     ) {
@@ -149,7 +150,7 @@ proptest! {
     /// Reading a ring's description gives a ring or an error, never a panic, whatever values its
     /// numeric fields have.
     #[test]
-    fn any_description_is_read_or_refused(
+    fn any_description_is_read_or_rejected(
         numbers in prop::array::uniform3(prop_oneof![0_u64..20, any::<u64>()]),
         workers in prop::collection::vec(("[a-c]{0,2}", prop_oneof![0_u64..3, any::<u64>()]), 0..4),
         slots in prop::collection::vec(prop_oneof![-2_i64..5, any::<i64>()], 0..5),

@@ -1,5 +1,5 @@
-//! Counts and logs refused heartbeats from Sentinel's transports, the client libraries that report
-//! machines to Sentinel's dashboard. A refusal has HTTP status 200, which a transport treats as
+//! Counts and logs rejected heartbeats from Sentinel's transports, the client libraries that report
+//! machines to Sentinel's dashboard. A rejection has HTTP status 200, which a transport treats as
 //! success. So only this node's log and metrics show why a machine is missing.
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,13 +8,13 @@ use std::time::Duration;
 use roster_api::log_limiter::{LogLimiter, LogLimits};
 use smol_str::SmolStr;
 
-/// A refused heartbeat is logged once an hour for the same Sentinel client and reason.
+/// A rejected heartbeat is logged once an hour for the same Sentinel client and reason.
 const LOG_LIMITS: LogLimits =
     LogLimits { lines_max: 1, period: Duration::from_secs(60 * 60), keys_max: 1_000 };
 
-/// The reason why the heartbeat of a Sentinel client (a "machine") was refused.
+/// The reason why the heartbeat of a Sentinel client (a "machine") was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum MachineRefusal {
+pub(crate) enum MachineRejection {
     InvalidApp,
     /// The Sentinel client sent a host name, or some other text that is not an IP address.
     InvalidIp,
@@ -27,16 +27,16 @@ pub(crate) enum MachineRefusal {
     NotANumber,
 }
 
-const ALL: [MachineRefusal; 6] = [
-    MachineRefusal::InvalidApp,
-    MachineRefusal::InvalidIp,
-    MachineRefusal::InvalidPort,
-    MachineRefusal::PortNotSet,
-    MachineRefusal::TooLong,
-    MachineRefusal::NotANumber,
+const ALL: [MachineRejection; 6] = [
+    MachineRejection::InvalidApp,
+    MachineRejection::InvalidIp,
+    MachineRejection::InvalidPort,
+    MachineRejection::PortNotSet,
+    MachineRejection::TooLong,
+    MachineRejection::NotANumber,
 ];
 
-impl MachineRefusal {
+impl MachineRejection {
     /// The value of the label `reason` in metrics.
     pub fn as_str(self) -> &'static str {
         match self {
@@ -63,35 +63,35 @@ impl MachineRefusal {
     }
 }
 
-/// Counts refused heartbeats of Sentinel clients by reason. Logs each reason at most once per
+/// Counts rejected heartbeats of Sentinel clients by reason. Logs each reason at most once per
 /// client and hour.
-pub(crate) struct MachineRefusals {
+pub(crate) struct MachineRejections {
     counts: [AtomicU64; ALL.len()],
-    log: LogLimiter<(MachineRefusal, SmolStr)>,
+    log: LogLimiter<(MachineRejection, SmolStr)>,
 }
 
-impl Default for MachineRefusals {
+impl Default for MachineRejections {
     fn default() -> Self {
         Self { counts: Default::default(), log: LogLimiter::new(LOG_LIMITS) }
     }
 }
 
-impl MachineRefusals {
+impl MachineRejections {
     /// Returns each reason with its count.
-    pub fn counts(&self) -> impl Iterator<Item = (MachineRefusal, u64)> + '_ {
+    pub fn counts(&self) -> impl Iterator<Item = (MachineRejection, u64)> + '_ {
         ALL.into_iter().zip(self.counts.iter().map(|count| count.load(Ordering::Relaxed)))
     }
 
-    /// Counts a refusal. Also logs it, unless the same reason was recently logged for `machine`,
+    /// Counts a rejection. Also logs it, unless the same reason was recently logged for `machine`,
     /// the Sentinel client that sent the heartbeat.
-    pub fn record(&self, why: MachineRefusal, machine: SmolStr, detail: &str) {
+    pub fn record(&self, why: MachineRejection, machine: SmolStr, detail: &str) {
         self.counts[why as usize].fetch_add(1, Ordering::Relaxed);
         if self.log.admit((why, machine.clone())).is_some() {
             let reason = why.as_str();
             let remedy = why.remedy();
             // Truncate `detail`, which may quote a value of any length from the client.
             let detail = format!("{detail:.200}");
-            tracing::warn!(reason, machine = %machine, "Sentinel heartbeat refused: {detail:?}; {remedy}");
+            tracing::warn!(reason, machine = %machine, "Sentinel heartbeat rejected: {detail:?}; {remedy}");
         }
     }
 }
@@ -101,25 +101,25 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_refusal_is_logged_once_per_cause_machine_and_hour() {
-        let refusals = MachineRefusals::default();
-        let would_log = |why, machine: &str| refusals.log.admit((why, machine.into())).is_some();
-        refusals.record(MachineRefusal::InvalidIp, "a".into(), "");
+    async fn a_rejection_is_logged_once_per_cause_machine_and_hour() {
+        let rejections = MachineRejections::default();
+        let would_log = |why, machine: &str| rejections.log.admit((why, machine.into())).is_some();
+        rejections.record(MachineRejection::InvalidIp, "a".into(), "");
         tokio::time::advance(Duration::from_secs(59 * 60)).await;
-        assert!(!would_log(MachineRefusal::InvalidIp, "a"));
-        assert!(would_log(MachineRefusal::InvalidPort, "a"));
-        assert!(would_log(MachineRefusal::InvalidIp, "b"));
+        assert!(!would_log(MachineRejection::InvalidIp, "a"));
+        assert!(would_log(MachineRejection::InvalidPort, "a"));
+        assert!(would_log(MachineRejection::InvalidIp, "b"));
         tokio::time::advance(Duration::from_secs(60)).await;
-        assert!(would_log(MachineRefusal::InvalidIp, "a"));
+        assert!(would_log(MachineRejection::InvalidIp, "a"));
     }
 
     #[test]
     fn counts_are_in_the_order_of_the_reasons() {
-        let refusals = MachineRefusals::default();
+        let rejections = MachineRejections::default();
         for (times, why) in ALL.into_iter().enumerate() {
-            (0..times).for_each(|_| refusals.record(why, "a".into(), ""));
+            (0..times).for_each(|_| rejections.record(why, "a".into(), ""));
         }
-        let counts: Vec<_> = refusals.counts().collect();
+        let counts: Vec<_> = rejections.counts().collect();
         assert_eq!(counts, ALL.into_iter().zip(0..).collect::<Vec<_>>());
     }
 }

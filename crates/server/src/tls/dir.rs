@@ -1,4 +1,4 @@
-//! Reads and checks the folder of `--certs`.
+//! Reads and checks the directory of `--certs`.
 
 use std::fs::File;
 use std::io::{ErrorKind, Read};
@@ -72,7 +72,7 @@ impl Lifetime {
     }
 }
 
-/// Content of the files in the certificate folder (`--certs`).
+/// Content of the files in the certificate directory (`--certs`).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Files {
     /// Content of `ca.crt`: the certificates of one or more CAs, in PEM.
@@ -100,12 +100,12 @@ impl std::fmt::Debug for Identity {
 
 impl Files {
     /// Reads the files without parsing them. An error message includes the path of the file.
-    pub fn read(folder: &Path) -> Result<Self, Unusable> {
-        let has_api = ["api.crt", "api.key"].iter().any(|name| folder.join(name).exists());
+    pub fn read(dir: &Path) -> Result<Self, Unusable> {
+        let has_api = ["api.crt", "api.key"].iter().any(|name| dir.join(name).exists());
         Ok(Self {
-            ca: read(&folder.join("ca.crt"), false)?,
-            node: Identity::read(folder, "tls")?,
-            api: has_api.then(|| Identity::read(folder, "api")).transpose()?,
+            ca: read(&dir.join("ca.crt"), false)?,
+            node: Identity::read(dir, "tls")?,
+            api: has_api.then(|| Identity::read(dir, "api")).transpose()?,
         })
     }
 }
@@ -113,7 +113,7 @@ impl Files {
 fn read(path: &Path, is_secret: bool) -> Result<Vec<u8>, String> {
     let problem = |e: std::io::Error| match e.kind() {
         ErrorKind::NotFound => format!(
-            "{} is missing; `roster cert create` makes a folder with all files",
+            "{} is missing; `roster cert create` makes a directory with all files",
             path.display()
         ),
         ErrorKind::PermissionDenied => format!(
@@ -138,11 +138,11 @@ fn read(path: &Path, is_secret: bool) -> Result<Vec<u8>, String> {
 }
 
 impl Identity {
-    fn read(folder: &Path, name: &'static str) -> Result<Self, String> {
+    fn read(dir: &Path, name: &'static str) -> Result<Self, String> {
         Ok(Self {
             name,
-            certificates: read(&folder.join(format!("{name}.crt")), false)?,
-            key: read(&folder.join(format!("{name}.key")), true)?,
+            certificates: read(&dir.join(format!("{name}.crt")), false)?,
+            key: read(&dir.join(format!("{name}.key")), true)?,
         })
     }
 
@@ -199,9 +199,9 @@ pub struct CertificateSet {
 }
 
 impl CertificateSet {
-    /// Reads and checks the folder.
-    pub fn read(folder: &Path) -> Result<Self, Unusable> {
-        Self::new(Files::read(folder)?)
+    /// Reads and checks the directory.
+    pub fn read(dir: &Path) -> Result<Self, Unusable> {
+        Self::new(Files::read(dir)?)
     }
 
     /// Returns the earliest expiry time of the certificates, in seconds since 1970.
@@ -350,9 +350,9 @@ mod tests {
             Self { issuer: Issuer::new(params, key), pem }
         }
 
-        /// Returns a folder with a node certificate signed by this CA. `change` edits the
+        /// Returns a directory with a node certificate signed by this CA. `change` edits the
         /// certificate's parameters before it is signed.
-        fn folder(&self, change: impl FnOnce(&mut CertificateParams)) -> TempDir {
+        fn dir(&self, change: impl FnOnce(&mut CertificateParams)) -> TempDir {
             let mut params = CertificateParams::new(vec![NODE_NAME.to_owned()]).expect("a name");
             params.extended_key_usages =
                 vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
@@ -360,37 +360,37 @@ mod tests {
             change(&mut params);
             let key = KeyPair::generate().expect("a key");
             let certificate = params.signed_by(&key, &self.issuer).expect("it is signed");
-            let folder = tempfile::tempdir().expect("a folder");
-            write(&folder, "ca.crt", &self.pem);
-            write(&folder, "tls.crt", &certificate.pem());
-            write(&folder, "tls.key", &key.serialize_pem());
-            folder
+            let dir = tempfile::tempdir().expect("a directory");
+            write(&dir, "ca.crt", &self.pem);
+            write(&dir, "tls.crt", &certificate.pem());
+            write(&dir, "tls.key", &key.serialize_pem());
+            dir
         }
     }
 
-    fn write(folder: &TempDir, name: &str, text: &str) {
-        let path = folder.path().join(name);
+    fn write(dir: &TempDir, name: &str, text: &str) {
+        let path = dir.path().join(name);
         fs::write(&path, text).expect("it is written");
         fs::set_permissions(&path, Permissions::from_mode(0o640)).expect("it is private");
     }
 
-    fn load(folder: &TempDir) -> Result<CertificateSet, String> {
-        CertificateSet::read(folder.path()).map_err(|why| why.to_string())
+    fn load(dir: &TempDir) -> Result<CertificateSet, String> {
+        CertificateSet::read(dir.path()).map_err(|why| why.to_string())
     }
 
     #[test]
-    fn unusable_files_are_refused_with_what_to_do() {
+    fn unusable_files_are_rejected_with_what_to_do() {
         let ca = Ca::new();
-        let good = || ca.folder(|_| {});
+        let good = || ca.dir(|_| {});
         let with = |name: &str, text: &str| {
-            let folder = good();
-            write(&folder, name, text);
-            folder
+            let dir = good();
+            write(&dir, name, text);
+            dir
         };
         let without = |name: &str| {
-            let folder = good();
-            fs::remove_file(folder.path().join(name)).expect("it was there");
-            folder
+            let dir = good();
+            fs::remove_file(dir.path().join(name)).expect("it was there");
+            dir
         };
         let open = good();
         let key = open.path().join("tls.key");
@@ -410,15 +410,15 @@ mod tests {
             (with("tls.key", &other_key), "tls.key does not fit tls.crt"),
             (with("api.crt", "x"), "api.key is missing"),
             (
-                ca.folder(|of| of.not_after = date_time_ymd(2020, 1, 1)),
+                ca.dir(|of| of.not_after = date_time_ymd(2020, 1, 1)),
                 "expired on 2020-01-01T00:00:00Z",
             ),
-            (ca.folder(|of| of.not_before = date_time_ymd(2099, 1, 1)), "tls.crt is not valid yet"),
-            (ca.folder(|of| of.subject_alt_names.clear()), "tls.crt lacks the name node.roster"),
-            (ca.folder(for_servers), "tls.crt must be for servers and clients"),
+            (ca.dir(|of| of.not_before = date_time_ymd(2099, 1, 1)), "tls.crt is not valid yet"),
+            (ca.dir(|of| of.subject_alt_names.clear()), "tls.crt lacks the name node.roster"),
+            (ca.dir(for_servers), "tls.crt must be for servers and clients"),
         ];
-        for (folder, why) in cases {
-            let error = load(&folder).expect_err(why);
+        for (dir, why) in cases {
+            let error = load(&dir).expect_err(why);
             assert!(error.contains(why), "{error}");
         }
         let expires_at = load(&good()).expect("it is sound").expires_at();
@@ -428,12 +428,12 @@ mod tests {
     #[test]
     fn a_certificate_for_clients_is_not_used_before_it_is_valid() {
         let ca = Ca::new();
-        let folder = ca.folder(|_| {});
-        let early = ca.folder(|of| of.not_before = date_time_ymd(2099, 1, 1));
+        let dir = ca.dir(|_| {});
+        let early = ca.dir(|of| of.not_before = date_time_ymd(2099, 1, 1));
         for (from, to) in [("tls.crt", "api.crt"), ("tls.key", "api.key")] {
-            fs::copy(early.path().join(from), folder.path().join(to)).expect("it is copied");
+            fs::copy(early.path().join(from), dir.path().join(to)).expect("it is copied");
         }
-        let error = load(&folder).expect_err("clients would refuse it");
+        let error = load(&dir).expect_err("clients would reject it");
         assert!(error.contains("api.crt is not valid yet, only from 2099-01-01"), "{error}");
     }
 

@@ -14,13 +14,13 @@ use roster_registry::version::Version;
 use crate::state::ApiState;
 
 /// The versions that somebody needs.
-pub(crate) struct KeptVersions {
+pub(crate) struct PinnedVersions {
     bytes_max: u64,
-    kept: Mutex<BTreeMap<Revision, Weak<KeptVersion>>>,
+    kept: Mutex<BTreeMap<Revision, Weak<PinnedVersion>>>,
 }
 
 /// A version of the state that is kept while there is room for it.
-pub(crate) struct KeptVersion {
+pub(crate) struct PinnedVersion {
     version: Mutex<Option<Arc<Version>>>,
     /// The size of the state in this version.
     bytes: u64,
@@ -28,7 +28,7 @@ pub(crate) struct KeptVersion {
     freed_bytes: u64,
 }
 
-impl KeptVersion {
+impl PinnedVersion {
     /// Returns the version; `None` if it was dropped to make room.
     pub fn get(&self) -> Option<Arc<Version>> {
         self.version.lock().clone()
@@ -36,18 +36,18 @@ impl KeptVersion {
 }
 
 impl ApiState {
-    pub(crate) fn kept_versions(&self) -> Arc<KeptVersions> {
-        self.cache_with(|| KeptVersions::new(self.options.limits.state_bytes))
+    pub(crate) fn pinned_versions(&self) -> Arc<PinnedVersions> {
+        self.cache_with(|| PinnedVersions::new(self.options.limits.state_bytes))
     }
 }
 
-impl KeptVersions {
+impl PinnedVersions {
     /// `bytes_max` limits the memory that the older versions need in addition to the newest one.
     pub fn new(bytes_max: u64) -> Self {
         Self { bytes_max, kept: Mutex::default() }
     }
 
-    pub fn keep(&self, version: &Arc<Version>) -> Arc<KeptVersion> {
+    pub fn keep(&self, version: &Arc<Version>) -> Arc<PinnedVersion> {
         let mut kept = self.kept.lock();
         if let Some(known) = kept.get(&version.revision()).and_then(Weak::upgrade) {
             return known;
@@ -56,7 +56,7 @@ impl KeptVersions {
         let freed_bytes = version.catalog.freed_bytes();
         let bytes = usage.bytes + usage.response_bytes;
         let new =
-            Arc::new(KeptVersion { version: Some(version.clone()).into(), bytes, freed_bytes });
+            Arc::new(PinnedVersion { version: Some(version.clone()).into(), bytes, freed_bytes });
         kept.insert(version.revision(), Arc::downgrade(&new));
         let mut total = 0;
         let mut freed_after = None;

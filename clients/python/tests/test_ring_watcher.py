@@ -8,7 +8,7 @@ from typing import Any, Dict, List, Optional
 
 import pytest
 
-from roster_client import Client, RingError, RingFollower, RingView
+from roster_client import Client, RingError, RingWatcher, RingView
 
 from .scripted_server import Drop, Reply, Request, ScriptedServer, problem, wait_until
 
@@ -61,8 +61,8 @@ class Ring:
         return isinstance(answer, Reply) and bool(answer.body.get("epoch", index + 1) <= index)
 
 
-def follow(node: ScriptedServer, **more: Any) -> RingFollower:
-    return RingFollower(Client(node.endpoint, timeout=0.2), "fetchers", **more)
+def follow(node: ScriptedServer, **more: Any) -> RingWatcher:
+    return RingWatcher(Client(node.endpoint, timeout=0.2), "fetchers", **more)
 
 
 def test_a_new_ring_replaces_the_view_and_polls_name_the_known_epoch() -> None:

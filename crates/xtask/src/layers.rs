@@ -27,9 +27,9 @@ fn the_modules_of_each_crate_depend_one_way() {
     assert!(circles.is_empty(), "modules use each other in a circle: {circles:#?}");
 }
 
-/// Reads the source of each module in a folder.
-fn read(folder: &Path, parent: &[String], files: &mut BTreeMap<Vec<String>, String>) {
-    let entries = fs::read_dir(folder).unwrap_or_else(|e| panic!("{}: {e}", folder.display()));
+/// Reads the source of each module in a directory.
+fn read(dir: &Path, parent: &[String], files: &mut BTreeMap<Vec<String>, String>) {
+    let entries = fs::read_dir(dir).unwrap_or_else(|e| panic!("{}: {e}", dir.display()));
     for path in entries.flatten().map(|entry| entry.path()) {
         let name = path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
         let is_parent = name == "mod" || name == "lib";
@@ -132,7 +132,7 @@ fn a_circle_is_found_through_groups_and_relative_paths() {
 }
 
 #[test]
-fn files_of_one_folder_count_only_at_their_depth() {
+fn files_of_one_directory_count_only_at_their_depth() {
     let files =
         [("a", "use crate::a::x;"), ("a::x", "use super::y::Y;"), ("a::y", "use super::{A, x};")];
     assert_eq!(circle_in(&files, 1), None);

@@ -1,11 +1,11 @@
-//! Opens the folder of the event history. A damaged folder is set aside: it is renamed, and an
+//! Opens the directory of the event history. A damaged directory is set aside: it is renamed, and an
 //! empty one takes its place.
 //!
 //! ```text
 //! history/             the files of the sled database (`conf`, `db`, `snap.<n>`, `blobs/`)
 //! history.opening      the number of attempts to open it since the last success
 //! history.broken       the reason why it must be set aside at the next start
-//! history.damaged-<n>  a folder that was set aside
+//! history.damaged-<n>  a directory that was set aside
 //! ```
 
 use std::fs;
@@ -20,14 +20,14 @@ use crate::disk::fsync_dir;
 use crate::volume::Volume;
 use roster_registry::names::Revision;
 
-/// The number of consecutive attempts to open the folder that may end in a crash or kill of the
-/// process. After that many, the folder counts as damaged and is set aside.
+/// The number of consecutive attempts to open the directory that may end in a crash or kill of the
+/// process. After that many, the directory counts as damaged and is set aside.
 pub const OPENINGS_MAX: u32 = 5;
 
-/// The number of damaged folders to keep. Older ones are deleted.
+/// The number of damaged directories to keep. Older ones are deleted.
 pub const SET_ASIDE_MAX: usize = 2;
 
-/// The data that [`open`] loads from the folder for one history.
+/// The data that [`open`] loads from the directory for one history.
 pub(super) struct Contents {
     pub store: Section,
     pub rows: Vec<Row>,
@@ -37,31 +37,31 @@ pub(super) struct Contents {
     pub lost: Vec<Revision>,
 }
 
-/// Opens the folder of the event history. A damaged one is renamed and replaced by an empty one.
+/// Opens the directory of the event history. A damaged one is renamed and replaced by an empty one.
 /// Adds messages for the operator to `notes`.
 pub(super) fn open(
     volume: &dyn Volume,
-    folder: &Path,
+    dir: &Path,
     sizes: Sizes,
     histories: usize,
     notes: &mut Vec<String>,
 ) -> Result<Vec<Contents>, HistoryError> {
-    let failed = |e: String| HistoryError::Failed { folder: folder.to_owned(), why: e };
-    if let Some(why) = damage_marker(folder) {
-        notes.push(set_aside(folder, &why).map_err(|e| failed(e.to_string()))?);
+    let failed = |e: String| HistoryError::Failed { dir: dir.to_owned(), why: e };
+    if let Some(why) = damage_marker(dir) {
+        notes.push(set_aside(dir, &why).map_err(|e| failed(e.to_string()))?);
     }
-    match opened(volume, folder, sizes, histories, notes) {
+    match opened(volume, dir, sizes, histories, notes) {
         Ok(contents) => Ok(contents),
         Err(e) if is_damage(&e) => {
-            notes.push(set_aside(folder, &e.to_string()).map_err(|e| failed(e.to_string()))?);
-            opened(volume, folder, sizes, histories, notes).map_err(|e| failed(e.to_string()))
+            notes.push(set_aside(dir, &e.to_string()).map_err(|e| failed(e.to_string()))?);
+            opened(volume, dir, sizes, histories, notes).map_err(|e| failed(e.to_string()))
         }
-        Err(StoreError::Busy(why)) => Err(HistoryError::Busy { folder: folder.to_owned(), why }),
-        Err(e) => Err(HistoryError::of(folder, e)),
+        Err(StoreError::Busy(why)) => Err(HistoryError::Busy { dir: dir.to_owned(), why }),
+        Err(e) => Err(HistoryError::of(dir, e)),
     }
 }
 
-/// Returns whether the error means that the folder is damaged and should be replaced.
+/// Returns whether the error means that the directory is damaged and should be replaced.
 pub(super) fn is_damage(e: &StoreError) -> bool {
     match e {
         StoreError::Damaged(_) | StoreError::Panicked(_) => true,
@@ -69,42 +69,42 @@ pub(super) fn is_damage(e: &StoreError) -> bool {
     }
 }
 
-/// Returns whether [`mark_broken`] has marked the history folder as damaged.
-pub(super) fn is_marked_broken(folder: &Path) -> bool {
-    sibling_path(folder, "broken").exists()
+/// Returns whether [`mark_broken`] has marked the history directory as damaged.
+pub(super) fn is_marked_broken(dir: &Path) -> bool {
+    sibling_path(dir, "broken").exists()
 }
 
-/// Marks the history folder as damaged, so that the next [`open`] replaces it with an empty one.
-pub(super) fn mark_broken(folder: &Path, why: &str) -> io::Result<()> {
-    fs::write(sibling_path(folder, "broken"), why)
+/// Marks the history directory as damaged, so that the next [`open`] replaces it with an empty one.
+pub(super) fn mark_broken(dir: &Path, why: &str) -> io::Result<()> {
+    fs::write(sibling_path(dir, "broken"), why)
 }
 
 fn opened(
     volume: &dyn Volume,
-    folder: &Path,
+    dir: &Path,
     sizes: Sizes,
     histories: usize,
     notes: &mut Vec<String>,
 ) -> Result<Vec<Contents>, StoreError> {
-    let opening = sibling_path(folder, "opening");
+    let opening = sibling_path(dir, "opening");
     let tries = tries(&opening) + 1;
     // Counts the attempt on disk, so that repeated crashes while opening are noticed. A failure to
     // write the count is harmless.
     let _ = fs::write(&opening, tries.to_string());
-    let store = volume.open_store(folder, sizes.segment_bytes);
+    let store = volume.open_store(dir, sizes.segment_bytes);
     let read = store.and_then(|store| {
-        Section::all_of(store).take(histories).map(|one| read(folder, one, notes)).collect()
+        Section::all_of(store).take(histories).map(|one| read(dir, one, notes)).collect()
     });
     let _ = fs::remove_file(&opening);
     read
 }
 
-fn read(folder: &Path, store: Section, notes: &mut Vec<String>) -> Result<Contents, StoreError> {
+fn read(dir: &Path, store: Section, notes: &mut Vec<String>) -> Result<Contents, StoreError> {
     let mut rows = Vec::new();
     let mut gap_records = Vec::new();
     let mut lost = Vec::new();
     let mut unreadable = |what: &str, key: &[u8], why: Unreadable| {
-        notes.push(format!("{what} {key:02x?} of the history in {}: {why}", folder.display()));
+        notes.push(format!("{what} {key:02x?} of the history in {}: {why}", dir.display()));
     };
     for (key, value) in store.all(&Key::all_rows())? {
         match Row::read(&key, &value) {
@@ -133,11 +133,11 @@ fn first_of(key: &[u8]) -> Option<Revision> {
     }
 }
 
-fn damage_marker(folder: &Path) -> Option<String> {
-    if let Ok(why) = fs::read_to_string(sibling_path(folder, "broken")) {
+fn damage_marker(dir: &Path) -> Option<String> {
+    if let Ok(why) = fs::read_to_string(sibling_path(dir, "broken")) {
         return Some(why);
     }
-    let tries = tries(&sibling_path(folder, "opening"));
+    let tries = tries(&sibling_path(dir, "opening"));
     (tries >= OPENINGS_MAX).then(|| format!("{tries} attempts to open it did not finish"))
 }
 
@@ -145,41 +145,41 @@ fn tries(opening: &Path) -> u32 {
     fs::read_to_string(opening).ok().and_then(|text| text.trim().parse().ok()).unwrap_or(0)
 }
 
-/// Renames a damaged history folder to `<folder>.damaged-<n>`, and removes the marker files
-/// `<folder>.opening` and `<folder>.broken`. Returns the message for the operator.
-fn set_aside(folder: &Path, why: &str) -> io::Result<String> {
-    let mut numbers = set_aside_before(folder)?;
+/// Renames a damaged history directory to `<directory>.damaged-<n>`, and removes the marker files
+/// `<directory>.opening` and `<directory>.broken`. Returns the message for the operator.
+fn set_aside(dir: &Path, why: &str) -> io::Result<String> {
+    let mut numbers = set_aside_before(dir)?;
     let number = numbers.last().map_or(1, |last| last + 1);
-    let new_path = sibling_path(folder, &format!("damaged-{number}"));
-    if folder.exists() {
-        fs::rename(folder, &new_path)?;
+    let new_path = sibling_path(dir, &format!("damaged-{number}"));
+    if dir.exists() {
+        fs::rename(dir, &new_path)?;
         numbers.push(number);
     }
     for marker in ["opening", "broken"] {
-        match fs::remove_file(sibling_path(folder, marker)) {
+        match fs::remove_file(sibling_path(dir, marker)) {
             Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
             Ok(()) | Err(_) => {}
         }
     }
     for old in numbers.iter().rev().skip(SET_ASIDE_MAX) {
-        fs::remove_dir_all(sibling_path(folder, &format!("damaged-{old}")))?;
+        fs::remove_dir_all(sibling_path(dir, &format!("damaged-{old}")))?;
     }
-    folder.parent().map_or(Ok(()), fsync_dir)?;
+    dir.parent().map_or(Ok(()), fsync_dir)?;
     Ok(format!(
         "the history in {} cannot be used ({why}); it was renamed to {} and an empty history was \
          created. Earlier changes are missing on this node; other nodes may have them. The registry \
-         itself is not affected. Delete the renamed folder if you do not need to examine it",
-        folder.display(),
+         itself is not affected. Delete the renamed directory if you do not need to examine it",
+        dir.display(),
         new_path.display()
     ))
 }
 
-/// Returns the `<n>` of each existing `<folder>.damaged-<n>`, in ascending order.
-fn set_aside_before(folder: &Path) -> io::Result<Vec<u64>> {
-    let Some(parent) = folder.parent().filter(|parent| parent.is_dir()) else {
+/// Returns the `<n>` of each existing `<directory>.damaged-<n>`, in ascending order.
+fn set_aside_before(dir: &Path) -> io::Result<Vec<u64>> {
+    let Some(parent) = dir.parent().filter(|parent| parent.is_dir()) else {
         return Ok(Vec::new());
     };
-    let prefix = format!("{}.damaged-", name(folder));
+    let prefix = format!("{}.damaged-", name(dir));
     let mut numbers = Vec::new();
     for entry in fs::read_dir(parent)? {
         let entry = entry?.file_name();
@@ -190,10 +190,10 @@ fn set_aside_before(folder: &Path) -> io::Result<Vec<u64>> {
     Ok(numbers)
 }
 
-fn sibling_path(folder: &Path, what: &str) -> PathBuf {
-    folder.with_file_name(format!("{}.{what}", name(folder)))
+fn sibling_path(dir: &Path, what: &str) -> PathBuf {
+    dir.with_file_name(format!("{}.{what}", name(dir)))
 }
 
-fn name(folder: &Path) -> String {
-    folder.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default()
+fn name(dir: &Path) -> String {
+    dir.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default()
 }

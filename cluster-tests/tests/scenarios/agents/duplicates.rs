@@ -37,7 +37,7 @@ fn probed(port: SocketAddr) -> Service {
 }
 
 /// Starts an agent with the name `host-1`, at the address with this number.
-fn twin(cluster: &Cluster, at: usize, is_healthy: bool) -> Host {
+fn duplicate(cluster: &Cluster, at: usize, is_healthy: bool) -> Host {
     let settings = Settings { name: "host-1".into(), ..settings(at) };
     Host::with(&cluster.endpoints(0), None, settings, vec![pay("pay", is_healthy)])
 }
@@ -60,12 +60,12 @@ async fn changes(cluster: &Cluster) -> usize {
 #[apply(simulated)]
 async fn a_newcomer_that_is_not_healthy_or_ends_at_once_leaves_the_healthy_one_alone() {
     let cluster = three_nodes().nodes(1).start().await;
-    let _first = twin(&cluster, 1, true);
+    let _first = duplicate(&cluster, 1, true);
     until_up_at(&cluster, AT_ONCE, 1).await;
     let before = changes(&cluster).await;
     // The second is healthy only because its check reaches the first.
     for (at, is_healthy, runs_for) in [(2, false, AUDITS_WITHIN), (1, true, 5 * AT_ONCE)] {
-        let newcomer = twin(&cluster, at, is_healthy);
+        let newcomer = duplicate(&cluster, at, is_healthy);
         sleep(runs_for).await;
         newcomer.agent.drain("pay", "pay", LEASE).await.expect("there is nothing to wait for");
         newcomer.agent.stop().await;
@@ -76,13 +76,13 @@ async fn a_newcomer_that_is_not_healthy_or_ends_at_once_leaves_the_healthy_one_a
 #[apply(simulated)]
 async fn an_old_process_that_drains_and_stops_leaves_its_successor_alone() {
     let cluster = three_nodes().nodes(1).start().await;
-    let old = twin(&cluster, 1, true);
+    let old = duplicate(&cluster, 1, true);
     until_up_at(&cluster, AT_ONCE, 1).await;
-    let new = twin(&cluster, 2, false);
+    let new = duplicate(&cluster, 2, false);
     new.put("check/pass/service:pay", Value::Null).await;
     until_up_at(&cluster, AT_ONCE, 2).await;
     let before = changes(&cluster).await;
-    assert!(old.agent.drain("pay", "pay", LEASE).await.expect("an answer").complete);
+    assert!(old.agent.drain("pay", "pay", LEASE).await.expect("a response").complete);
     old.agent.stop().await;
     assert_eq!(changes(&cluster).await, before);
 }
@@ -123,7 +123,7 @@ async fn an_agent_believes_no_pass_from_before_it_has_left_or_the_host_has_reboo
 
     host.agent.stop_for_restart().await;
     let Ok(boot) = fs::read("/proc/sys/kernel/random/boot_id") else { return };
-    let path = simulator::folder().join("host-1/state.msgpack");
+    let path = simulator::dir().join("host-1/state.msgpack");
     let mut state = fs::read(&path).expect("a file");
     let at = state.windows(boot.len()).position(|it| it == boot).expect("it names the boot");
     state[at] = b'x';
@@ -135,9 +135,9 @@ async fn an_agent_believes_no_pass_from_before_it_has_left_or_the_host_has_reboo
 #[apply(simulated)]
 async fn two_hosts_of_one_name_take_turns_only_when_the_one_that_serves_fails() {
     let cluster = three_nodes().nodes(1).start().await;
-    let first = twin(&cluster, 1, true);
+    let first = duplicate(&cluster, 1, true);
     until_up_at(&cluster, AT_ONCE, 1).await;
-    let second = twin(&cluster, 2, true);
+    let second = duplicate(&cluster, 2, true);
     until_up_at(&cluster, AT_ONCE, 2).await;
     let before = changes(&cluster).await;
     sleep(2 * AUDITS_WITHIN).await;
@@ -182,7 +182,7 @@ async fn health_gets_through_while_a_quota_keeps_the_record_out() {
     put_token(&cluster, json!({"grants": ["join pay"], "quotas": {"bytes": 1}})).await;
     let larger = Service { version: "a longer text".into(), ..pay("pay", true) };
     host.agent.set_services(vec![larger.clone()]);
-    assert!(host.agent.flush("pay").await.is_some(), "it is refused");
+    assert!(host.agent.flush("pay").await.is_some(), "it is rejected");
     for (report, state) in [("fail", "unhealthy"), ("pass", "up")] {
         host.put(&format!("check/{report}/service:pay"), Value::Null).await;
         until_listed(&cluster, AT_ONCE, &[&format!("pay@host-1 {state}")]).await;
@@ -202,7 +202,7 @@ async fn a_restored_cluster_loses_what_an_agent_has_given_up_and_keeps_the_rest_
         Host::with(&cluster.endpoints(0), None, settings, vec![pay("old", true), pay("pay", true)]);
     until_listed(&cluster, AT_ONCE, &["old@host-1 up", "pay@host-1 up"]).await;
     let client = cluster.client();
-    let backup = simulator::folder().join("backup");
+    let backup = simulator::dir().join("backup");
     let download = client.at(1).begin(client.at(1).request(Method::GET, "/v1/backup")).await;
     fs::write(&backup, download.expect("it begins").bytes().await.expect("it ends"))
         .expect("written");
@@ -214,6 +214,6 @@ async fn a_restored_cluster_loses_what_an_agent_has_given_up_and_keeps_the_rest_
     cluster.ready().await;
     until_listed(&cluster, RECOVERS_WITHIN, &["pay@host-1 up"]).await;
     let before = changes(&cluster).await;
-    let _newcomer = twin(&cluster, 2, false);
+    let _newcomer = duplicate(&cluster, 2, false);
     assert_eq!(changes(&cluster).await, before);
 }

@@ -24,7 +24,7 @@ pub fn cluster(fields: Value) -> Value {
         cluster_id: Some("01J".into()),
         leader: Some("1".into()),
         term: 7,
-        level: 1,
+        cluster_version: 1,
         can_upgrade: false,
         voters: 1,
         nodes: Vec::new(),
@@ -112,7 +112,7 @@ pub fn session(fields: Value) -> Value {
         instances: Vec::new(),
         locks: Vec::new(),
         elections: Vec::new(),
-        left_off: None,
+        omitted: None,
     };
     with(json!(defaults), fields)
 }

@@ -1,6 +1,6 @@
 //! Callers at an address that others reach, such as containers on a bridge. Each sends a token, and each
-//! token gets an agent of its own, its *guest*: with a session, services, a cache and a data folder. So the
-//! nodes decide what it may do, and it sees nothing of the host's agent or of other guests (invariant S22).
+//! token gets an agent of its own, its *tenant*: with a session, services, a cache and a data directory. So the
+//! nodes decide what it may do, and it sees nothing of the host's agent or of other tenants (invariant S22).
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -25,94 +25,94 @@ use roster_wire::token::PREFIX;
 use sha2::{Digest, Sha256};
 use tokio::time::{Instant, sleep};
 
-use super::{Refusal, Resources, detached, failed, forbidden, identify, parameter};
+use super::{Rejection, Resources, detached, failed, forbidden, identify, parameter};
 use crate::connections::{Caller, TurnsBy};
 use crate::host::Limits;
 use crate::store::{Stored, secrets_in};
 use crate::{Agent, AgentError, Settings};
 
-/// The folder in the data folder that has one for each guest.
-const FOLDER: &str = "tokens";
+/// The directory in the data directory that has one for each tenant.
+const DIRECTORY: &str = "tokens";
 
 /// Interval at which the nodes are asked whether the secrets are still valid.
 const VERIFY_EVERY: Duration = Duration::from_secs(5);
 
-/// Time without a request after which a guest without services ends. Longer than any blocking query.
+/// Time without a request after which a tenant without services ends. Longer than any blocking query.
 const IDLE_MAX: Duration = Duration::from_secs(15 * 60);
 
-/// Time for which the services of a token are remembered after the nodes have refused it. The cluster
+/// Time for which the services of a token are remembered after the nodes have rejected it. The cluster
 /// may be empty by mistake, until a backup is restored.
 const SUSPENDED_MAX: Duration = Duration::from_secs(60 * 60);
 
 /// The pause after a wrong token, in which no other new one from that address goes to the nodes.
-const PAUSE_AFTER_REFUSAL: Duration = Duration::from_millis(100);
+const PAUSE_AFTER_REJECTION: Duration = Duration::from_millis(100);
 
-const GUESTS_MAX: usize = 256;
+const TENANTS_MAX: usize = 256;
 
 const NO_TOKEN: &str = "at this address, send a token of Roster (rst_…) as X-Consul-Token; `roster token create` makes one";
 
-/// Admits and dismisses the guests of an agent.
-pub(super) struct Guests {
+/// Admits and dismisses the tenants of an agent.
+pub(super) struct Tenants {
     host: Agent,
     resources: Resources,
-    /// Held while a guest is admitted or dismissed.
+    /// Held while a tenant is admitted or dismissed.
     changing: tokio::sync::Mutex<()>,
     /// The turns of the addresses from which new secrets come.
     new_secrets: TurnsBy<IpAddr>,
     suspended: Mutex<BTreeMap<TokenName, Suspended>>,
 }
 
-/// What a guest had when its last secret was refused. It returns only with that very secret.
+/// What a tenant had when its last secret was rejected. It returns only with that very secret.
 struct Suspended {
     secret: String,
     services: Vec<Stored>,
     since: Instant,
 }
 
-pub(crate) struct Guest {
+pub(crate) struct Tenant {
     pub agent: Agent,
     router: Router,
     access: Mutex<Access>,
 }
 
 struct Access {
-    /// The whole texts of the token that its callers have shown and no node has refused since.
+    /// The whole texts of the token that its callers have shown and no node has rejected since.
     secrets: Vec<String>,
-    last_refused: String,
+    last_rejected: String,
     /// `None` after a restart, until a node has answered.
     grants: Option<Grants>,
     used_at: Instant,
 }
 
-/// Returns the routes of a port at which every request needs a token, and starts the guests that the data
-/// folder has.
+/// Returns the routes of a port at which every request needs a token, and starts the tenants that the data
+/// directory has.
 pub(super) fn router(host: &Agent, resources: Resources) -> Router {
     let (changing, suspended) = Default::default();
     let new_secrets = TurnsBy::new();
-    let guests =
-        Arc::new(Guests { host: host.clone(), resources, changing, new_secrets, suspended });
-    guests.resume();
-    host.0.tasks.spawn(guests.clone().run());
-    Router::new().fallback(serve).with_state(guests)
+    let tenants =
+        Arc::new(Tenants { host: host.clone(), resources, changing, new_secrets, suspended });
+    tenants.resume();
+    host.0.tasks.spawn(tenants.clone().run());
+    Router::new().fallback(serve).with_state(tenants)
 }
 
 async fn serve(
-    State(guests): State<Arc<Guests>>,
+    State(tenants): State<Arc<Tenants>>,
     Extension(Caller(from)): Extension<Caller>,
     mut request: Request,
-) -> Result<Response, Refusal> {
+) -> Result<Response, Rejection> {
     let (name, secret) = token(&request).ok_or_else(|| forbidden(NO_TOKEN))?;
-    let guest = match guests.guest_with(&name, &secret) {
-        Some(guest) => guest,
-        None => guests.authenticate(from, name, secret.clone()).await?,
+    let tenant = match tenants.tenant_with(&name, &secret) {
+        Some(tenant) => tenant,
+        None => tenants.authenticate(from, name, secret.clone()).await?,
     };
-    if let Some(grants) = guest.access.lock().grants.clone() {
+    if let Some(grants) = tenant.access.lock().grants.clone() {
         request.extensions_mut().insert(grants);
     }
-    let answer = TowerToHyperService::new(guest.router.clone()).call(request);
-    let answer = guest.agent.0.stop.run_until_cancelled(answer).await;
-    let answer = answer.filter(|_| guest.accepts(&secret));
-    Ok(answer.ok_or_else(|| forbidden("the token is no longer valid"))?.into_response())
+    let response = TowerToHyperService::new(tenant.router.clone()).call(request);
+    let response = tenant.agent.0.stop.run_until_cancelled(response).await;
+    let response = response.filter(|_| tenant.accepts(&secret));
+    Ok(response.ok_or_else(|| forbidden("the token is no longer valid"))?.into_response())
 }
 
 /// Returns the name and the text of the token, from any place where Consul takes one.
@@ -127,35 +127,35 @@ fn token(request: &Request) -> Option<(TokenName, String)> {
     Some((name.parse().ok()?, text.into()))
 }
 
-impl Guests {
-    fn guest(&self, name: &TokenName) -> Option<Arc<Guest>> {
-        self.host.0.guests.lock().get(name).cloned()
+impl Tenants {
+    fn tenant(&self, name: &TokenName) -> Option<Arc<Tenant>> {
+        self.host.0.tenants.lock().get(name).cloned()
     }
 
-    fn guest_with(&self, name: &TokenName, secret: &str) -> Option<Arc<Guest>> {
-        self.guest(name).filter(|guest| guest.accepts(secret))
+    fn tenant_with(&self, name: &TokenName, secret: &str) -> Option<Arc<Tenant>> {
+        self.tenant(name).filter(|tenant| tenant.accepts(secret))
     }
 
-    fn folder(&self) -> Option<PathBuf> {
-        self.host.0.settings.data_dir.as_ref().map(|it| it.join(FOLDER))
+    fn dir(&self) -> Option<PathBuf> {
+        self.host.0.settings.data_dir.as_ref().map(|it| it.join(DIRECTORY))
     }
 
-    /// Asks the nodes about a new secret, and returns its guest.
+    /// Asks the nodes about a new secret, and returns its tenant.
     async fn authenticate(
         self: Arc<Self>,
         from: IpAddr,
         name: TokenName,
         secret: String,
-    ) -> Result<Arc<Guest>, Refusal> {
+    ) -> Result<Arc<Tenant>, Rejection> {
         let turn = self.new_secrets.take(from).await;
         detached(&self.host.clone(), async move {
             let _turn = turn;
-            if let Some(guest) = self.guest_with(&name, &secret) {
-                return Ok(guest);
+            if let Some(tenant) = self.tenant_with(&name, &secret) {
+                return Ok(tenant);
             }
             let verified = self.verify(&name, &secret).await;
             if verified.is_err() {
-                sleep(PAUSE_AFTER_REFUSAL).await;
+                sleep(PAUSE_AFTER_REJECTION).await;
             }
             self.admit(name, secret, verified?).await
         })
@@ -163,7 +163,7 @@ impl Guests {
     }
 
     /// Returns the grants of a token. Fails with 403 if the secret is not valid.
-    async fn verify(&self, name: &TokenName, secret: &str) -> Result<Grants, Refusal> {
+    async fn verify(&self, name: &TokenName, secret: &str) -> Result<Grants, Rejection> {
         let client = self.host.0.client.with_token(Token::Text(secret.into())).map_err(failed)?;
         let (known_as, grants) = identify(&client).await.map_err(failed)?;
         // An open node takes any text, and so does the admin socket.
@@ -176,13 +176,13 @@ impl Guests {
         Ok(grants)
     }
 
-    /// Forgets the secrets of a guest that the nodes refuse. Without an answer, they stay valid.
-    async fn verify_all(&self, name: &TokenName, guest: &Guest) {
-        let secrets = guest.access.lock().secrets.clone();
+    /// Forgets the secrets of a tenant that the nodes reject. Without a response, they stay valid.
+    async fn verify_all(&self, name: &TokenName, tenant: &Tenant) {
+        let secrets = tenant.access.lock().secrets.clone();
         for secret in secrets {
             match self.verify(name, &secret).await {
-                Ok(grants) => guest.access.lock().grants = Some(grants),
-                Err((StatusCode::FORBIDDEN, _)) => guest.forget(&secret).await,
+                Ok(grants) => tenant.access.lock().grants = Some(grants),
+                Err((StatusCode::FORBIDDEN, _)) => tenant.forget(&secret).await,
                 Err(_) => {}
             }
         }
@@ -193,41 +193,41 @@ impl Guests {
         name: TokenName,
         secret: String,
         grants: Grants,
-    ) -> Result<Arc<Guest>, Refusal> {
+    ) -> Result<Arc<Tenant>, Rejection> {
         // A token that was revoked and created again must not get the services of the old one.
-        if let Some(guest) = self.guest(&name) {
-            self.verify_all(&name, &guest).await;
+        if let Some(tenant) = self.tenant(&name) {
+            self.verify_all(&name, &tenant).await;
         }
         let _turn = self.changing.lock().await;
         self.dismiss_if_over(&name).await;
         let broken = |why| (StatusCode::INTERNAL_SERVER_ERROR, format!("{why}\n"));
-        let guest = match self.guest(&name) {
-            Some(guest) => guest,
-            None if self.host.0.guests.lock().len() >= GUESTS_MAX => {
-                let why = format!("an agent serves at most {GUESTS_MAX} tokens at a time\n");
+        let tenant = match self.tenant(&name) {
+            Some(tenant) => tenant,
+            None if self.host.0.tenants.lock().len() >= TENANTS_MAX => {
+                let why = format!("an agent serves at most {TENANTS_MAX} tokens at a time\n");
                 return Err((StatusCode::TOO_MANY_REQUESTS, why));
             }
             None => {
-                self.remove_folder(&name).await.map_err(broken)?;
+                self.remove_dir(&name).await.map_err(broken)?;
                 let suspended = self.suspended.lock().remove(&name);
-                let guest = self.start(name, &secret, Vec::new()).map_err(broken)?;
+                let tenant = self.start(name, &secret, Vec::new()).map_err(broken)?;
                 if let Some(Suspended { services, .. }) = suspended.filter(|it| it.secret == secret)
                 {
-                    guest.agent.change(|host| host.restore(services, Vec::new(), BTreeMap::new()));
-                    guest.agent.save().await.map_err(broken)?;
+                    tenant.agent.change(|host| host.restore(services, Vec::new(), BTreeMap::new()));
+                    tenant.agent.save().await.map_err(broken)?;
                 }
-                guest
+                tenant
             }
         };
-        if !guest.accepts(&secret) {
-            guest.access.lock().secrets.push(secret.clone());
-            if let Err(why) = guest.save().await {
-                guest.forget(&secret).await;
+        if !tenant.accepts(&secret) {
+            tenant.access.lock().secrets.push(secret.clone());
+            if let Err(why) = tenant.save().await {
+                tenant.forget(&secret).await;
                 return Err(broken(why));
             }
-            guest.access.lock().grants = Some(grants);
+            tenant.access.lock().grants = Some(grants);
         }
-        Ok(guest)
+        Ok(tenant)
     }
 
     fn start(
@@ -235,35 +235,35 @@ impl Guests {
         name: TokenName,
         secret: &str,
         secrets: Vec<String>,
-    ) -> Result<Arc<Guest>, AgentError> {
+    ) -> Result<Arc<Tenant>, AgentError> {
         let settings = Settings {
             role: format!("agent for {name}"),
-            data_dir: self.folder().map(|it| it.join(name.as_str())),
+            data_dir: self.dir().map(|it| it.join(name.as_str())),
             // Their tokens are the agent's own.
             remotes: Vec::new(),
             ..self.host.0.settings.clone()
         };
         let client = self.host.0.client.with_token(Token::Text(secret.into()));
         let client = client.map_err(|why| AgentError::Invalid(why.to_string()))?;
-        let agent = Agent::start_within(Limits::of_guest(), client, settings, Vec::new())?;
-        let last_refused = String::new();
+        let agent = Agent::start_within(Limits::of_tenant(), client, settings, Vec::new())?;
+        let last_rejected = String::new();
         let used_at = Instant::now();
-        let access = Mutex::new(Access { secrets, last_refused, grants: None, used_at });
-        let guest =
-            Arc::new(Guest { router: super::router(&agent, &self.resources), agent, access });
-        guest.share_secrets();
+        let access = Mutex::new(Access { secrets, last_rejected, grants: None, used_at });
+        let tenant =
+            Arc::new(Tenant { router: super::router(&agent, &self.resources), agent, access });
+        tenant.share_secrets();
         tracing::info!(token = name.as_str(), "serving the callers with this token");
-        self.host.0.guests.lock().insert(name, guest.clone());
-        Ok(guest)
+        self.host.0.tenants.lock().insert(name, tenant.clone());
+        Ok(tenant)
     }
 
     fn resume(&self) {
-        let folders = self.folder().and_then(|it| fs::read_dir(it).ok());
-        for folder in folders.into_iter().flatten().flatten() {
-            let Some(name) = folder.file_name().to_str().and_then(|it| it.parse().ok()) else {
+        let dirs = self.dir().and_then(|it| fs::read_dir(it).ok());
+        for dir in dirs.into_iter().flatten().flatten() {
+            let Some(name) = dir.file_name().to_str().and_then(|it| it.parse().ok()) else {
                 continue;
             };
-            let started = secrets_in(&folder.path()).and_then(|secrets| {
+            let started = secrets_in(&dir.path()).and_then(|secrets| {
                 secrets.last().cloned().map(|last| self.start(name, &last, secrets)).transpose()
             });
             if let Err(why) = started {
@@ -272,14 +272,14 @@ impl Guests {
         }
     }
 
-    /// Keeps the guests in line with their tokens, and ends them with the host's agent.
+    /// Keeps the tenants in line with their tokens, and ends them with the host's agent.
     async fn run(self: Arc<Self>) {
-        let all = || self.host.0.guests.lock().clone();
+        let all = || self.host.0.tenants.lock().clone();
         let tend = async {
             loop {
-                let guests = all();
-                join_all(guests.iter().map(|(name, guest)| self.verify_all(name, guest))).await;
-                for name in guests.keys() {
+                let tenants = all();
+                join_all(tenants.iter().map(|(name, tenant)| self.verify_all(name, tenant))).await;
+                for name in tenants.keys() {
                     let _turn = self.changing.lock().await;
                     self.dismiss_if_over(name).await;
                 }
@@ -288,11 +288,11 @@ impl Guests {
             }
         };
         self.host.0.stop.run_until_cancelled(tend).await;
-        let guests = all();
+        let tenants = all();
         if self.host.0.leave.is_cancelled() {
-            join_all(guests.values().map(|guest| guest.agent.stop())).await;
+            join_all(tenants.values().map(|tenant| tenant.agent.stop())).await;
         } else {
-            join_all(guests.values().map(|guest| guest.agent.stop_for_restart())).await;
+            join_all(tenants.values().map(|tenant| tenant.agent.stop_for_restart())).await;
         }
     }
 
@@ -309,46 +309,44 @@ impl Guests {
         join_all(secrets.into_iter().map(retry)).await;
     }
 
-    /// Ends a guest that has no valid secret, or nothing to do.
+    /// Ends a tenant that has no valid secret, or nothing to do.
     async fn dismiss_if_over(&self, name: &TokenName) {
-        let Some(guest) = self.guest(name) else { return };
-        let why = match &*guest.access.lock() {
+        let Some(tenant) = self.tenant(name) else { return };
+        let why = match &*tenant.access.lock() {
             access if access.secrets.is_empty() => "it is no longer valid",
             access
                 if access.used_at.elapsed() > IDLE_MAX
-                    && guest.agent.0.wanted.borrow().instances.is_empty() =>
+                    && tenant.agent.0.wanted.borrow().instances.is_empty() =>
             {
                 "nobody uses it"
             }
             _ => return,
         };
         tracing::info!(token = name.as_str(), "no longer serving this token: {why}");
-        self.host.0.guests.lock().remove(name);
-        let services = guest.agent.0.host.lock().to_store();
+        self.host.0.tenants.lock().remove(name);
+        let services = tenant.agent.0.host.lock().to_store();
         if !services.is_empty() {
-            let secret = guest.access.lock().last_refused.clone();
+            let secret = tenant.access.lock().last_rejected.clone();
             let since = Instant::now();
             self.suspended.lock().insert(name.clone(), Suspended { secret, services, since });
         }
-        guest.agent.stop().await;
-        if let Err(why) = self.remove_folder(name).await {
+        tenant.agent.stop().await;
+        if let Err(why) = self.remove_dir(name).await {
             tracing::warn!("{why}");
         }
     }
 
-    async fn remove_folder(&self, name: &TokenName) -> Result<(), AgentError> {
-        let Some(folder) = self.folder().map(|it| it.join(name.as_str())) else { return Ok(()) };
-        let path = folder.clone();
+    async fn remove_dir(&self, name: &TokenName) -> Result<(), AgentError> {
+        let Some(dir) = self.dir().map(|it| it.join(name.as_str())) else { return Ok(()) };
+        let path = dir.clone();
         match roster_world::blocking(move || fs::remove_dir_all(path)).await.flatten() {
-            Err(e) if e.kind() != io::ErrorKind::NotFound => {
-                Err(AgentError::io("remove", folder, e))
-            }
+            Err(e) if e.kind() != io::ErrorKind::NotFound => Err(AgentError::io("remove", dir, e)),
             Ok(()) | Err(_) => Ok(()),
         }
     }
 }
 
-impl Guest {
+impl Tenant {
     /// Returns whether it knows a secret as valid, and if so notes the use. Digests are compared, so that
     /// the time tells nothing.
     fn accepts(&self, secret: &str) -> bool {
@@ -365,7 +363,7 @@ impl Guest {
         {
             let mut access = self.access.lock();
             access.secrets.retain(|known| known != secret);
-            access.last_refused = secret.into();
+            access.last_rejected = secret.into();
         }
         if let Err(why) = self.save().await {
             tracing::warn!("{why}");
@@ -378,7 +376,7 @@ impl Guest {
         drop(self.agent.0.client.set_secrets(&secrets));
     }
 
-    /// Passes a change of the secrets on to the client and to the data folder.
+    /// Passes a change of the secrets on to the client and to the data directory.
     async fn save(&self) -> Result<(), AgentError> {
         self.share_secrets();
         self.agent.0.store.save_secrets(|| self.access.lock().secrets.clone()).await

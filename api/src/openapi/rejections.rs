@@ -11,7 +11,7 @@ use crate::error::Code;
 
 /// The error responses of an operation, for use in `responses(...)` of `#[utoipa::path]`. `CODES`
 /// is a bit set of error codes; codes with the same HTTP status share one response.
-pub enum Refused<const CODES: u64> {}
+pub enum Rejected<const CODES: u64> {}
 
 /// Errors of every operation that needs a token: missing or wrong tokens, invalid parameters, a
 /// quota that is reached, and too many connections.
@@ -33,7 +33,7 @@ pub const BODY: u64 = MALFORMED | CONTENT_TYPE | TOO_LARGE;
 /// Errors of operations that accept an idempotency key.
 pub const ONCE: u64 = KEY_REUSED;
 
-impl<const CODES: u64> IntoResponses for Refused<CODES> {
+impl<const CODES: u64> IntoResponses for Rejected<CODES> {
     fn responses() -> BTreeMap<String, RefOr<Response>> {
         responses(CODES)
     }
@@ -60,7 +60,7 @@ fn name(code: &Code) -> &str {
     }
 }
 
-/// Parses the name that [`Refused`] gave to an error response back into its codes.
+/// Parses the name that [`Rejected`] gave to an error response back into its codes.
 pub(super) fn codes_of(response: &str) -> impl Iterator<Item = Code> {
     response.split('.').filter_map(|word| Code::ALL.iter().find(|code| name(code) == word).cloned())
 }

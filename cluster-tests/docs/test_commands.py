@@ -34,10 +34,10 @@ def pattern(shown):
 
 
 class Terminal:
-    def __init__(self, *command, folder, environment):
+    def __init__(self, *command, directory, environment):
         self.shell = pexpect.spawn(
             command[0], [*command[1:], "bash", "--norc", "--noediting"],
-            cwd=folder, env=environment, echo=False, encoding="utf-8", timeout=TIMEOUT, dimensions=(50, 200),
+            cwd=directory, env=environment, echo=False, encoding="utf-8", timeout=TIMEOUT, dimensions=(50, 200),
         )
         self.finish()
 
@@ -75,7 +75,7 @@ class Reader:
         assert self.terminal.run("ip link set lo up && hostname laptop") == (0, "")
 
     def open(self, *command):
-        return Terminal(*command, folder=self.home, environment=self.environment)
+        return Terminal(*command, directory=self.home, environment=self.environment)
 
     def open_another(self):
         pid = self.terminal.shell.pid
@@ -102,8 +102,8 @@ class Reader:
     def follow(self, page):
         for language, block in re.findall(r"^```(\w*)\n(.*?)^```", (ROOT / page).read_text(), re.MULTILINE | re.DOTALL):
             if language == "python":
-                folder = self.terminal.run("pwd")[1].strip()
-                Path(folder, block.split()[1]).write_text(block)
+                directory = self.terminal.run("pwd")[1].strip()
+                Path(directory, block.split()[1]).write_text(block)
             elif not block.startswith("cargo test --workspace "):  # a step of its own
                 assert language == "console" and block.startswith("$ "), f"this block would not be tested:\n{block}"
                 for step in re.split(r"^\$ ", block, flags=re.MULTILINE)[1:]:

@@ -46,9 +46,9 @@ async fn register(caller: &Client, app: &str) -> u16 {
 }
 
 async fn services(caller: &Client) -> Result<Vec<String>, u16> {
-    let answer =
+    let response =
         caller.at(0).get("/v1/agent/services").await.map_err(|it| status::<()>(Err(it)))?;
-    Ok(answer.json().as_object().expect("a map").keys().cloned().collect())
+    Ok(response.json().as_object().expect("a map").keys().cloned().collect())
 }
 
 #[apply(simulated)]
@@ -119,10 +119,10 @@ async fn a_token_goes_unencrypted_to_no_node_that_the_client_of_the_host_has_lea
     };
     assert!(ask(&host).await);
     sleep(RECOVERS_WITHIN).await;
-    let guest = host.with_token(Token::Text("rst_any_text".into())).expect("a client");
-    assert!(ask(&guest).await);
+    let tenant = host.with_token(Token::Text("rst_any_text".into())).expect("a client");
+    assert!(ask(&tenant).await);
     cluster.kill(1);
-    assert_eq!([ask(&host).await, ask(&guest).await], [true, false]);
+    assert_eq!([ask(&host).await, ask(&tenant).await], [true, false]);
 }
 
 #[apply(simulated)]
@@ -188,10 +188,10 @@ async fn the_services_of_a_revoked_token_do_not_return_with_a_new_one_of_its_nam
 
     assert_eq!(register(&new, "pay").await, 200);
     revoke().await;
-    let folder = lasting(1).data_dir.expect("a folder").join("tokens/team");
-    assert!(folder.exists());
+    let dir = lasting(1).data_dir.expect("a directory").join("tokens/team");
+    assert!(dir.exists());
     until("the agent has forgotten the token", NOTICES_WITHIN, async || {
-        if folder.exists() { Err("its folder exists") } else { Ok(()) }
+        if dir.exists() { Err("its directory exists") } else { Ok(()) }
     })
     .await;
     assert_eq!(host.metric("services{health=\"healthy\"}").await, 0);
