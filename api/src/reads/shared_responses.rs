@@ -109,14 +109,14 @@ impl Api {
         read: Arc<Version>,
         respond: impl FnOnce(Api, Arc<Version>) -> F + Send + 'static,
     ) -> BoxFuture<'_, HandlerResult> {
-        self.share(question, read, Box::new(|api, version| response(api, version).boxed())).boxed()
+        self.share(question, read, Box::new(|api, version| respond(api, version).boxed())).boxed()
     }
 
     async fn share(
         &self,
         Question { text, compression, if_busy }: Question,
         read: Arc<Version>,
-        response: Box<Render>,
+        respond: Box<Render>,
     ) -> HandlerResult {
         let asked = Instant::now();
         let wanted = read.revision();
