@@ -1,0 +1,213 @@
+//! Logging for nodes and agents: lines of text or JSON on standard error.
+
+use std::fmt;
+use std::io::{self, IsTerminal, Write};
+use std::sync::mpsc;
+
+use serde::{Deserialize, Serialize};
+use tracing::level_filters::LevelFilter;
+use tracing::{Dispatch, Event, Subscriber};
+use tracing_subscriber::field::RecordFields;
+use tracing_subscriber::filter::{ParseError, Targets};
+use tracing_subscriber::fmt::format::{DefaultFields, Writer};
+use tracing_subscriber::fmt::writer::MakeWriterExt;
+use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields, MakeWriter, format};
+use tracing_subscriber::layer::SubscriberExt;
+use tracing_subscriber::registry::LookupSpan;
+use tracing_subscriber::util::{SubscriberInitExt, TryInitError};
+
+/// The target of the node's audit log lines.
+pub const AUDIT: &str = "roster::audit";
+
+/// Filters for noisy dependencies.
+///
+/// - openraft logs every vote and timeout, so only its errors are shown. Its `heartbeat` and
+///   `raft_inner` modules are disabled, because they log errors whenever a node stops. Roster also
+///   receives the errors of `raft_inner` as return values.
+/// - chunked_wal would warn at each start about a file that Roster stores in the log directory.
+/// - h2 would warn about each client that it disconnects, which would let anyone flood the log.
+const QUIET: &str = "openraft=error,openraft::core::heartbeat=off,openraft::raft::raft_inner=off,raft_log=warn,chunked_wal=error,h2=error,hyper=warn";
+
+/// The values of `--log-format`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum LogFormat {
+    Text,
+    Json,
+}
+
+/// An error that prevents logging from starting.
+#[derive(Debug, thiserror::Error)]
+pub enum LogError {
+    #[error("{0:?} is not a log filter: {1}; write a level such as info, or roster=debug")]
+    Filter(String, ParseError),
+    #[error(transparent)]
+    Started(#[from] TryInitError),
+}
+
+/// Parses a log filter. Audit lines stay enabled unless the filter explicitly names their target.
+///
+/// # Errors
+/// Fails if a directive is neither a level nor `target=level`.
+pub fn filter(filter: &str) -> Result<Targets, LogError> {
+    let invalid = |error: ParseError| LogError::Filter(filter.into(), error);
+    // `Targets` would read a mistyped level as a target, and disable all other targets.
+    for level in filter.split(',').filter(|directive| !directive.contains('=')) {
+        level.parse::<LevelFilter>().map_err(|error| invalid(error.into()))?;
+    }
+    format!("{QUIET},{AUDIT}=info,{filter}").parse().map_err(invalid)
+}
+
+/// Starts logging to standard error. Each line is also written to `copy`; pass [`io::sink`] to
+/// discard it. Call this once per process.
+///
+/// # Errors
+/// Fails if `directives` is not a valid filter, or if logging has already been started.
+pub fn start(
+    directives: &str,
+    format: LogFormat,
+    copy: impl for<'a> MakeWriter<'a> + Send + Sync + 'static,
+) -> Result<(), LogError> {
+    let has_colours = io::stderr().is_terminal();
+    Ok(subscriber(filter(directives)?, format, io::stderr.and(copy), has_colours).try_init()?)
+}
+
+/// Returns the lines that `run` logs on this thread at level `info` and above. For use in tests.
+pub fn capture(format: LogFormat, run: impl FnOnce()) -> Vec<String> {
+    let (sender, receiver) = mpsc::channel();
+    let filter = Targets::new().with_default(LevelFilter::INFO);
+    let subscriber = subscriber(filter, format, move || ChannelWriter(sender.clone()), false);
+    tracing::dispatcher::with_default(&subscriber, run);
+    let bytes = Vec::from_iter(receiver.try_iter().flatten());
+    String::from_utf8_lossy(&bytes).lines().map(Into::into).collect()
+}
+
+struct ChannelWriter(mpsc::Sender<Vec<u8>>);
+
+impl Write for ChannelWriter {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.send(bytes.into()).map_err(io::Error::other)?;
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+fn subscriber(
+    filter: Targets,
+    format: LogFormat,
+    writer: impl for<'a> MakeWriter<'a> + Send + Sync + 'static,
+    has_colours: bool,
+) -> Dispatch {
+    let lines = tracing_subscriber::fmt()
+        .with_max_level(LevelFilter::TRACE)
+        .with_writer(writer)
+        .with_ansi(has_colours)
+        // Otherwise a failed write to standard error would be reported on standard error, which
+        // panics if standard error is closed.
+        .log_internal_errors(false)
+        .with_target(false);
+    match format {
+        LogFormat::Text => lines.fmt_fields(Text).event_format(Text).finish().with(filter).into(),
+        LogFormat::Json => {
+            lines.json().flatten_event(true).with_span_list(false).finish().with(filter).into()
+        }
+    }
+}
+
+/// The plain-text log format. In audit lines, the message is prefixed with the log target
+/// `roster::audit`. A client cannot forge an audit line, because control characters in messages and
+/// fields are escaped.
+struct Text;
+
+impl<S: Subscriber + for<'a> LookupSpan<'a>> FormatEvent<S, Self> for Text {
+    fn format_event(
+        &self,
+        context: &FmtContext<'_, S, Self>,
+        line: Writer<'_>,
+        event: &Event<'_>,
+    ) -> fmt::Result {
+        format().with_target(event.metadata().target() == AUDIT).format_event(context, line, event)
+    }
+}
+
+impl FormatFields<'_> for Text {
+    fn format_fields<R: RecordFields>(&self, mut line: Writer<'_>, fields: R) -> fmt::Result {
+        let mut text = String::new();
+        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
+        text.chars().try_for_each(|c| {
+            if c.is_control() { write!(line, "{}", c.escape_debug()) } else { line.write_char(c) }
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+    use tracing::Level;
+
+    use super::*;
+
+    #[test]
+    fn a_json_line_has_its_fields_at_the_top_and_text_from_clients_stays_within_them() {
+        let forged = "\"}\n{\"level\":\"ERROR\"";
+        let lines = capture(LogFormat::Json, || {
+            let _entered = tracing::info_span!("request", request_id = forged).entered();
+            tracing::warn!(term = 3_u64, why = forged, "it failed: {forged}");
+        });
+        let [line] = &lines[..] else { panic!("{lines:?}") };
+        let line: Value = serde_json::from_str(line).expect("JSON");
+        let expected = json!({
+            "timestamp": line["timestamp"].as_str().expect("a time"),
+            "level": "WARN",
+            "message": format!("it failed: {forged}"),
+            "term": 3,
+            "why": forged,
+            "span": { "name": "request", "request_id": forged },
+        });
+        assert_eq!(line, expected);
+    }
+
+    #[test]
+    fn only_audit_lines_of_text_begin_with_their_target() {
+        let lines = capture(LogFormat::Text, || {
+            tracing::info!(target: AUDIT, "drained");
+            tracing::info!(instance = %AUDIT, "removed");
+        });
+        let texts = Vec::from_iter(lines.iter().filter_map(|line| line.split(" INFO ").nth(1)));
+        assert_eq!(texts, ["roster::audit: drained", "removed instance=roster::audit"]);
+    }
+
+    #[test]
+    fn text_from_clients_begins_no_line_and_moves_no_cursor() {
+        let forged = "a\nb\rc\u{1b}[2K";
+        let lines = capture(LogFormat::Text, || {
+            let _entered = tracing::info_span!("request", id = %forged).entered();
+            tracing::warn!(why = %forged, "it failed: {forged}");
+        });
+        let [line] = &lines[..] else { panic!("{lines:?}") };
+        assert!(!line.contains(char::is_control), "{line:?}");
+        assert!(line.ends_with(r"why=a\nb\rc\u{1b}[2K"), "{line}");
+    }
+
+    #[test]
+    fn a_directive_must_be_a_level_or_a_target_with_a_level() {
+        for directives in ["degub", "warning", "roster", "info,roster_agent::dns", "roster=loud"] {
+            assert!(matches!(filter(directives), Err(LogError::Filter(..))), "{directives}");
+        }
+        for directives in ["", "WARN", "info,", "info,roster_agent::dns=debug"] {
+            let targets = filter(directives).expect("a filter");
+            assert!(targets.would_enable("roster", &Level::ERROR), "{directives}");
+        }
+    }
+
+    #[test]
+    fn audit_lines_are_dropped_only_by_a_filter_that_names_them() {
+        let keeps =
+            |directives| filter(directives).expect("a filter").would_enable(AUDIT, &Level::INFO);
+        assert!(keeps("warn") && keeps("roster=error"));
+        assert!(!keeps("info,roster::audit=off"));
+    }
+}
